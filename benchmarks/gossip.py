@@ -2,7 +2,7 @@
 
     python benchmarks/gossip.py [--nodes 200] [--deaths 50] [--minutes 10] [--seed 1]
 
-The members run the real code on simulated links and time (``tests/gossip/gossip_world.py``). Byte counts cover
+The members run the real code on simulated links and time (``tests/gossip/gossip_simulator.py``). Byte counts cover
 everything that a member sends, including TCP and IPv4 headers.
 """
 
@@ -15,12 +15,12 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "gossip"))
 
-from gossip_world import GossipWorld, Links
+from gossip_simulator import GossipSimulator, Links
 
 REST_S = 10.0  # long enough for all rumours to die down
 
 
-def deaths(world: GossipWorld, count: int) -> None:
+def deaths(world: GossipSimulator, count: int) -> None:
     places = list(world.machines)
     for number in range(count):
         place = places[number * 7 % len(places)]
@@ -35,7 +35,7 @@ def deaths(world: GossipWorld, count: int) -> None:
     )
 
 
-def partition(world: GossipWorld) -> None:
+def partition(world: GossipSimulator) -> None:
     places = list(world.machines)
     half = len(places) // 2
     began = int(world.now)
@@ -48,7 +48,7 @@ def partition(world: GossipWorld) -> None:
     world.run(REST_S)
 
 
-def calm(world: GossipWorld, minutes: int) -> None:
+def calm(world: GossipSimulator, minutes: int) -> None:
     """Measure a healthy cluster with 5 % packet loss."""
     world.links.loss = 0.05
     began = int(world.now)
@@ -67,7 +67,7 @@ def main() -> None:
     parser.add_argument("--minutes", type=int, default=10)
     parser.add_argument("--seed", type=int, default=1)
     chosen = parser.parse_args()
-    world = GossipWorld(chosen.seed, chosen.nodes, Links(loss=0.01))
+    world = GossipSimulator(chosen.seed, chosen.nodes, Links(loss=0.01))
     world.start()
     world.run(REST_S)
     deaths(world, chosen.deaths)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from effort import CAMPAIGN
-from gossip.gossip_world import GossipWorld, Links
+from gossip.gossip_simulator import GossipSimulator, Links
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(7_200 if CAMPAIGN else 600)]
 
@@ -14,8 +14,8 @@ KNOWN_S_MAX = 5.0
 BYTES_S_MAX = 10_000
 
 
-def cluster(seed: int, links: Links, count: int = NODES) -> GossipWorld:
-    world = GossipWorld(seed, count, links)
+def cluster(seed: int, links: Links, count: int = NODES) -> GossipSimulator:
+    world = GossipSimulator(seed, count, links)
     world.start()
     return world
 

@@ -6,17 +6,17 @@ import pytest
 
 from corgi.base.gossip import Kind, Packet, Rumour, Status
 from corgi.base.ids import NodeId
-from gossip.gossip_world import GossipWorld
+from gossip.gossip_simulator import GossipSimulator
 
 
-def cluster(count: int) -> GossipWorld:
-    world = GossipWorld(1, count)
+def cluster(count: int) -> GossipSimulator:
+    world = GossipSimulator(1, count)
     world.start()
     world.run(1.0)
     return world
 
 
-def status(world: GossipWorld, observer: int, node: int) -> Status:
+def status(world: GossipSimulator, observer: int, node: int) -> Status:
     return world.running()[NodeId(observer)].rows[NodeId(node)].status
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
-from typing import Any
+from typing import Any, NamedTuple
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
@@ -137,6 +137,14 @@ class Poll:
         return False
 
 
+class _Deadline(NamedTuple):
+    """An entry of the heap. ``serial`` breaks ties."""
+
+    until: float
+    serial: int
+    poll: Poll
+
+
 class Polls:
     """All pending polls of a node."""
 
@@ -148,7 +156,7 @@ class Polls:
         self.watchlists = Watchlists()
         self._by_client: dict[ClientSession, dict[Poll, None]] = {}
         self.by_partition: dict[tuple[TopicId, int], dict[Poll, None]] = {}
-        self._heap: list[tuple[float, int, Poll]] = []
+        self._heap: list[_Deadline] = []
         self._number = 0
         self._count = 0
 
@@ -187,10 +195,10 @@ class Polls:
         """End the wait of a poll at its deadline."""
         poll.deadline = None
         self._number += 1
-        heappush(self._heap, (deadline, self._number, poll))
+        heappush(self._heap, _Deadline(deadline, self._number, poll))
         self._schedule.on_work()
         if len(self._heap) > _HEAP_SLACK + 2 * self._count:
-            self._heap = [item for item in self._heap if not item[2].done]
+            self._heap = [item for item in self._heap if not item.poll.done]
             heapify(self._heap)
 
     def watch(self, poll: Poll) -> None:
@@ -232,17 +240,17 @@ class Polls:
     def advance(self, now: float) -> None:
         """Answer the polls whose deadline has passed."""
         heap = self._heap
-        while heap and (heap[0][0] <= now or heap[0][2].done):
-            poll = heappop(heap)[2]
+        while heap and (heap[0].until <= now or heap[0].poll.done):
+            poll = heappop(heap).poll
             if not poll.done:
                 poll.overdue = True
                 self._schedule.wake(poll)
 
     def next_deadline(self) -> float | None:
         heap = self._heap
-        while heap and heap[0][2].done:
+        while heap and heap[0].poll.done:
             heappop(heap)
-        return heap[0][0] if heap else None
+        return heap[0].until if heap else None
 
     def clients(self) -> list[ClientSession]:
         """Return the clients that have a waiting poll or a watchlist."""

@@ -7,7 +7,7 @@ import random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from trace_world import TraceWorld
+from traced_partition import TracedPartition
 
 from corgi.base import errors, offset_ranges
 from corgi.base.command import CommandKind
@@ -49,10 +49,10 @@ def test_every_checkpoint_that_changes_a_message_is_found(states: list[frozenset
             assert position in builder.segment.lookup(16, 0, [offset])
 
 
-def scattered_history(monkeypatch: pytest.MonkeyPatch) -> TraceWorld:
+def scattered_history(monkeypatch: pytest.MonkeyPatch) -> TracedPartition:
     """Return 2,000 messages that 400 settlements have settled in random order."""
     monkeypatch.setattr(index, "SEGMENT_POSTINGS", 100)
-    world = TraceWorld(2_000)
+    world = TracedPartition(2_000)
     offsets = random.Random(1).sample(range(2_000), 2_000)
     for first in range(0, 2_000, 5):
         world.settle(done=ranges_of(offsets[first : first + 5]), by=f"worker-{first}")
@@ -101,7 +101,7 @@ def test_history_that_is_deleted_during_a_trace_is_unknown(monkeypatch: pytest.M
 
 def test_a_long_search_continues_in_further_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "SCAN_BYTES_MAX", 1)
-    world = TraceWorld()
+    world = TracedPartition()
     for _ in range(150):
         world.publish(b"other", b"key-3")
     found, before, requests = [], -1, 0
@@ -116,7 +116,7 @@ def test_a_long_search_continues_in_further_requests(monkeypatch: pytest.MonkeyP
 def test_requests_queue_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "RUNNING_MAX", 2)
     monkeypatch.setattr(service, "WAITING_MAX", 3)
-    world = TraceWorld()
+    world = TracedPartition()
     world.restart()
     client = world.node.client()
     asked = [client.ask(TraceMessages(world.topic, 0, (Offset(offset),))) for offset in range(6)]
@@ -128,7 +128,7 @@ def test_requests_queue_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_key_of_a_queue_topic_is_found_without_a_scan() -> None:
-    world = TraceWorld(queues=True)
+    world = TracedPartition(queues=True)
     for number in range(100):
         world.publish(b"other", b"key-3" if number == 50 else b"another")
     world.node.turns()
@@ -140,7 +140,7 @@ def test_a_key_of_a_queue_topic_is_found_without_a_scan() -> None:
 
 def test_a_search_continues_when_the_filter_rejects_what_the_key_index_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "FOUND_MAX", 2)
-    world = TraceWorld(0, queues=True)
+    world = TracedPartition(0, queues=True)
     world.publish(b"key", b"key")
     world.node.wait(1)
     until_ms = world.now

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from trace_world import TraceWorld
+from traced_partition import TracedPartition
 
 from corgi.base import dead_letters, errors, levels
 from corgi.base.command import CommandKind, encode_append
@@ -19,11 +19,11 @@ from corgi.wire.trace_messages import RecordTrace, TraceMessages
 
 
 @pytest.fixture
-def world() -> TraceWorld:
-    return TraceWorld()
+def world() -> TracedPartition:
+    return TracedPartition()
 
 
-def test_attempts_and_their_outcome(world: TraceWorld) -> None:
+def test_attempts_and_their_outcome(world: TracedPartition) -> None:
     world.settle(tries=((3, world.now + 500, 1),), why=((3, "declined"),), by="w1")
     world.settle(done=((2, 4),), why=((3, "declined again"),), by="w2")
     world.settle(reopened=(3,), by="operator")
@@ -39,13 +39,15 @@ def test_attempts_and_their_outcome(world: TraceWorld) -> None:
     ("cause", "kind"),
     [(Cause.LIMITS, "expired"), (Cause.RETENTION, "expired"), (Cause.PURGE, "purged"), (Cause.RESET, "skipped")],
 )
-def test_a_settlement_by_the_broker_counts_only_for_open_messages(world: TraceWorld, cause: Cause, kind: str) -> None:
+def test_a_settlement_by_the_broker_counts_only_for_open_messages(
+    world: TracedPartition, cause: Cause, kind: str
+) -> None:
     world.settle(done=((1, 2),), by="worker")
     world.settle(done=((0, 3),), cause=cause)
     assert [world.kinds(offset) for offset in range(4)] == [[kind], ["done"], [kind], []]
 
 
-def test_an_expiry_is_not_claimed_for_a_message_that_deleted_history_may_have_settled(world: TraceWorld) -> None:
+def test_an_expiry_is_not_claimed_for_a_message_that_deleted_history_may_have_settled(world: TracedPartition) -> None:
     world.settle(done=((1, 2),), by="worker")
     world.settle(tries=((2, 0, 1),), by="worker")
     world.settle(done=((0, 3),), cause=Cause.LIMITS)
@@ -54,7 +56,7 @@ def test_an_expiry_is_not_claimed_for_a_message_that_deleted_history_may_have_se
     assert world.kinds(2) == ["unknown", "failed", "expired"]
 
 
-def test_history_is_incomplete_only_for_messages_that_are_older(world: TraceWorld) -> None:
+def test_history_is_incomplete_only_for_messages_that_are_older(world: TracedPartition) -> None:
     world.settle(done=((0, 1),))
     world.node.wait(5)
     world.settle(done=((1, 2),))
@@ -67,19 +69,19 @@ def test_history_is_incomplete_only_for_messages_that_are_older(world: TraceWorl
     assert (new.history_start_ms, len(new.events)) == (0, 1)
 
 
-def test_a_queue_group_that_started_later_skipped_the_message(world: TraceWorld) -> None:
+def test_a_queue_group_that_started_later_skipped_the_message(world: TracedPartition) -> None:
     world.settle(start=5, joined=(("worker", 1_000),))
     assert (world.kinds(4), world.kinds(5)) == (["skipped"], [])
 
 
-def test_a_commit_acknowledges_only_what_it_handled(world: TraceWorld) -> None:
+def test_a_commit_acknowledges_only_what_it_handled(world: TracedPartition) -> None:
     world.own()
     world.commit(5, CommitDetail(((3, 5),)), reset=True)
     world.commit(9, CommitDetail(((7, 9),)))
     assert [world.kinds(offset) for offset in (2, 3, 6, 7, 9)] == [["skipped"], ["done"], ["passed"], ["done"], []]
 
 
-def test_a_commit_without_detail_acknowledges_only_from_a_known_commit(world: TraceWorld) -> None:
+def test_a_commit_without_detail_acknowledges_only_from_a_known_commit(world: TracedPartition) -> None:
     world.own()
     world.commit(3, reset=True, beyond=True)  # as a Kafka client commits
     world.commit(6, reset=True, beyond=True)
@@ -87,7 +89,7 @@ def test_a_commit_without_detail_acknowledges_only_from_a_known_commit(world: Tr
     assert [world.kinds(offset) for offset in (2, 3, 5, 6)] == [["passed"], ["done"], ["done", "reopened"], []]
 
 
-def test_a_later_commit_gets_no_credit_after_history_is_deleted(world: TraceWorld) -> None:
+def test_a_later_commit_gets_no_credit_after_history_is_deleted(world: TracedPartition) -> None:
     world.own(member="early")
     world.commit(5)
     world.own(member="late", epoch=2)
@@ -99,7 +101,7 @@ def test_a_later_commit_gets_no_credit_after_history_is_deleted(world: TraceWorl
     assert world.kinds(10) == ["done"]
 
 
-def test_a_reset_skips_or_reopens(world: TraceWorld) -> None:
+def test_a_reset_skips_or_reopens(world: TracedPartition) -> None:
     world.own()
     world.commit(4, CommitDetail(((0, 4),)))
     world.own(member="", epoch=2)
@@ -108,7 +110,7 @@ def test_a_reset_skips_or_reopens(world: TraceWorld) -> None:
     assert [world.kinds(offset) for offset in (1, 3, 5)] == [["done"], ["done", "reopened", "skipped"], ["skipped"]]
 
 
-def test_a_commit_of_one_slice_says_nothing_about_the_others(world: TraceWorld) -> None:
+def test_a_commit_of_one_slice_says_nothing_about_the_others(world: TracedPartition) -> None:
     world.own(0)
     world.own(1)
     world.commit(10, CommitDetail(((0, 10),), slices=2), slice_=1)
@@ -118,7 +120,7 @@ def test_a_commit_of_one_slice_says_nothing_about_the_others(world: TraceWorld) 
     assert [world.kinds(offset) for offset in range(10)] == expected
 
 
-def test_results_and_dead_letters_belong_to_their_own_message(world: TraceWorld) -> None:
+def test_results_and_dead_letters_belong_to_their_own_message(world: TracedPartition) -> None:
     out, dead = (world.node.create(name, colocate_with="orders") for name in ("out", "orders.dead.g"))
     fields = (b"k", b"v", (), world.now)
     letter = dead_letters.letter(fields, dead_letters.Origin("orders", 0, 1), 3, "declined")
@@ -138,7 +140,7 @@ def test_results_and_dead_letters_belong_to_their_own_message(world: TraceWorld)
     assert [world.trace(offset, out).events[0].places[0][2] for offset in range(3)] == [2, 0, 2]
 
 
-def test_a_deleted_message_was_acknowledged_or_expired(world: TraceWorld) -> None:
+def test_a_deleted_message_was_acknowledged_or_expired(world: TracedPartition) -> None:
     world.own()
     world.commit(2, CommitDetail(((0, 2),)))
     world.delete_messages(before=5)
@@ -146,7 +148,7 @@ def test_a_deleted_message_was_acknowledged_or_expired(world: TraceWorld) -> Non
     assert (world.kinds(1), world.kinds(3)) == (["done"], ["expired"])
 
 
-def test_a_failure_report_counts_once_and_precedes_the_retry_that_overtook_it(world: TraceWorld) -> None:
+def test_a_failure_report_counts_once_and_precedes_the_retry_that_overtook_it(world: TracedPartition) -> None:
     world.own()
     world.commit(1, CommitDetail(((0, 1),)))
     world.node.wait(1)
@@ -155,7 +157,7 @@ def test_a_failure_report_counts_once_and_precedes_the_retry_that_overtook_it(wo
     assert world.kinds(0) == ["failed", "done"]
 
 
-def test_the_note_of_a_transaction_replaces_what_a_later_commit_left_open(world: TraceWorld) -> None:
+def test_the_note_of_a_transaction_replaces_what_a_later_commit_left_open(world: TracedPartition) -> None:
     world.own()
     world.commit(3, CommitDetail(((2, 3),)))
     detail = CommitDetail(((0, 2),), failures=(FailedAttempt(1, 3, "declined", DEAD),))
@@ -164,7 +166,7 @@ def test_the_note_of_a_transaction_replaces_what_a_later_commit_left_open(world:
 
 
 def test_nothing_new_is_written_below_level_3() -> None:
-    world = TraceWorld(level=levels.Level(2))
+    world = TracedPartition(level=levels.Level(2))
     refused = world.call(RecordTrace("id", "g", "m", world.topic, 0, (FailedAttempt(0, 1, "declined"),)))
     assert errors.BY_NUMBER[refused.error].code == "unsupported-version"
     for detail in (None, CommitDetail(((0, 2),))):
@@ -174,7 +176,7 @@ def test_nothing_new_is_written_below_level_3() -> None:
     assert world.history.entry(0).length == world.history.entry(1).length
 
 
-def test_a_long_trace_says_how_many_events_it_omits(world: TraceWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_trace_says_how_many_events_it_omits(world: TracedPartition, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeline, "EVENTS_MAX", 3)
     for attempt in range(1, 6):
         world.settle(tries=((0, 0, attempt),))
@@ -182,13 +184,13 @@ def test_a_long_trace_says_how_many_events_it_omits(world: TraceWorld, monkeypat
     assert (omitted.text, [event.attempt for event in attempts]) == ("unknown: 2 earlier events are omitted", [3, 4, 5])
 
 
-def test_a_reply_holds_only_as_many_messages_as_fit(world: TraceWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reply_holds_only_as_many_messages_as_fit(world: TracedPartition, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(assembly, "REPLY_BYTES_MAX", 25)
     reply = world.call(TraceMessages(world.topic, 0, tuple(map(Offset, range(10)))))
     assert [trace.offset for trace in reply.traces] == [0, 1]
 
 
-def test_a_node_without_the_partition_refers_to_the_leader(world: TraceWorld) -> None:
+def test_a_node_without_the_partition_refers_to_the_leader(world: TracedPartition) -> None:
     world.restart()
     client = world.node.client()
     correlation = client.ask(TraceMessages(world.topic, 0, (Offset(0),)))
@@ -198,7 +200,7 @@ def test_a_node_without_the_partition_refers_to_the_leader(world: TraceWorld) ->
     assert client.answer(correlation).error == errors.NOT_LEADER
 
 
-def test_a_reset_of_a_queue_group_skips_or_reopens(world: TraceWorld) -> None:
+def test_a_reset_of_a_queue_group_skips_or_reopens(world: TracedPartition) -> None:
     world.settle(done=((0, 1), (5, 6)), by="worker")
     world.settle(cause=Cause.RESET, reset=3)
     assert [world.kinds(offset) for offset in (0, 2, 5, 6)] == [["done"], ["skipped"], ["done", "reopened"], []]
@@ -208,7 +210,7 @@ def test_a_reset_of_a_queue_group_skips_or_reopens(world: TraceWorld) -> None:
 
 
 @pytest.mark.parametrize(("commit", "expected"), [(True, ["done"]), (False, ["aborted"])])
-def test_a_message_of_a_transaction(world: TraceWorld, commit: bool, expected: list[str]) -> None:
+def test_a_message_of_a_transaction(world: TracedPartition, commit: bool, expected: list[str]) -> None:
     batch = restamped(encode_batch([(b"k", b"v", (), world.now)]), 7, 0, 0, transactional=True)
     world.apply(CommandKind.TRANSACTION_OPEN, encode_transaction_open(7, 0, 1, [(world.topic, 0)]))
     world.apply(CommandKind.DATA, encode_append(world.topic, 0, batch))
@@ -220,7 +222,7 @@ def test_a_message_of_a_transaction(world: TraceWorld, commit: bool, expected: l
 
 
 @pytest.mark.parametrize(("reset", "expected"), [(False, ["done"]), (True, ["passed"])])
-def test_the_first_commit_of_an_older_sdk(world: TraceWorld, reset: bool, expected: list[str]) -> None:
+def test_the_first_commit_of_an_older_sdk(world: TracedPartition, reset: bool, expected: list[str]) -> None:
     world.own()
     world.commit(3, reset=reset)  # it sets reset if it started at the end or at a time
     assert world.kinds(1) == expected

@@ -120,7 +120,7 @@ class EarlyRelease(Service):
         if not fired:
             return b"", 0
         ended = encode_ended([id_ for id_, _ in fired], now_ms, cancelled=False)
-        named = [one for one in fired if is_named(one[0])]  # a name may have been used again
+        named = [(id_, offset) for id_, offset in fired if is_named(id_)]  # a name may have been used again
         guards = [guard_timers_at(named)] if named else WHOLE
         return encode_data([*batches.take(), (DELAY, int(group.id), ended)], guards), len(fired)
 
@@ -141,12 +141,14 @@ def _named(group: PaxosGroup, message: FireTimers) -> list[NamedTimer]:
 def _find(group: PaxosGroup, message: FireTimers) -> Steps[list[NamedTimer]]:
     """Return the timers that a request fires, in the order of their due times."""
     if message.id is not None:
-        return [one for one in _named(group, message) if one[1].offset < message.before]
+        return [(id_, timer) for id_, timer in _named(group, message) if timer.offset < message.before]
     frozen = group.machine.timers.by_id.freeze()
     found: list[NamedTimer] = []
     for key in frozen.in_order((message.topic,)):
-        if key is not None and (one := frozen.decode(key))[1].offset < message.before:
-            found.append(one)
+        if key is not None:
+            id_, timer = frozen.decode(key)
+            if timer.offset < message.before:
+                found.append((id_, timer))
         if len(found) >= FIRED_MAX:
             break
         yield TIMER_COST

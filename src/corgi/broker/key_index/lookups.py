@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import partial
 from heapq import heapify, heappop, heappush
 from itertools import count
+from typing import NamedTuple
 
 import msgspec
 
@@ -66,6 +67,14 @@ class _Lookup:
             self.task.wake()
 
 
+class _Deadline(NamedTuple):
+    """An entry of the heap. ``serial`` breaks ties."""
+
+    until: float
+    serial: int
+    lookup: _Lookup
+
+
 class _Watch:
     """The waiting requests of one partition, by the hash of their key."""
 
@@ -90,7 +99,7 @@ class KeyLookups(Service):
         self._count = 0
         self._unconfirmed: dict[GroupId, list[_Lookup]] = {}
         self._watches: dict[PartitionLog, _Watch] = {}
-        self._deadlines: list[tuple[float, int, _Lookup]] = []  # a heap; finished requests stay in it for a while
+        self._deadlines: list[_Deadline] = []  # a heap; finished requests stay in it for a while
         self._serials = count()
         self._last_batch: LastBatch = {}
         indexes.when_ticked.append(self._tick)
@@ -227,9 +236,9 @@ class KeyLookups(Service):
         for name in lookup.names:
             watch.by_hash.setdefault(name, {})[lookup] = None
         if len(self._deadlines) > 2 * self._count + WATCH_STEP:
-            self._deadlines = [entry for entry in self._deadlines if entry[2].task is not None]
+            self._deadlines = [entry for entry in self._deadlines if entry.lookup.task is not None]
             heapify(self._deadlines)
-        heappush(self._deadlines, (lookup.until, next(self._serials), lookup))
+        heappush(self._deadlines, _Deadline(lookup.until, next(self._serials), lookup))
 
     def _follow(self, watch: _Watch, group: GroupId, log: PartitionLog, position: Offset, task: Task) -> Steps[None]:
         """Wake the requests whose keys appear among the committed messages from ``position`` on."""
@@ -265,6 +274,6 @@ class KeyLookups(Service):
     def _tick(self, now: float) -> None:
         """Wake the requests whose wait ends before the next tick. They time its end themselves."""
         self._last_batch.clear()
-        while self._deadlines and self._deadlines[0][0] <= now + TICK_S:
-            if (task := heappop(self._deadlines)[2].task) is not None:
+        while self._deadlines and self._deadlines[0].until <= now + TICK_S:
+            if (task := heappop(self._deadlines).lookup.task) is not None:
                 task.wake()

@@ -13,7 +13,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.records import RecordFields
 from corgi.base.trace_records import FailedAttempt
-from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Verdict
+from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
 from corgi.client.core.lanes import Lanes
 from corgi.client.core.progress import Progress, Range
 from corgi.client.messages import Message
@@ -70,7 +70,7 @@ class Delivered(Message[V], Generic[V], gc=False):
             CorgiError: `invalid-argument` for an invalid delay, in which case the message stays unsettled, or
                 `not-delivered`.
         """
-        self.held.keeper.settle(self, Verdict(Action.RETRY, after))
+        self.held.keeper.settle(self, Decision(Action.RETRY, after))
 
     def postpone(self, delay: Duration) -> None:
         """Redeliver the message later, without using up an attempt. The later messages of its key wait for it.
@@ -82,7 +82,7 @@ class Delivered(Message[V], Generic[V], gc=False):
             CorgiError: `invalid-argument` for an invalid delay or a topic without queues, `unsupported-version` below
                 feature level 5, or `not-delivered`. The message then stays unsettled.
         """
-        self.held.keeper.settle(self, Verdict(Action.POSTPONE, delay))
+        self.held.keeper.settle(self, Decision(Action.POSTPONE, delay))
 
     def reject(self, reason: str = "") -> None:
         """Move the message to the dead-letter topic without further attempts.
@@ -93,7 +93,7 @@ class Delivered(Message[V], Generic[V], gc=False):
         Raises:
             CorgiError: `not-delivered` if the message is already settled or its lease has ended.
         """
-        self.held.keeper.settle(self, Verdict(Action.REJECT, reason=reason))
+        self.held.keeper.settle(self, Decision(Action.REJECT, reason=reason))
 
     def extend(self, by: Duration | None = None) -> None:
         """Restart the handler timeout. This has no effect without `handler_timeout`.
@@ -177,7 +177,7 @@ def settle_block(message: Delivered[Any], error: BaseException | None) -> bool:
             message.ack()
         return False
     if isinstance(error, Exception):
-        message.held.keeper.settle(message, Verdict(Action.FAIL, error=error))
+        message.held.keeper.settle(message, Decision(Action.FAIL, error=error))
         return True
     return False
 
@@ -213,7 +213,7 @@ def cannot_postpone() -> CorgiError:
 class Settler(Protocol):
     """Receives the application's calls on a message. Every method raises "not-delivered" after the lease has ended."""
 
-    def settle(self, message: Delivered[Any], verdict: Verdict) -> None: ...
+    def settle(self, message: Delivered[Any], verdict: Decision) -> None: ...
 
     def extend(self, message: Delivered[Any], by: Duration | None) -> None: ...
 
@@ -348,7 +348,7 @@ class _Unassigned:
     def __init__(self, *, at_most_once: bool) -> None:
         self.at_most_once = at_most_once
 
-    def settle(self, message: Delivered[Any], verdict: Verdict) -> None:
+    def settle(self, message: Delivered[Any], verdict: Decision) -> None:
         if verdict.action is Action.FAIL and (self.at_most_once or message.verdict is not None):
             logger.warning("%s failed after this consumer lost its partition: %s", location(message), verdict.error)
         elif verdict is not ACKNOWLEDGE or not self.at_most_once:

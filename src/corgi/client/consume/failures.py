@@ -25,7 +25,7 @@ from corgi.client.consume.delivered import Delivered, Result, cannot_postpone, l
 from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy, error_text, retry_request
 from corgi.client.consume.source import Leases
 from corgi.client.consume.tracebacks import Reason, traceback_in, traceback_of
-from corgi.client.consume.verdicts import Action, Verdict
+from corgi.client.consume.verdicts import Action, Decision
 from corgi.client.core.backoff import Backoff
 from corgi.client.trace.attempts import FailureReporter, final_failure
 from corgi.client.transport.shell import Shell
@@ -87,7 +87,7 @@ class FailureHandler:
                 return
         self.redeliver(leases, message, delay_s, reason)
 
-    def failure_for(self, verdict: Verdict, delay_max_s: float) -> Exception:
+    def failure_for(self, verdict: Decision, delay_max_s: float) -> Exception:
         """Validate a verdict that ends an attempt without success, and return the exception for ``fail``.
 
         Any thread may call this. ``delay_max_s`` is the longest delay of a retry.

@@ -15,7 +15,7 @@ from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.options import ConsumeOptions, consume_options
 from corgi.client.consume.partitions.iteration import GroupIteration
 from corgi.client.consume.retry_policy import RetryPolicy
-from corgi.client.consume.verdicts import Action, Verdict
+from corgi.client.consume.verdicts import Action, Decision
 from corgi.client.messages import Message
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
@@ -75,7 +75,7 @@ class Batch(list[Delivered[V]], Generic[V]):
             return False
         for message in self:
             if message.verdict is None and message.offset in message.held.progress.open:
-                message.held.keeper.settle(message, Verdict(Action.FAIL, error=error))
+                message.held.keeper.settle(message, Decision(Action.FAIL, error=error))
         return True
 
 

@@ -23,7 +23,7 @@ from corgi.client.consume.retry_policy import (
     RetryPolicy,
     error_text,
 )
-from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Verdict
+from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
 from corgi.client.publish.publishing import Key, as_bytes
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
@@ -82,7 +82,7 @@ class QueueReader(Generic[V]):
                     if self._decode is not None:
                         message.value = decoded_value(self._decode, message)
                 except Rejected as error:
-                    self._settler.settle(message, Verdict(Action.FAIL, error=error))
+                    self._settler.settle(message, Decision(Action.FAIL, error=error))
                     continue
                 self._last = message
                 return message
@@ -152,7 +152,7 @@ class _ReaderSettler:
     def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
         """Do nothing: the application can ask ``Delivered.cancelled``."""
 
-    def settle(self, message: Delivered[Any], verdict: Verdict) -> None:
+    def settle(self, message: Delivered[Any], verdict: Decision) -> None:
         if verdict.error is not None and message.verdict is not None:
             logger.warning("%s raised after it was settled: %s", location(message), error_text(verdict.error))
             return

@@ -13,7 +13,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.delivered import message_fields, not_delivered
 from corgi.client.consume.retry_policy import reason_text
-from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Verdict
+from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Decision
 from corgi.client.messages import Message
 
 V = TypeVar("V")
@@ -161,7 +161,7 @@ class Received(Message[V], Generic[V]):
         Raises:
             CorgiError: `invalid-argument` for an invalid delay, or `not-delivered` if the message is already settled.
         """
-        return self._settle(Verdict(Action.RETRY, after, reason_text(reason or "")))
+        return self._settle(Decision(Action.RETRY, after, reason_text(reason or "")))
 
     def postpone(self, delay: Duration) -> Settlement:
         """Redeliver the message later, without counting an attempt. The later messages of its key wait.
@@ -173,7 +173,7 @@ class Received(Message[V], Generic[V]):
             CorgiError: `invalid-argument` for an invalid delay or after `mq.leases.extend`, `not-delivered` if the
                 message is already settled, or `unsupported-version` below feature level 5.
         """
-        return self._settle(Verdict(Action.POSTPONE, delay))
+        return self._settle(Decision(Action.POSTPONE, delay))
 
     def reject(self, reason: str | BaseException = "") -> Settlement:
         """Move the message to the dead-letter topic without further attempts.
@@ -184,7 +184,7 @@ class Received(Message[V], Generic[V]):
         Raises:
             CorgiError: `not-delivered` if the message is already settled.
         """
-        return self._settle(Verdict(Action.REJECT, reason=reason_text(reason or "rejected")))
+        return self._settle(Decision(Action.REJECT, reason=reason_text(reason or "rejected")))
 
     def release(self) -> Settlement:
         """Return the message for immediate redelivery, without counting an attempt.
@@ -231,7 +231,7 @@ class Received(Message[V], Generic[V]):
     ) -> bool:
         return self.__exit__(kind, error, trace)
 
-    def _settle(self, verdict: Verdict) -> Settlement:
+    def _settle(self, verdict: Decision) -> Settlement:
         settlement: Settlement = self._held().settle(verdict)
         return settlement
 

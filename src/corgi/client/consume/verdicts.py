@@ -1,6 +1,6 @@
-"""What an application has decided about a job. Every public method that settles a message passes a ``Verdict``.
+"""What an application has decided about a job. Every public method that settles a message passes a ``Decision``.
 
-A verdict holds the application's arguments as they were given. ``FailureHandler.failure_for`` validates them.
+A decision holds the application's arguments as they were given. ``FailureHandler.failure_for`` validates them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Action(Enum):
     FAIL = auto()  # the ``with`` block of the message has raised an exception
 
 
-class Verdict(NamedTuple):
+class Decision(NamedTuple):
     """An action with its arguments.
 
     Attributes:
@@ -35,6 +35,6 @@ class Verdict(NamedTuple):
     error: Exception | None = None
 
 
-# The verdicts without arguments. Compare them by identity.
-ACKNOWLEDGE: Final = Verdict(Action.ACKNOWLEDGE)
-RELEASE: Final = Verdict(Action.RELEASE)
+# The decisions without arguments. Compare them by identity.
+ACKNOWLEDGE: Final = Decision(Action.ACKNOWLEDGE)
+RELEASE: Final = Decision(Action.RELEASE)

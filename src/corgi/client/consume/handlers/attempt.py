@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.delivered import Delivered, not_delivered
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Verdict
+from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
 
 ACKNOWLEDGED: Final = "acknowledged"
 SETTLED: Final = "settled"  # replaces the verdict once the runner has read it
@@ -81,7 +81,7 @@ class Attempt:
         """Drop the event loop, which may lead back to a copy. The garbage collector does not traverse messages."""
         self._loop = None
 
-    def settle(self, message: Delivered[Any], verdict: Verdict) -> None:
+    def settle(self, message: Delivered[Any], verdict: Decision) -> None:
         if verdict is ACKNOWLEDGE:
             if not self._at_most_once:
                 self._check(message)

@@ -44,7 +44,7 @@ from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.retry_policy import error_text
 from corgi.client.consume.source import AttemptWithdrawn, SourceStatistics
 from corgi.client.consume.store import NOT_BEGUN, HandlerFailedError, LocalUnit, Store, StoreTroubleError
-from corgi.client.consume.verdicts import Verdict
+from corgi.client.consume.verdicts import Decision
 from corgi.client.core.subscriber import Start
 from corgi.client.trace.context import follow_trace
 from corgi.client.transport.requests import ask_for
@@ -81,7 +81,7 @@ class _BatchSettler:
     def extend(self, message: Delivered[Any], by: Duration | None) -> None:
         self._first.extend(by)
 
-    def settle(self, message: Delivered[Any], verdict: Verdict) -> None:
+    def settle(self, message: Delivered[Any], verdict: Decision) -> None:
         raise CorgiError(
             "invalid-argument",
             "a message in a database transaction is acknowledged when the transaction commits",

@@ -30,7 +30,7 @@ from corgi.client.consume.leases.queue_source import QueueSource
 from corgi.client.consume.options import check_queues
 from corgi.client.consume.received import Received, Settlement
 from corgi.client.consume.retry_policy import Rejected, RetryRequested, reason_text
-from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Verdict
+from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Decision
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
@@ -76,7 +76,7 @@ class Lease:
             self._start = self.pump.start(self.message)
         return self._start
 
-    def settle(self, verdict: Verdict) -> Settlement:
+    def settle(self, verdict: Decision) -> Settlement:
         """Validate the verdict in the caller's thread, and pass it to the event loop."""
         failure = None
         if verdict is not ACKNOWLEDGE and verdict is not RELEASE:
@@ -87,13 +87,13 @@ class Lease:
             raise not_delivered(self.message)
         return self.pump.submit(partial(self._settle, verdict, failure))
 
-    def _failure_for(self, verdict: Verdict) -> Exception:
+    def _failure_for(self, verdict: Decision) -> Exception:
         if verdict.action is Action.POSTPONE and self.message.handed_over:
             text = "a message cannot be postponed after its lease was extended, or settled by its receipt"
             raise CorgiError("invalid-argument", text, hint="use retry(), which counts an attempt")
         return self.pump.failure_for(verdict, DELAY_MS_MAX / 1000)
 
-    def _settle(self, verdict: Verdict, failure: Exception | None, settlement: Settlement) -> None:
+    def _settle(self, verdict: Decision, failure: Exception | None, settlement: Settlement) -> None:
         if self.message.handed_over:
             after = failure.after_s if isinstance(failure, RetryRequested) else 0
             action = cast("Any", _RECEIPT_ACTIONS[verdict.action])
@@ -237,7 +237,7 @@ class Pump:
             self.notify()
 
     def settle(
-        self, message: QueueMessage, verdict: Verdict, failure: Exception | None, settlement: Settlement
+        self, message: QueueMessage, verdict: Decision, failure: Exception | None, settlement: Settlement
     ) -> None:
         source = self._source
         self._unsettled.pop(id(message), None)

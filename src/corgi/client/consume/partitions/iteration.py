@@ -39,7 +39,7 @@ from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.partitions.streams import OPEN_MAX
 from corgi.client.consume.retry_policy import Rejected, RetryRequested, error_text
-from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Verdict
+from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
 from corgi.client.transport.shell import Shell
 
 logger = logging.getLogger("corgi.client")
@@ -172,7 +172,7 @@ class GroupIteration:
 
     # UnitSettler
 
-    def settle(self, message: Delivered[Any], verdict: Verdict) -> None:
+    def settle(self, message: Delivered[Any], verdict: Decision) -> None:
         if verdict is not ACKNOWLEDGE:
             self._settle_unsuccessful(message, verdict)
             return
@@ -218,7 +218,7 @@ class GroupIteration:
 
     # Internals
 
-    def _settle_unsuccessful(self, message: Delivered[Any], verdict: Verdict) -> None:
+    def _settle_unsuccessful(self, message: Delivered[Any], verdict: Decision) -> None:
         if verdict.action is Action.POSTPONE:
             raise cannot_postpone()
         if verdict.action is not Action.FAIL:

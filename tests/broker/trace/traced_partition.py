@@ -17,7 +17,7 @@ from corgi.wire.trace_messages import TraceInfo, TraceMessages
 from one_node import OneNode
 
 
-class TraceWorld:
+class TracedPartition:
     def __init__(self, messages: int = 10, level: levels.Level = levels.NEWEST, *, queues: bool = False) -> None:
         self.node = OneNode()
         for group in self.node.groups:

@@ -49,7 +49,7 @@ class Machine:
     sent: Counter[int] = field(default_factory=Counter)  # bytes sent in each second
 
 
-class GossipWorld:
+class GossipSimulator:
     """A cluster in which no members are neighbours. Links do not signal a death, so only silence reveals it."""
 
     def __init__(self, seed: int, count: int, links: Links | None = None) -> None:
