@@ -481,7 +481,7 @@ class ConsumerApi(Publisher):
 
         When the handler ends, a message on which it has called `ack()`, `retry()` or `reject()` is settled that way.
         The others are acknowledged if it returns, and fail if it raises. A list can have several messages of a key,
-        in order. Those that follow a failed one are delivered again, and lose no attempt.
+        in order. Those that follow a failed one are delivered again, and lose no attempt. A rejection repeats none.
 
         Args:
             handler: A coroutine function or a plain function that takes a list of messages.

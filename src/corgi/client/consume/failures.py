@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from math import inf
 from typing import Any, cast
 
 from corgi.base import levels
 from corgi.base.dead_letters import fits
 from corgi.base.errors import CorgiError
+from corgi.base.formatting import plural
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.records import RecordFields
 from corgi.client.arguments import Duration, seconds
@@ -66,26 +67,47 @@ class FailureHandler:
         self._warned_at = -inf
         self._closing = False
 
-    def fail(self, leases: Leases, message: Delivered[Any], error: BaseException, reason: str = "") -> None:
-        """Retry or dead-letter a message after a failed attempt. ``reason`` replaces the text of ``error``."""
+    def fail(
+        self,
+        leases: Leases,
+        message: Delivered[Any],
+        error: BaseException,
+        reason: str = "",
+        *,
+        logged: bool = False,
+        after_dead_letter: Callable[[], None] | None = None,
+    ) -> None:
+        """Retry or dead-letter a message after a failed attempt. ``reason`` replaces the text of ``error``.
+
+        ``logged``: the traceback is in the log already. ``after_dead_letter`` is called once a message that gets no
+        further attempt has left this consumer.
+        """
         if isinstance(error, Postponed) and self.postpone_at_leader is not None:
             self.postpone_at_leader(message, error.delay_s)
             return
         delay_s = self.policy.decide(message.attempt, error)
         reason = reason or error_text(error)
-        if error.__traceback__ is not None:
+        if error.__traceback__ is not None and not logged:
             self._log_exception(message, error, last=delay_s is None)
         if delay_s is None:
             reason = Reason.of(reason, traceback_in(reason) or traceback_of(error))
-            self._start_move(leases, message, *self._writer.dead_letter(message, reason), reason, None)
+            topic, fields = self._writer.dead_letter(message, reason)
+            _ = self._track(self._move(leases, message, topic, fields, reason, None, after_dead_letter))
             return
         if self._retry_topic:
             topic, fields = self._writer.retry_record(message, reason, delay_s)
             if fits(fields, BATCH_BYTES_MAX):  # a larger message is retried in place
                 self.retried += 1
-                self._start_move(leases, message, topic, fields, reason, delay_s)
+                _ = self._track(self._move(leases, message, topic, fields, reason, delay_s))
                 return
         self.redeliver(leases, message, delay_s, reason)
+
+    def log_batch_exception(self, messages: Sequence[Delivered[Any]], error: BaseException) -> None:
+        """Log one traceback for all the messages that an exception has failed. See ``_log_exception``."""
+        is_notable = any(message.attempt == 1 or not self.policy.allows(message.attempt + 1) for message in messages)
+        level = logging.ERROR if is_notable else logging.INFO
+        text = "the handler of a batch raised an exception, which fails %s, starting with %s"
+        logger.log(level, text, plural(len(messages), "message"), location(messages[0]), exc_info=error)
 
     def failure_for(self, verdict: Decision, delay_max_s: float) -> Exception:
         """Validate a verdict that ends an attempt without success, and return the exception for ``fail``.
@@ -157,9 +179,12 @@ class FailureHandler:
     async def close(self) -> None:
         """Finish the copies that are being written. The messages of all others are redelivered."""
         self._closing = True
+        deadline = self._shell.loop.time() + CLOSE_S
         try:
-            if writing := [task for task, backing_off in self._moves.items() if not backing_off]:
-                await asyncio.wait(writing, timeout=CLOSE_S)
+            while writing := [task for task, backing_off in self._moves.items() if not backing_off]:
+                _, pending = await asyncio.wait(writing, timeout=deadline - self._shell.loop.time())
+                if pending:
+                    break
         finally:
             for task in self._moves:
                 task.cancel()
@@ -182,17 +207,6 @@ class FailureHandler:
         text = "the handler of %s raised an exception in attempt %d of %d"
         logger.log(level, text, location(message), message.attempt, self.policy.attempts, exc_info=error)
 
-    def _start_move(
-        self,
-        leases: Leases,
-        message: Delivered[Any],
-        topic: str,
-        fields: RecordFields,
-        reason: str,
-        delay_s: float | None,
-    ) -> None:
-        _ = self._track(self._move(leases, message, topic, fields, reason, delay_s))
-
     def _track(self, write: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._shell.loop.create_task(write)
         self._moves[task] = False
@@ -207,8 +221,12 @@ class FailureHandler:
         fields: RecordFields,
         reason: str,
         delay_s: float | None,
+        then: Callable[[], None] | None = None,
     ) -> None:
-        """Store the copy and acknowledge the message. ``delay_s`` is None for a dead letter."""
+        """Store the copy and acknowledge the message. ``delay_s`` is None for a dead letter.
+
+        ``then`` is called unless the message remains unsettled in this consumer, which is closing.
+        """
         backoff = Backoff(*WRITE_BACKOFF_S, self._shell.chance)
         failure, published = final_failure(message.offset, message.attempt, reason, delay_s), False
         at_leader = self.reject_at_leader if delay_s is None else None
@@ -219,7 +237,7 @@ class FailureHandler:
                     if not published:
                         result = await self._writer.place(message, topic, fields)
                         if not leases.holds(message):
-                            return
+                            break
                         if leases.stores_results and self._can_be_atomic(message, result):
                             results.append(result)
                         else:
@@ -233,7 +251,9 @@ class FailureHandler:
             else:
                 self.dead += delay_s is None
                 logger.warning("%s, attempt %d: %s; moved to %s", location(message), message.attempt, reason, topic)
-                return
+                break
+        if then is not None:
+            then()
 
     def _can_be_atomic(self, message: Delivered[Any], result: Result) -> bool:
         source = self._shell.core.routing.topics.get(message.topic)

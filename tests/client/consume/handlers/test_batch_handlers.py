@@ -113,9 +113,62 @@ async def test_a_key_continues_after_its_rejected_message(mq, name, queues):
                 message.reject("invalid")
 
     await fill(mq, name, "aaab", queues=queues)
-    calls, _ = await calls_of(mq, name, handler, 5)
-    assert calls == [[(0, 1), (1, 1), (2, 1), (3, 1)], [(2, 1)]]
+    calls, _ = await calls_of(mq, name, handler, 4)
+    assert calls == [[(0, 1), (1, 1), (2, 1), (3, 1)]]
     assert await dead_values(mq, name) == [1]
+
+
+@both_kinds
+@pytest.mark.virtual_cluster(nodes=3)
+@pytest.mark.parametrize("then", ["stop", "failover"])
+async def test_rejections_repeat_no_later_message_of_their_key(mq, name, queues, virtual_cluster, then):
+    seen = []
+    stop = asyncio.Event()
+
+    async def handler(messages):
+        for message in messages:
+            seen.append(message.offset)
+            if message.offset % 3 == 0:
+                message.reject("invalid")
+        if then == "stop":
+            stop.set()
+        else:
+            virtual_cluster.nodes.kill(leader)
+            asyncio.get_running_loop().call_later(30, stop.set)
+
+    await fill(mq, name, "a" * 9, queues=queues)
+    leader = (await mq.topics.describe(name)).partitions[0].leader
+    await mq.run_batches(handler, name, group="g", start="earliest", stop=stop, batch_wait="1s")
+    assert seen == list(range(9))
+    assert await dead_values(mq, name) == [0, 3, 6]
+    await mq.publish(name, b"9", key="a")
+    assert (await calls_of(mq, name, succeed, 1))[0] == [[(9, 1)]]
+
+
+@both_kinds
+async def test_a_retry_after_a_rejection_still_holds_back_its_key(mq, name, queues):
+    async def handler(messages):
+        if len(messages) == 4:
+            messages[0].reject()
+            messages[2].retry()
+
+    await fill(mq, name, "aaaa", queues=queues)
+    calls, _ = await calls_of(mq, name, handler, 6)
+    assert calls[1:] == [[(2, 2)], [(3, 1)]]
+
+
+@both_kinds
+async def test_one_exception_logs_one_traceback(mq, name, queues, caplog):
+    async def handler(messages):
+        if messages[0].attempt == 1:
+            raise ValueError
+
+    await fill(mq, name, "abcde", queues=queues)
+    with caplog.at_level("INFO", "corgi.client"):
+        await calls_of(mq, name, handler, 10, batch_wait="1s")
+    [record] = [record for record in caplog.records if record.exc_info]
+    assert record.levelname == "ERROR"
+    assert "5 messages" in record.message
 
 
 @both_kinds

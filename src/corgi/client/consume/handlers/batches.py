@@ -4,20 +4,23 @@ Messages stay in their source while a batch fills, so draining and revocation tr
 A batch in which nothing fails is settled without a function call for each message.
 
 Invariant: no message is acknowledged before the earlier ones of its lane are settled. Those that follow a failed
-message are put back, whatever their own outcome, and lose no attempt.
+message are put back, whatever their own outcome, and lose no attempt. A rejection is final, so those that follow it
+keep their outcomes, which are applied once its dead letter is stored.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Container, Hashable, Sequence
+from dataclasses import dataclass
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
+from corgi.client.consume.retry_policy import Rejected, reason_text
 from corgi.client.consume.source import BatchSource
 from corgi.client.trace.context import follow_trace
 from corgi.client.transport.shell import Shell
@@ -25,6 +28,7 @@ from corgi.client.transport.shell import Shell
 V = TypeVar("V")
 BatchHandler = Callable[[list[Delivered[V]]], object]
 BlockingBatchHandler = Callable[[list[BlockingDelivered[V]]], object]
+_WITHHELD: Final = "withheld"  # the verdict of a message that follows one which failed before the call
 
 
 class BatchLimits(NamedTuple):
@@ -32,6 +36,22 @@ class BatchLimits(NamedTuple):
 
     size: int
     wait_s: float
+
+
+class _Outcome(NamedTuple):
+    """A message of the source, and the ``verdict`` that the handler has left on its copy."""
+
+    message: Delivered[Any]
+    verdict: Any
+
+
+@dataclass(slots=True)
+class _Raised:
+    """The exception of a handler. ``interrupted``: the runner caused it. ``reason`` is set when it is logged."""
+
+    error: BaseException
+    interrupted: bool
+    reason: str = ""
 
 
 class BatchRunner(HandlerRunner):
@@ -138,7 +158,11 @@ class BatchRunner(HandlerRunner):
         if error is None and not [copy for copy in copies if copy.verdict is not None]:
             self._acknowledge(messages)
         else:
-            self._settle_each(messages, copies, error, interrupted=attempt.revoked or self._is_cancelled())
+            outcomes = [_Outcome(message, copy.verdict) for message, copy in zip(messages, copies, strict=True)]
+            for copy in copies:
+                copy.verdict = SETTLED  # see ``HandlerRunner._attempt``
+            interrupted = attempt.revoked or self._is_cancelled()
+            self._settle_each(outcomes, None if error is None else _Raised(error, interrupted))
         self.notify()  # successors may be ready
 
     def _screen(self, messages: Sequence[Delivered[Any]], copies: list[Delivered[Any]]) -> list[Delivered[Any]]:
@@ -149,6 +173,7 @@ class BatchRunner(HandlerRunner):
             if message._suspect and not self._source.holds(message):
                 continue  # its start was refused
             if failed and self._source.lane_of(message) in failed:
+                copy.verdict = _WITHHELD
                 continue
             if self._monitor.attempts:
                 copy.verdict = self._remembered_verdict(message)
@@ -164,34 +189,63 @@ class BatchRunner(HandlerRunner):
                 failed.add(self._source.lane_of(message))
         return jobs
 
-    def _settle_each(
-        self,
-        messages: Sequence[Delivered[Any]],
-        copies: Sequence[Delivered[Any]],
-        error: BaseException | None,
-        *,
-        interrupted: bool,
-    ) -> None:
-        """Apply each message's own verdict. For those without one, the handler's ``error`` decides."""
+    def _settle_each(self, outcomes: Sequence[_Outcome], raised: _Raised | None) -> None:
+        """Apply each message's own verdict. For those without one, the handler's exception decides."""
         source = self._source
         acknowledged = []
-        failures: list[tuple[Delivered[Any], Any]] = []
+        failures: list[_Outcome] = []
         stopped: set[Hashable] = set()
-        for message, copy in zip(messages, copies, strict=True):
-            verdict, copy.verdict = copy.verdict, SETTLED  # see ``HandlerRunner._attempt``
-            if stopped and source.lane_of(message) in stopped:
+        after_rejection: dict[Hashable, list[_Outcome]] = {}
+        for outcome in outcomes:
+            message, verdict = outcome
+            lane = source.lane_of(message)
+            if lane in stopped or verdict is _WITHHELD:
                 source.put_back(message)
-            elif verdict is ACKNOWLEDGED or (verdict is None and error is None):
+            elif lane in after_rejection:
+                after_rejection[lane].append(outcome)
+            elif verdict is ACKNOWLEDGED or (verdict is None and raised is None):
                 acknowledged.append(message)
-            else:
-                stopped.add(source.lane_of(message))
-                if (verdict is None and interrupted) or message.cancelled:
-                    source.put_back(message)
+            elif isinstance(verdict, Rejected):
+                if message.cancelled:  # the leader has settled it without a dead letter
+                    acknowledged.append(message)
                 else:
-                    failures.append((message, error if verdict is None else verdict))
+                    after_rejection[lane] = []
+                    failures.append(outcome)
+            elif message.cancelled or (verdict is None and raised is not None and raised.interrupted):
+                stopped.add(lane)
+                source.put_back(message)
+            else:
+                stopped.add(lane)
+                failures.append(outcome)
         self._acknowledge(acknowledged)
-        for message, failure in failures:
-            self._fail(message, failure)
+        for message, verdict in failures:
+            if later := after_rejection.get(source.lane_of(message)):
+                self._reject_before(message, verdict, later, raised)
+            elif verdict is not None:
+                self._fail(message, verdict)
+        if raised is not None:
+            self._fail_together([message for message, verdict in failures if verdict is None], raised)
+
+    def _reject_before(
+        self, message: Delivered[Any], rejection: Rejected, later: Sequence[_Outcome], raised: _Raised | None
+    ) -> None:
+        """Dead-letter a message, and then settle the later ones of its lane."""
+
+        def settle_later() -> None:
+            self._settle_each(later, raised)
+            self.notify()
+
+        self._failed += 1
+        self._failures.fail(self._source, message, rejection, after_dead_letter=settle_later)
+
+    def _fail_together(self, messages: Sequence[Delivered[Any]], raised: _Raised) -> None:
+        self._failed += len(messages)
+        held = list(filter(self._source.holds, messages))
+        if held and not raised.reason:
+            raised.reason = reason_text(raised.error)
+            self._failures.log_batch_exception(held, raised.error)
+        for message in held:
+            self._failures.fail(self._source, message, raised.error, raised.reason, logged=True)
 
     def _acknowledge(self, messages: Sequence[Delivered[Any]]) -> None:
         self._handled += len(messages)

@@ -172,13 +172,13 @@ class PartitionSource:
 
     async def close(self) -> None:
         self._closing = True
-        for unit in list(self._member.units.values()):
-            self.drained(unit)
-        for timer in self._retries.values():
-            timer.cancel()
         try:
-            await self._failures.close()
+            await self._failures.close()  # first, because messages in the lanes can wait for a dead letter
         finally:
+            for unit in list(self._member.units.values()):
+                self.drained(unit)
+            for timer in self._retries.values():
+                timer.cancel()
             await self._member.close()
 
     # MemberListener
