@@ -280,6 +280,20 @@ async def write_level_6(mq, prefix):
     await eventually(is_uploaded)
     await _write_handover(mq, prefix)
     await _write_settlements(mq, prefix)
+    await _write_split_timer(mq, prefix)
+
+
+async def _write_split_timer(mq, prefix):
+    from corgi.base.records import encode_batch
+    from corgi.client.transport.requests import ask_for, route_of
+    from corgi.wire.messages import Produce, ProduceReply
+
+    await mq.topics.create(f"{prefix}-split", partitions=1, queues=True, delays=True)
+    route = await route_of(mq._shell, f"{prefix}-split")
+    headers = [("corgi-deliver-at", b"4102444800000")]
+    batch = encode_batch([(b"key", value, headers, 1) for value in (b"first", b"second")])
+    request = Produce(2, 10_000, ((route.topic, 0, len(batch)),))
+    await ask_for(mq._shell, request, ProduceReply, group=route.groups[0], payload=(batch,))
 
 
 async def _write_settlements(mq, prefix):
@@ -363,6 +377,8 @@ async def check_level_6(mq, prefix):
 
     await _check_handover(mq, prefix)
     await _check_settlements(mq, prefix)
+    delayed = await mq.jobs.list(f"{prefix}-split", group=GROUP, state="delayed")
+    assert [job.message.value for job in delayed.items] == [b"first", b"second"]
     assert await values_by_key(mq, f"{prefix}-tiered") == {"": BLOCKS}
     reports = await verify_store(mq._shell, checksums=True, progress=lambda *_: None)
     assert {(one.standing, one.bad) for one in reports.values() if one.remote_bytes} == {("owned", ())}

@@ -43,6 +43,8 @@ from corgi.base.records import OpenBatch
 from corgi.state.group_state import GroupState
 from corgi.state.index import Change, Cleaned, Entry, PartitionLog, chunk_change
 from corgi.state.partition_transactions import PartitionTransactions
+from corgi.state.timer_parts import part_ids
+from corgi.state.timers import message_count
 
 KEY_OVERHEAD_BYTES = 180  # per key in a dictionary: the bytes object, the offset, and the table entry
 SHARDS = 128  # dictionaries, so that resizing or freeing one takes under a millisecond
@@ -279,6 +281,10 @@ class NewestOffsets:
         """Return the key's newest offset, or -1 if the key was not seen."""
         return self._shards[hash(key) % SHARDS].get(key, -1)
 
+    def has_parts(self, _record: DecodedRecord) -> bool:
+        """Return whether a superseded record is still needed under other keys."""
+        return False
+
     def add(self, batch: Buffer, base_offset: Offset, transactions: PartitionTransactions | None = None) -> int:
         """Add the committed records of a batch, and return their number. Batches must be added in offset order."""
         found = _opened(batch) if _kind(batch, base_offset, transactions) is _Kind.RECORDS else None
@@ -319,6 +325,11 @@ class PendingTimers(NewestOffsets):
         timer = self._state.timers.by_id.get(key)
         return _BEYOND_ALL_OFFSETS if timer is None else timer.offset
 
+    def has_parts(self, record: DecodedRecord) -> bool:
+        if record.value is None or (count := message_count(record.value)) < 2:
+            return False
+        return any(map(self._state.timers.by_id.__contains__, part_ids(record.key or b"", count)))
+
 
 class Survivors(NamedTuple):
     """The result of compacting a batch: the batch itself, a smaller one, or None."""
@@ -356,7 +367,7 @@ def survivors(
     for record in records:
         key, offset = record.key, record.offset + shift
         keep = key is None or (newest.get(key) <= offset and (record.value is not None or offset >= kept_from))
-        kept.append(keep)
+        kept.append(keep or newest.has_parts(record))
         if keep and key is not None and record.value is None:
             tombstones = not after_opaque
     dropped = kept.count(False)

@@ -26,7 +26,19 @@ from corgi.state.timer_table import TimerTable
 # undo log of the current command.
 _PROCESS_LOCAL = frozenset(
     {"_moved", "_opened", "_topic_changes", "_undo", "_watches"}
-    | {"added", "before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
+    | {
+        "added",
+        "before_change",
+        "changed",
+        "dropped",
+        "why_ended",
+        "moved",
+        "renewed",
+        "unsplit",
+        "stored",
+        "timeline",
+        "work",
+    }
     | {"_longest", "append_time_topics", "remote_end", "tiered_topics", "time_bounds"}
     | {"_families", "eventful", "partitions_by_group", "was_change"}
 )

@@ -239,6 +239,8 @@ def _feature_level(state: GroupState, body: Buffer) -> Verdict:
         return MALFORMED, "a feature level does not decode"
     if state.level < levels.COMPACTED_TRANSACTIONS <= wanted.level:
         restart_incomplete(state)
+    if state.level < levels.SPLIT_TIMERS <= wanted.level:
+        state.timers.ask_for_split()
     state.level = max(state.level, Level(wanted.level))
     return _DONE
 
@@ -263,7 +265,7 @@ def _open(state: GroupState, body: Buffer) -> Verdict:
     was_dormant = any(log is not None and log.dormant for log in present)
     settings = ParsedSettings.of(wanted.config)
     if was_dormant and not (settings.is_following or settings.is_frozen):
-        state.timers.renewed = True
+        state.timers.ask_for_split()
         state.schedules.resumed(topic)
     for partition, log in zip(wanted.partitions, present, strict=True):
         if log is None:

@@ -33,7 +33,9 @@ class TimerOrder:
     def add(self, entry: bytes) -> None:
         number = bisect_right(self._bounds, entry) - 1
         self._chunks[number] += entry
-        if len(self._chunks[number]) > CHUNK_ENTRIES * ENTRY_BYTES:
+        count = len(self._chunks[number]) // ENTRY_BYTES
+        # The parts of one timer cannot be separated, so a chunk may stay large. It must not be sorted for each of them.
+        if count > CHUNK_ENTRIES and not (count - 1) % CHUNK_ENTRIES:
             self._split(number)
 
     def discard(self, entry: bytes) -> None:

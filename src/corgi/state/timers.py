@@ -15,6 +15,8 @@ against a late release or cancellation.
 A client may send many timers for one key at once, and retries can reorder them. Each record can therefore name its
 predecessor. It is refused unless the predecessor was stored first and is not due later.
 
+From feature level 6, a record can end a timer and start one for each of its messages (``timer_parts``).
+
 Invariant: pending and remembered ids together never exceed TIMERS_MAX in a Paxos group.
 """
 
@@ -33,6 +35,7 @@ from corgi.base.levels import Level
 from corgi.base.origin_headers import is_named
 from corgi.base.records import Header, encode_batch, read_batch
 from corgi.state.timer_history import Ended, TimerHistory
+from corgi.state.timer_parts import POSITION_BYTES, part_ids
 from corgi.state.timer_table import Timer, TimerTable, firing_key
 
 TIMERS_MAX = 10_000_000  # in one Paxos group
@@ -41,6 +44,7 @@ ADDED_MAX = 10_000  # keys that wait for the release service; beyond this it rea
 _HEAD = struct.Struct(">QII")  # due time, topic, partition
 _CANCELLED = "cancelled"  # header of a record that ends a timer without publishing its message
 _AFTER = "after"  # header with the id of the predecessor; from levels.ORDERED_TIMERS on
+_PARTS = "parts"  # header of a record that splits a timer: the number of its messages; from levels.SPLIT_TIMERS on
 _FORGOTTEN = Ended(0, cancelled=False)  # the end of a named timer
 
 Changes = dict[bytes, Timer | Ended]
@@ -65,6 +69,28 @@ def encode_ended(ids: Iterable[bytes], timestamp_ms: int, *, cancelled: bool) ->
     """Return the batch for `__delay` that ends timers."""
     headers = ((_CANCELLED, None),) if cancelled else ()
     return encode_batch([(id_, None, headers, timestamp_ms) for id_ in ids])
+
+
+def encode_split(timers: Iterable[tuple[bytes, int]], timestamp_ms: int) -> bytes:
+    """Return the batch for `__delay` that splits timers, given their ids and how many messages each has."""
+    return encode_batch([(id_, None, ((_PARTS, count.to_bytes(4, "big")),), timestamp_ms) for id_, count in timers])
+
+
+def is_splittable(id_: bytes) -> bool:
+    return len(id_) + POSITION_BYTES <= ID_BYTES_MAX and not is_named(id_)
+
+
+def part_count(record: DecodedRecord) -> int:
+    """Return the number of parts into which a tombstone splits its timer, or 0."""
+    for name, count in record.headers:
+        if name == _PARTS:
+            return int.from_bytes(count or b"", "big")
+    return 0
+
+
+def message_count(record: Buffer) -> int:
+    """Return the number of messages in the value of a timer's record."""
+    return parse_header(record, _HEAD.size).record_count
 
 
 def head_of(record: Buffer) -> tuple[int, int, int]:
@@ -98,15 +124,22 @@ class Timers:
         history: The timers that ended recently.
         added: The firing keys of the timers added since the release service last took them. Not replicated.
         renewed: Whether ``added`` is incomplete, because it overflowed or a snapshot was installed. Not replicated.
+        unsplit: Whether there may be timers that can be split now. Not replicated.
     """
 
-    __slots__ = ("added", "by_id", "history", "renewed")
+    __slots__ = ("added", "by_id", "history", "renewed", "unsplit")
 
     def __init__(self) -> None:
         self.by_id = TimerTable()
         self.history = TimerHistory()
         self.added: list[bytes] = []
         self.renewed = False
+        self.unsplit = False
+
+    def ask_for_split(self) -> None:
+        """Have the release service read the table again, and look for timers with several messages."""
+        self.renewed = True
+        self.unsplit = True
 
     def stage(self, batch: Buffer, base_offset: Offset, elapsed_ms: int, level: Level, horizon_ms: int) -> Changes:
         """Return the changes that a batch would make.
@@ -131,6 +164,8 @@ class Timers:
             if value is None:
                 reusable = level >= levels.DATA_RECORDS and is_named(id_)
                 changes[id_] = _FORGOTTEN if reusable else Ended(elapsed_ms, is_cancellation(record))
+                if record.headers and level >= levels.SPLIT_TIMERS:
+                    started += self._stage_parts(id_, part_count(record), changes)
                 continue
             due_ms, topic, partition = _HEAD.unpack_from(value)
             if record.headers and level >= levels.ORDERED_TIMERS:
@@ -178,6 +213,19 @@ class Timers:
 
     def set_time_back(self, log_time_ms: int) -> None:
         self.history.set_time_back(log_time_ms)
+
+    def _stage_parts(self, id_: bytes, count: int, changes: Changes) -> int:
+        """Add the parts of a pending timer to ``changes``, and return their number."""
+        timer = self.by_id.get(id_) if count else None
+        if timer is None:
+            return 0
+        if count > TIMERS_MAX or not is_splittable(id_):
+            raise CorgiError("invalid-argument", "the timer cannot be split")
+        for part_id in part_ids(id_, count):
+            if part_id in changes or part_id in self.by_id or part_id in self.history:
+                raise CorgiError("unsettled", "the timer has ended, or exists already")
+            changes[part_id] = timer
+        return count
 
     def _add(self, id_: bytes, timer: Timer) -> None:
         self.by_id.add(id_, timer)

@@ -14,7 +14,7 @@ from corgi.broker.delays import schedule
 from corgi.broker.topics import compaction
 from corgi.wire import delay_messages as d
 from corgi.wire.dedup_messages import PublishOnce
-from corgi.wire.messages import AlterTopic, Metadata
+from corgi.wire.messages import AlterTopic, Metadata, Produce
 from fake_connection import Connection
 from memory_cluster import Cluster
 
@@ -191,3 +191,19 @@ def test_the_batch_keeps_what_its_producer_set() -> None:
     assert value is not None
     (stored,) = read_batch(memoryview(value)[entry.at : entry.at + entry.length], checked=True)
     assert (stored.key, stored.value, stored.timestamp) == (record.key, record.value, record.timestamp)
+
+
+def test_compaction_keeps_a_batch_until_its_last_message_is_published(monkeypatch: Any) -> None:
+    monkeypatch.setattr(compaction, "TIMERS_BYTES_MIN", 1)
+    world = DelayCluster()
+    assert world.reply_to(AlterTopic("t", 0, {"delays": "true"})).error == 0
+    batch = encode_batch([(b"key", b"%d" % number, [("corgi-delay-ms", b"90000")], 5) for number in range(3)])
+    world.reply_to(Produce(2, 5_000, ((TOPIC, 0, len(batch)),)), batch)
+    assert world.cancel(world.reply_to(d.ListTimers()).timers[0].id) == ""
+    for number in range(5):
+        world.later(b"%d" % number, 600_000)
+        world.cancel(b"%d" % number)
+    world.run(80.0, 0.1)
+    assert world.nodes[ONE].groups[GROUP].machine.partitions[DELAY, 0].cleaned.to > 0
+    world.run(10.0, 0.1)
+    assert world.values() == [b"1", b"2"]

@@ -24,6 +24,7 @@ from corgi.base.wake import Wake
 from corgi.broker.delays.batches import Batches
 from corgi.broker.delays.schedule import Schedule
 from corgi.broker.delays.scheduler import Scheduler
+from corgi.broker.delays.splitting import Splitter
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.service.service import Service
@@ -63,7 +64,8 @@ class _Term:
 class Release(Service):
     """Publishes due timers, and drives the scheduler of recurring messages."""
 
-    def __init__(self, host: ServiceHost, values: Values, scheduler: Scheduler) -> None:
+    def __init__(self, host: ServiceHost, values: Values, scheduler: Scheduler, splitter: Splitter) -> None:
+        self._splitter = splitter
         self._scheduler = scheduler
         self._host = host
         self._values = values
@@ -90,6 +92,9 @@ class Release(Service):
         self.wake()
         added, timers.added = timers.added, []
         renewed, timers.renewed = timers.renewed, False
+        if timers.unsplit:
+            timers.unsplit = False
+            self._splitter.plan(group)
         term = self._terms.get(group.id)
         if term is None:
             self.leader_changed(group)
@@ -104,6 +109,7 @@ class Release(Service):
             self._paused.add(group.id)
         elif group.replica.leading and group.machine.timers.by_id:
             self._terms[group.id] = _Term(self._host.clock.now() + TAKEOVER_DELAY_S)
+            self._splitter.plan(group)
 
     def discard(self) -> None:
         self._terms.clear()

@@ -367,6 +367,7 @@ class Produces(Service):
                     route.delays(),
                     self._timer_id,
                     self._delayed,
+                    group.level,
                     records,
                 )
                 if parts is not None:

@@ -25,6 +25,7 @@ from corgi.broker.delays.replanning import Replanning
 from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
 from corgi.broker.delays.schedule_requests import SCHEDULES, ScheduleRequests
 from corgi.broker.delays.scheduler import Scheduler
+from corgi.broker.delays.splitting import Splitter
 from corgi.broker.election.liveness import LivenessChecks
 from corgi.broker.groups.object_reads import ObjectReads
 from corgi.broker.groups.object_stores import ObjectStores
@@ -258,7 +259,8 @@ class Services:
         self.mirrors = Mirrors(
             node, self.router, self.barriers, self.led_partitions.in_flight, self.transactions.prepared.waiting_since
         )
-        self.release = Release(node, self.delivering.values, self.scheduler)
+        self.splitter = Splitter(node, self.delivering)
+        self.release = Release(node, self.delivering.values, self.scheduler, self.splitter)
         self.supervisor = Supervisor(
             node,
             {
@@ -331,6 +333,7 @@ class Services:
             self.share_groups,
             DelayRequests(node, self.router, self.queries, lambda: node.membership.levels.noted),
             self.release,
+            self.splitter,
             EarlyRelease(node, self.router, self.delivering),
             self.deduplication,
             ScheduleRequests(node, self.router, self.queries, self.users),

@@ -6,29 +6,33 @@
 Both are decimal text. They are removed from a delayed message, so that a copy of it is not delayed again.
 
 A batch with mixed times is split. The records that are due stay a batch, and those of each later time become a timer.
-All parts are appended in one command, after a claim that stands for the whole batch.
+From feature level 6, that is split into one timer for each message. All of this is one command, which begins with a
+claim that stands for the whole batch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, BatchHeader
 from corgi.base.command import Buffer
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.compression import CODEC_NAMES
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
+from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import Header, encode_batch, encode_claim, read_batch
 from corgi.broker.service.dates import required
 from corgi.broker.service.expiring_cache import ExpiringCache
-from corgi.state.timers import timer_record
+from corgi.state.timers import encode_split, timer_record
 
 DELIVER_AT = "corgi-deliver-at"
 DELAY_MS = "corgi-delay-ms"
 TIMES_MAX = 2_000  # distinct times per batch; splitting this many takes 20 ms
 TIMERS_TOGETHER = 50  # per batch of `__delay`, which is read again whenever one of its timers fires
+MESSAGES_TOGETHER = 200  # per record of `__delay`, which is decoded whenever one of its messages is read
 _MARK = b"corgi-del"  # the common prefix of both names
 _DIGITS_MAX = 15  # enough for any representable date
 _DELAY_MS_MAX = 10 * 366 * 24 * 3600 * 1000
@@ -36,6 +40,7 @@ _DELAY_MS_MAX = 10 * 366 * 24 * 3600 * 1000
 OVERDUE_MS = 60_000  # how long after their due time timers are assumed to be possibly pending
 
 Append = tuple[TopicId, int, Buffer]
+_ByTime = dict[int, list[tuple[bytes | None, bytes | None, Sequence[Header], int]]]
 DelayedTimes = ExpiringCache[
     tuple[TopicId, int, int], bool
 ]  # the due times of the timers that this node made, by partition
@@ -100,6 +105,7 @@ def divide(
     date_ms: int | None,
     new_id: Callable[[], bytes],
     delayed: DelayedTimes,
+    level: Level,
     records: list[DecodedRecord] | None = None,
 ) -> list[Append] | None:
     """Return the appends that replace a verified batch, or None if all its records are due.
@@ -114,7 +120,7 @@ def divide(
         return None
     group, topic, partition = place
     now_ms = date_ms or 0
-    by_time: dict[int, list[tuple[bytes | None, bytes | None, Sequence[Header], int]]] = {}
+    by_time: _ByTime = {}
     for record in records or read_batch(batch, checked=True):
         due, headers = due_ms(record.headers, date_ms), record.headers
         # A record that arrives just after its due time must not overtake earlier ones that wait for the same time.
@@ -140,11 +146,7 @@ def divide(
         appends.append((topic, partition, encode_claim(header)))
     if present is not None:
         appends.append((topic, partition, encode_batch(present, codec=codec)))
-    timers = [
-        timer_record(new_id(), due, topic, partition, encode_batch(some, codec=codec), now_ms)
-        for due, some in by_time.items()
-    ]
-    appends += [(DELAY, int(group), encode_batch(some)) for some in _portions(timers)]
+    appends += [(DELAY, int(group), part) for part in _timer_batches(by_time, place, codec, now_ms, new_id, level)]
     bytes_max = BATCH_BYTES_MAX + max(BATCH_BYTES_MAX, len(batch))
     if sum(len(part) for _, _, part in appends) > bytes_max:
         raise CorgiError("record-too-large", f"after splitting by delivery time, the batch exceeds {bytes_max} bytes")
@@ -152,6 +154,33 @@ def divide(
 
 
 _Timer = tuple[bytes, bytes, tuple[()], int]
+
+
+def _timer_batches(
+    by_time: _ByTime,
+    place: tuple[GroupId, TopicId, int],
+    codec: str,
+    now_ms: int,
+    new_id: Callable[[], bytes],
+    level: Level,
+) -> list[bytes]:
+    """Return the batches for `__delay` that start the timers of these messages."""
+    _, topic, partition = place
+    timers: list[_Timer] = []
+    shared: list[tuple[bytes, int]] = []
+    splits = level >= levels.SPLIT_TIMERS
+    for due, messages in by_time.items():
+        step = MESSAGES_TOGETHER if splits else len(messages)
+        for first in range(0, len(messages), step):
+            id_ = new_id()
+            together = messages[first : first + step]
+            timers.append(timer_record(id_, due, topic, partition, encode_batch(together, codec=codec), now_ms))
+            if splits and len(together) > 1:
+                shared.append((id_, len(together)))
+    batches = [encode_batch(some) for some in _portions(timers)]
+    if shared:
+        batches.append(encode_split(shared, now_ms))
+    return batches
 
 
 def _portions(records: list[_Timer]) -> Iterator[list[_Timer]]:

@@ -10,6 +10,7 @@ from corgi.base.ids import DELAY
 from corgi.base.records import read_batch
 from corgi.broker.service.host import PaxosGroup
 from corgi.delivery.values import Values, Waiter
+from corgi.state.timer_parts import SplitBatch, whole_id_of
 from corgi.state.timer_table import Timer
 from corgi.state.timers import message_of
 
@@ -21,7 +22,7 @@ class TimerMessages:
         decoded_bytes: The size of all batches that were decoded.
     """
 
-    __slots__ = ("_group", "_messages", "_offsets", "_values", "_waiter", "decoded_bytes")
+    __slots__ = ("_group", "_messages", "_offsets", "_split", "_split_id", "_values", "_waiter", "decoded_bytes")
 
     def __init__(self, group: PaxosGroup, values: Values, waiter: Waiter) -> None:
         self._group = group
@@ -29,6 +30,8 @@ class TimerMessages:
         self._waiter = waiter
         self._offsets = range(0)
         self._messages: dict[bytes | None, bytes | None] = {}
+        self._split_id = b""
+        self._split: SplitBatch | None = None
         self.decoded_bytes = 0
 
     def read(self, id_: bytes, timer: Timer) -> Buffer | CorgiError | None:
@@ -44,7 +47,19 @@ class TimerMessages:
             self._messages = {record.key: record.value for record in records}
             self.decoded_bytes += entry.length
         record = self._messages.get(id_)
-        return b"" if record is None else message_of(record)
+        return self._part(id_) if record is None else message_of(record)
+
+    def _part(self, id_: bytes) -> bytes:
+        """Return the batch of a timer that has no record of its own."""
+        whole_id = whole_id_of(id_)
+        record = self._messages.get(whole_id)
+        if record is None:
+            return b""
+        if self._split is None or whole_id != self._split_id:
+            self._split_id = whole_id
+            self._split = SplitBatch(message_of(record))
+            self.decoded_bytes += len(record)
+        return self._split.batch_of(id_)
 
     def read_ahead(self, ids: Iterable[bytes]) -> None:
         """Start reading the values of these timers, which may be anywhere in the log."""

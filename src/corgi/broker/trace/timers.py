@@ -1,7 +1,7 @@
 """Traces of delayed messages that are not in their topic: pending and cancelled timers.
 
 They are read from `__delay`, where a timer is one record, and its end is a tombstone with the same key. Compaction
-removes both some time after the end.
+removes both some time after the end. The parts of a split timer share its record, and each has its own tombstone.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from corgi.broker.trace.filters import in_time, matches, may_match
 from corgi.broker.trace.jobs import READ_BATCHES_MAX, Job, pick, read_one, read_some
 from corgi.broker.trace.search import Scan
 from corgi.state.index import PartitionLog
-from corgi.state.timers import head_of, is_cancellation, message_of
+from corgi.state.timer_parts import part_ids, whole_id_of
+from corgi.state.timers import head_of, is_cancellation, message_count, message_of, part_count
 from corgi.wire.trace_messages import EventInfo, FindMessages, FindMessagesReply, TraceInfo
 
 ENDS_MAX = 20_000  # tombstones that one request remembers
@@ -32,7 +33,8 @@ def find_timers(group: PaxosGroup, request: FindMessages) -> Job[FindMessagesRep
         stored = yield from read_one(group, log, pending.offset)
         timer = None if stored is None else (yield from pick(stored, [pending.offset])).get(pending.offset)
         if timer is not None:
-            return FindMessagesReply(OK, timers=tuple(_traces(request, timer) if _is_wanted(request, timer) else ()))
+            traces_of = _traces if timer.key == request.timer else _part_traces
+            return FindMessagesReply(OK, timers=tuple(traces_of(request, timer) if _is_wanted(request, timer) else ()))
     return (yield from _TimerSearch(group, log, request).run())
 
 
@@ -52,13 +54,13 @@ class _TimerSearch:
         size = 0
         while not scan.exhausted and size < REPLY_BYTES_MAX and len(self._ends) < ENDS_MAX:
             for batch in (yield from scan.read(scan.earlier())):
-                if request.timer is not None and not may_hold(batch.data, request.timer):
+                if request.timer is not None and not may_hold(batch.data, whole_id_of(request.timer) or request.timer):
                     continue
                 for offset, record in (yield from scan.select(batch, self._is_relevant, batch.entry.records)):
                     if record.value is None:
                         self._ends[record.key or b""] = _end_event(record)
-                    elif found := _traces(request, record):
-                        found = yield from self._with_end(offset, record.key or b"", found)
+                    else:
+                        found = yield from self._traces_of(offset, record)
                         size += len(record.value) if found else 0
                         traces += found
                     if len(traces) >= request.limit or (traces and request.timer is not None):
@@ -69,6 +71,31 @@ class _TimerSearch:
         if record.value is not None:
             return _is_wanted(self._request, record)
         return is_cancellation(record) if self._request.timer is None else record.key == self._request.timer
+
+    def _traces_of(self, offset: int, timer: DecodedRecord) -> Job[list[TraceInfo]]:
+        """Return the traces of a timer's record, with their ends."""
+        id_ = timer.key or b""
+        traces: list[TraceInfo] = []
+        if not (yield from self._is_split(offset, timer)):
+            if self._request.timer in (None, id_) and (traces := _traces(self._request, timer)):
+                return (yield from self._with_end(offset, id_, traces))
+            return []
+        for trace in reversed(_part_traces(self._request, timer)):
+            traces += yield from self._with_end(offset, trace.timer, [trace])
+            if len(traces) >= self._request.limit:
+                break
+        return traces
+
+    def _is_split(self, offset: int, timer: DecodedRecord) -> Job[bool]:
+        id_ = timer.key or b""
+        pending = self._group.machine.timers.by_id
+        count = message_count(timer.value or b"")
+        if count < 2 or id_ in pending:
+            return False
+        if any(map(pending.__contains__, part_ids(id_, count))):
+            return True
+        tombstone = yield from _end_of(self._group, self._log, offset, id_)
+        return tombstone is not None and part_count(tombstone) > 0
 
     def _with_end(self, offset: int, id_: bytes, traces: list[TraceInfo]) -> Job[list[TraceInfo]]:
         """Add how the timer ended. A search omits timers that fired, because it finds their messages in the topic."""
@@ -88,7 +115,7 @@ def _is_wanted(request: FindMessages, timer: DecodedRecord) -> bool:
     if timer.value is None or head_of(timer.value)[1:] != (request.topic, request.partition):
         return False
     if request.timer is not None:
-        return timer.key == request.timer
+        return timer.key in (request.timer, whole_id_of(request.timer))
     return in_time(request, timer.timestamp) and may_match(request, message_of(timer.value))
 
 
@@ -112,8 +139,22 @@ def _end_of(group: PaxosGroup, log: PartitionLog, offset: int, id_: bytes) -> Jo
 
 
 def _traces(request: FindMessages, timer: DecodedRecord) -> list[TraceInfo]:
-    """Return a trace for each matching message of a timer. A batch from a Kafka client may have several."""
+    """Return a trace for each matching message of a timer. Only one from before feature level 6 has several."""
     value = timer.value or b""
     events = (EventInfo(timer.timestamp, "scheduled", again=head_of(value)[0]),)
     records = [record for record in iter_batch(message_of(value), checked=True) if matches(request, record)]
     return [TraceInfo(-1, record_info(record), events, timer=timer.key or b"") for record in records[-request.limit :]]
+
+
+def _part_traces(request: FindMessages, timer: DecodedRecord) -> list[TraceInfo]:
+    """Return a trace for each matching part of a split timer."""
+    value = timer.value or b""
+    events = (EventInfo(timer.timestamp, "scheduled", again=head_of(value)[0]),)
+    parts = zip(
+        part_ids(timer.key or b"", message_count(value)), iter_batch(message_of(value), checked=True), strict=False
+    )
+    return [
+        TraceInfo(-1, record_info(record), events, timer=id_)
+        for id_, record in parts
+        if request.timer in (None, id_) and matches(request, record)
+    ]
