@@ -36,28 +36,30 @@ _LAST_MS = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MILLISECOND
 OFFSET_MAX = 2**63 - 1
 
 
-def seconds(duration: Duration, name: str = "the duration") -> float:
-    """Convert a positive duration to seconds."""
+def seconds(duration: Duration, name: str = "the duration", *, zero: bool = False) -> float:
+    """Convert a positive duration to seconds. With ``zero``, 0 is valid too."""
     if isinstance(duration, timedelta):
         value = duration.total_seconds()
     elif isinstance(duration, str):
         value = seconds_in(duration, name)
     elif type(duration) in (int, float):
-        value = float(duration)
+        value = duration
     else:
         raise CorgiError(
-            "invalid-argument", f"{name} must be a timedelta, a number of seconds or text, not {duration!r}"
+            "invalid-argument", f"{name} must be a timedelta, a number of seconds or text, not {duration!r:.100}"
         )
-    if not 0 < value <= 10 * 365 * 86_400:
-        raise CorgiError("invalid-argument", f"{name} must be more than 0 and less than ten years, not {duration!r}")
-    return value
+    if not (0 < value <= 10 * 365 * 86_400 or (zero and value == 0)):
+        least = "at least 0" if zero else "more than 0"
+        raise CorgiError("invalid-argument", f"{name} must be {least} and less than ten years, not {duration!r:.100}")
+    return float(value)
 
 
 def seconds_in(text: str, name: str) -> float:
     """Parse text such as "1h30m" to seconds, without a range check."""
     plain = text.replace(" ", "")
     if not _DURATION.fullmatch(plain):
-        raise CorgiError("invalid-argument", f"{name} must be a duration like '30s', '250ms' or '1h30m', not {text!r}")
+        message = f"{name} must be a duration like '30s', '250ms' or '1h30m', not {text!r:.100}"
+        raise CorgiError("invalid-argument", message)
     return sum(float(number) * _UNITS[unit] for number, unit in _PART.findall(plain))
 
 

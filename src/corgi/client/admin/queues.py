@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import dropwhile
 from typing import Unpack
 
@@ -327,6 +327,9 @@ class Queues:
         """
         route = await self._route(topic)
         between(partition, "partition", 0, route.partitions - 1)
+        given: object = offsets
+        if isinstance(given, str | bytes) or not isinstance(given, Iterable):
+            raise CorgiError("invalid-argument", f"offsets must be a list of integers, not {offsets!r:.100}")
         wanted = sorted({Offset(between(offset, "an offset", 0, OFFSET_MAX)) for offset in offsets})
         refused: list[int] = []
         for at in range(0, len(wanted), FOUND_MAX):

@@ -64,7 +64,7 @@ class Delivered(Message[V], Generic[V], gc=False):
         """Redeliver the message later.
 
         Args:
-            after: The delay, at most 30 days on a topic with queues. By default, the consumer's backoff.
+            after: The delay, from 0 to 30 days on a topic with queues. By default, the consumer's backoff.
 
         Raises:
             CorgiError: `invalid-argument` for an invalid delay, in which case the message stays unsettled, or
@@ -76,7 +76,7 @@ class Delivered(Message[V], Generic[V], gc=False):
         """Redeliver the message later, without using up an attempt. The later messages of its key wait for it.
 
         Args:
-            delay: The delay, at most 30 days.
+            delay: The delay, from 0 to 30 days.
 
         Raises:
             CorgiError: `invalid-argument` for an invalid delay or a topic without queues, `unsupported-version` below

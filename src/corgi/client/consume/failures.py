@@ -195,7 +195,7 @@ class FailureHandler:
             raise cannot_postpone()
         if self._shell.core.routing.level < levels.STEERED_JOBS:
             raise levels.not_active("postponing a job", levels.STEERED_JOBS)
-        delay_s = seconds(delay, "delay")
+        delay_s = seconds(delay, "delay", zero=True)
         if delay_s * 1000 > DELAY_MS_MAX:
             text = f"a job can be postponed by at most {DELAY_MS_MAX // 86_400_000} days, not {delay!r}"
             raise CorgiError("invalid-argument", text, hint="for a longer wait, publish it again with delay=")

@@ -155,7 +155,7 @@ class Received(Message[V], Generic[V]):
         """Count a failed attempt, and redeliver the message later. After the last attempt it is dead-lettered.
 
         Args:
-            after: The delay, at most 30 days. By default, the receiver's backoff.
+            after: The delay, from 0 to 30 days. By default, the receiver's backoff.
             reason: The error that traces show.
 
         Raises:
@@ -167,7 +167,7 @@ class Received(Message[V], Generic[V]):
         """Redeliver the message later, without counting an attempt. The later messages of its key wait.
 
         Args:
-            delay: The delay, at most 30 days.
+            delay: The delay, from 0 to 30 days.
 
         Raises:
             CorgiError: `invalid-argument` for an invalid delay or after `mq.leases.extend`, `not-delivered` if the

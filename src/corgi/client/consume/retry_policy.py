@@ -106,7 +106,7 @@ def allows_attempt(attempt: int, attempts: int) -> bool:
 
 def retry_request(after: Duration | None, delay_max_s: float) -> RetryRequested:
     """Validate the argument of ``message.retry()``. Raises "invalid-argument"."""
-    after_s = None if after is None else seconds(after, "after")
+    after_s = None if after is None else seconds(after, "after", zero=True)
     if after_s is not None and after_s > delay_max_s:
         raise CorgiError(
             "invalid-argument",

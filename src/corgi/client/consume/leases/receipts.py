@@ -27,7 +27,6 @@ from corgi.client.consume.retry_policy import (
     ATTEMPTS_MAX,
     Rejected,
     RetryPolicy,
-    RetryRequested,
     reason_text,
     retry_request,
 )
@@ -126,7 +125,7 @@ def parse_receipt(text: str) -> Receipt:
 
 def lease_seconds(lease: Duration | None) -> float:
     """Validate the length of a timed lease. Raises CorgiError "invalid-argument"."""
-    lease_s = None if lease is None else 0 if lease == 0 else seconds(lease, "lease")
+    lease_s = None if lease is None else seconds(lease, "lease", zero=True)
     if lease_s is None or lease_s > LEASE_MS_MAX / 1000:
         hint = "extend it again before it ends"
         raise CorgiError("invalid-argument", f"a lease must be a duration of at most 12h, not {lease!r}", hint=hint)
@@ -199,7 +198,7 @@ def _entry_of(shell: Shell, route: TopicRoute, position: int, verdict: Any) -> _
         after_s = lease_seconds(verdict.after)
     elif action in ("retry", "reject"):
         policy = RetryPolicy.from_arguments(receipt.attempts, chance=shell.chance)
-        request = RetryRequested(0.0) if verdict.after == 0 else retry_request(verdict.after, DELAY_MS_MAX / 1000)
+        request = retry_request(verdict.after, DELAY_MS_MAX / 1000)
         after_s = policy.decide(max(receipt.attempt, 1), request if action == "retry" else Rejected())
         if after_s is None:
             action, after_s = "dead", policy.backoff_max_s if request.after_s is None else request.after_s
