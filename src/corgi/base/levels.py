@@ -86,6 +86,7 @@ HANDOVERS = Level(6)  # topics can be frozen, a promotion is recorded, and a mir
 SHARED_ROUNDS = Level(6)  # Accepts and votes share frames, and a spare follower gets values once they are chosen
 OBJECT_BLOCKS = Level(6)  # an object begins with a table of its blocks, which are read on their own
 SETTLEMENT_FIELDS = Level(6)  # a settlement states its cause and verdicts, and the log records cancelled session leases
+ACCEPTED_SIZES = Level(6)  # a delayed or scheduled message is published even if its topic's limit was lowered since
 SPLIT_TIMERS = Level(6)  # a timer with several messages is split into one timer for each
 
 # The peer protocol version of the first release of each level.

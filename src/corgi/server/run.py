@@ -42,6 +42,8 @@ WARNING_EVENTS = frozenset(
     {
         "unhandled-messages-deleted",
         "retry-table-full",
+        "timer-lost",
+        "timer-refused",
         "queue-state-rebuilt",
         "internal-error",
         "key-index-damaged",

@@ -148,8 +148,13 @@ class GroupState:
                     log.configure(TIMERS_CONFIG)
                 self.partitions[topic, group] = log
 
-    def append(self, value: Buffer, topic: TopicId, partition: int, at: int, length: int) -> AppendResult:
-        """Append the batch ``value[at : at + length]`` of the slot being applied, or reject it."""
+    def append(
+        self, value: Buffer, topic: TopicId, partition: int, at: int, length: int, accepted: bool = False
+    ) -> AppendResult:
+        """Append the batch ``value[at : at + length]`` of the slot being applied, or reject it.
+
+        ``accepted``: the topic accepted its messages earlier, so its present size limit does not apply.
+        """
         log = self.partitions.get((topic, partition))
         if log is None or log.mirror is not None or log.frozen:
             return _answer_when_closed(log, value, at, length)
@@ -167,7 +172,7 @@ class GroupState:
         ):
             is_batch = declared + LENGTH_OVERHEAD == length and magic == MAGIC and delta >= 0 and count == delta + 1
             attributes = self.without_append_time(topic, attributes)
-            refused = self._examine(log, is_batch, length, attributes, producer_id, epoch)
+            refused = self._examine(log, is_batch, length, attributes, producer_id, epoch, accepted)
             if refused is not None:
                 return refused
         producer: Producer | None = None
@@ -253,14 +258,21 @@ class GroupState:
         return producer.offset_of(first, delta) if producer.epoch == epoch else None
 
     def _examine(
-        self, log: PartitionLog, is_batch: bool, length: int, attributes: int, producer_id: int, epoch: int
+        self,
+        log: PartitionLog,
+        is_batch: bool,
+        length: int,
+        attributes: int,
+        producer_id: int,
+        epoch: int,
+        accepted: bool,
     ) -> AppendResult | None:
         """Validate a batch that is off the fast path (malformed, or transactions are involved).
 
         Return a rejection or None.
         """
         large_timer = log.topic == DELAY and self.level >= levels.LARGE_BATCHES
-        if is_batch and length > (LARGE_LETTER_BYTES_MAX if large_timer else log.batch_bytes_max):
+        if is_batch and length > (LARGE_LETTER_BYTES_MAX if large_timer or accepted else log.batch_bytes_max):
             return _TOO_LARGE
         if not is_batch or not 0 <= attributes & ~ATTRIBUTE_TRANSACTIONAL <= _CODEC_MAX:
             return _CORRUPT

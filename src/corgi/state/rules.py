@@ -13,7 +13,7 @@ from corgi.base import errors, levels
 from corgi.base.command import Buffer, CommandKind, Data, Item, decode_data, writer_of
 from corgi.base.errors import CorgiError
 from corgi.base.handover import DRAINING
-from corgi.base.ids import FIRST_USER_TOPIC, LeaderEpoch, Offset, TopicId
+from corgi.base.ids import DELAY, FIRST_USER_TOPIC, LeaderEpoch, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.topic_settings import ParsedSettings
@@ -39,7 +39,7 @@ from corgi.state.commands import (
 )
 from corgi.state.compaction import restart_incomplete
 from corgi.state.cursors import CursorKey
-from corgi.state.data_records import stage_record
+from corgi.state.data_records import DataRecordKind, stage_record
 from corgi.state.group_state import GroupState
 from corgi.state.index import MirrorState, PartitionLog
 from corgi.state.legacy_log_time import set_time_back
@@ -83,6 +83,7 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
     if verdict[0]:
         return verdict, ()
     results: list[AppendResult] = []
+    accepted = _was_accepted(state, data)
     state.recording()
     for append in data.appends:
         if not results and state.claims(value, append.at, append.length):
@@ -91,7 +92,7 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
                 state.keep()
                 return _DONE, (result,) * len(data.appends)
         else:
-            result = state.append(value, *append)
+            result = state.append(value, *append, accepted)
         if result.error:
             state.roll_back()
             return (result.error, ""), (AppendResult(result.error, Offset(-1)),) * len(data.appends)
@@ -100,6 +101,15 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
     if commit is not None:
         commit(results)
     return _DONE, tuple(results)
+
+
+def _was_accepted(state: GroupState, data: Data) -> bool:
+    """Return whether a command publishes the messages of timers or of a schedule, which were checked when stored."""
+    if state.level < levels.ACCEPTED_SIZES or not data.appends:
+        return False
+    if data.records:
+        return data.records[0].kind == DataRecordKind.SCHEDULE_FIRED
+    return data.appends[-1].topic == DELAY
 
 
 def _already_committed(state: GroupState, value: Buffer, data: Data) -> tuple[Verdict, tuple[AppendResult, ...]]:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from corgi.base import levels
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import DELAY, GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch, read_batch
@@ -130,15 +131,29 @@ def test_a_late_retry_is_refused_after_the_clocks_have_passed_its_limit(kind, mo
     assert BY_NUMBER[world.reply_to(request, batch).error].code == "timer-over"
 
 
-def test_refused_timer_message_blocks_no_others() -> None:
-    world = DelayCluster()
+def lower_the_limit_under_a_timer(world: DelayCluster) -> None:
     world.later(b"large", 3_000, value=b"x" * 5_000)
-    due_ms = max(world.later(b"%d" % number, 3_000) for number in range(3))
+    due_ms = world.later(b"small", 3_000)
     assert world.reply_to(AlterTopic("t", 0, {"max_batch_bytes": "2048"})).error == 0
+    world.hand_over()
     world.run_to(due_ms + 500)
-    assert set(world.published().values()) == {3}
+
+
+def test_message_is_published_although_the_limit_was_lowered() -> None:
+    world = DelayCluster()
+    lower_the_limit_under_a_timer(world)
+    assert world.values() == [b"x" * 5_000, b"x"]
     assert world.reply_to(d.ListTimers()).total == 0
-    assert sum(node.counters.get("timers_lost", 0) for node in world.nodes.values()) == 1
+
+
+def test_below_level_6_a_message_waits_until_its_topic_accepts_it(monkeypatch: Any) -> None:
+    monkeypatch.setattr(levels, "ACCEPTED_SIZES", levels.NEWEST + 1)
+    world = DelayCluster()
+    lower_the_limit_under_a_timer(world)
+    assert world.reply_to(d.ListTimers()).total == 2
+    assert world.reply_to(AlterTopic("t", 0, {"max_batch_bytes": "8192"})).error == 0
+    world.run(6.0, 0.05)
+    assert world.values() == [b"x" * 5_000, b"x"]
 
 
 def test_first_of_cancel_and_release_wins() -> None:

@@ -7,6 +7,9 @@ refusal the next timer is tried alone.
 
 The timers of a mirrored topic are left out until its promotion, and those of a topic for as long as it is frozen.
 
+A message is published even if the topic's size limit was lowered after it was accepted. Below feature level 6, the
+replicas refuse it. All timers of its topic then wait, which keeps their order, and it is tried again every few seconds.
+
 Invariant: one command per Paxos group is in flight, so a retry cannot be overtaken by later timers.
 """
 
@@ -43,6 +46,7 @@ DECODED_BYTES_PER_TURN = 4 * MIB  # of batches in `__delay`
 READ_AHEAD_TIMERS = 64
 SUBMIT_TIMEOUT_S = 5.0
 RETRY_S = 0.25
+REFUSED_RETRY_S = 5.0
 TAKEOVER_DELAY_S = 0.05  # a new leader first serves the writes that waited for it
 CLOCK_CHECK_S = 60.0  # the longest sleep, in case the date steps forward
 
@@ -50,14 +54,15 @@ CLOCK_CHECK_S = 60.0  # the longest sleep, in case the date steps forward
 class _Term:
     """The release state of a Paxos group while this node leads it."""
 
-    __slots__ = ("busy", "not_before", "reading", "rejected", "schedule", "single")
+    __slots__ = ("busy", "not_before", "reading", "refused", "refused_until", "schedule", "single")
 
     def __init__(self, not_before: float) -> None:
         self.schedule = Schedule()
         self.busy = False  # a command is in flight; timers that become due meanwhile share the next one
         self.not_before = not_before
         self.reading = False  # waiting for a value from the disk
-        self.rejected: set[bytes] = set()  # timers whose messages the topic no longer accepts
+        self.refused: set[TopicId] = set()  # topics that do not accept their next message
+        self.refused_until = 0.0
         self.single = False  # the last command was refused, so the next one has one timer
 
 
@@ -133,6 +138,8 @@ class Release(Service):
         for term in self._terms.values():
             if term.schedule.exhausted:
                 return now
+            if term.refused:
+                times.append(term.refused_until)
             if not term.busy and (key := term.schedule.first()) is not None:
                 wait_s = min(max(due_ms_of(key) - now_ms, 0) / 1000, CLOCK_CHECK_S)
                 times.append(max(term.not_before, now + wait_s))
@@ -149,9 +156,12 @@ class Release(Service):
             if not group.replica.leading:
                 del self._terms[number]
                 continue
+            if term.refused and now >= term.refused_until:
+                term.refused.clear()
+                term.schedule = Schedule()
             if term.schedule.exhausted:
                 timers = group.machine.timers.by_id.freeze()
-                topics = {topic for topic in timers.counts if not group.machine.is_dormant(topic)}
+                topics = {topic for topic in timers.counts if not group.machine.is_dormant(topic)} - term.refused
                 self._host.steps.run(term.schedule.fill(timers, topics))
             if now >= term.not_before and not term.busy:
                 self._release(group, term, now, now_ms)
@@ -171,12 +181,12 @@ class Release(Service):
                 schedule.pop()
                 continue
             log = group.machine.partitions.get((timer.topic, timer.partition))  # None if the topic was deleted
-            if timer.topic in self._set_aside or (log is not None and log.frozen):
+            if timer.topic in self._set_aside or timer.topic in term.refused or (log is not None and log.frozen):
                 schedule.pop()
                 continue
             try:
                 batch = self._message(group, id_, timer, messages)
-                if batch and id_ not in term.rejected and log is not None and log.open:
+                if batch and log is not None and log.open:
                     batches.add(timer.topic, timer.partition, batch, log.batch_bytes_max)
             except Exception as error:  # noqa: BLE001 - passed to the scope
                 schedule.add(keys.values())
@@ -219,19 +229,30 @@ class Release(Service):
         self._host.note("timer-lost", group.id, reason)
         self._host.count("timers_lost")
 
+    def _hold_back(self, group: PaxosGroup, term: _Term, id_: bytes, *, error: int) -> None:
+        """Let the timers of a topic wait, because it has refused the message of this one."""
+        timer = group.machine.timers.by_id.get(id_) if group.held else None
+        if timer is None:
+            return
+        term.refused.add(timer.topic)
+        term.refused_until = self._host.clock.now() + REFUSED_RETRY_S
+        topic = self._host.meta.topics.by_id.get(timer.topic)
+        name = timer.topic if topic is None else topic.name
+        text = f"the delayed messages of {name} wait, because it refuses one of them ({BY_NUMBER[error].code})"
+        remedy = f"raise its max_batch_bytes, or cancel the timer {name}/{timer.partition}/{id_.hex()}"
+        self._host.note("timer-refused", group.id, f"{text}: {remedy}")
+
     def _submit(self, group: PaxosGroup, term: _Term, keys: dict[bytes, bytes], batches: Batches, now_ms: int) -> None:
         def decided(outcome: Outcome) -> None:
             term.busy = False
             term.single = bool(outcome.error) and (outcome.error == UNSETTLED or not BY_NUMBER[outcome.error].retryable)
             if not outcome.error:
                 self._released += batches.count
-                term.rejected.difference_update(keys)
                 return
             if not term.single:
                 term.not_before = self._host.clock.now() + RETRY_S
             elif len(keys) == 1 and outcome.error not in (UNSETTLED, TOPIC_FROZEN):  # the topic's settings have changed
-                term.rejected.update(keys)
-                self._report_lost(group, BY_NUMBER[outcome.error].meaning)
+                self._hold_back(group, term, *keys, error=outcome.error)
             term.schedule.add(keys.values())
 
         term.busy = True
