@@ -87,6 +87,7 @@ SHARED_ROUNDS = Level(6)  # Accepts and votes share frames, and a spare follower
 OBJECT_BLOCKS = Level(6)  # an object begins with a table of its blocks, which are read on their own
 SETTLEMENT_FIELDS = Level(6)  # a settlement states its cause and verdicts, and the log records cancelled session leases
 ACCEPTED_SIZES = Level(6)  # a delayed or scheduled message is published even if its topic's limit was lowered since
+PURGED_LEASES = Level(6)  # a purge settles the jobs with timed leases, and the leases last
 SPLIT_TIMERS = Level(6)  # a timer with several messages is split into one timer for each
 
 # The peer protocol version of the first release of each level.

@@ -175,6 +175,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         exact_by: Only in the stored form: the client's name, if ``by`` or ``why`` is in its old form (level 6).
         cancelled: (offset, holder) of the session leases that this settlement cancels (level 6).
         cancelled_over: Offsets whose cancelled session leases have ended (level 6).
+        keeps_leases: The timed leases of the messages in ``done`` last, as they do in a cancellation (level 6).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -199,6 +200,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     exact_by: str | None = None
     cancelled: tuple[tuple[Natural, Natural], ...] = ()
     cancelled_over: tuple[Natural, ...] = ()
+    keeps_leases: bool = False
 
     @property
     def has_deadlines(self) -> bool:
@@ -527,7 +529,7 @@ def _with_cancelled_leases(before: RetryTable, after: Settled, settlement: Settl
     expires is dropped below the floor.
     """
     table = after.tries
-    if settlement.cause == Cause.CANCELLATION:
+    if settlement.cause == Cause.CANCELLATION or settlement.keeps_leases:
         runs = [run for first, end in settlement.done for run in before.runs_in(first, end)]
         return table.with_runs([run for run in runs if run.tried.holder and run.tried.not_before_ms > elapsed_ms])
     if settlement.leased and (renewed := _renewed_after_cancellation(after, settlement)):

@@ -389,7 +389,7 @@ class PurgeQueues(WireRequest, frozen=True, array_like=True, gc=False):
         before: The value from the previous reply; later messages or timers stay. A request with -1 only returns that
             value, so a late copy of any request purges nothing that was published after the call.
         by: The client's name, for traces.
-        leased: Purge the messages with timed leases too.
+        leased: End the timed leases, and count their messages. Otherwise they are settled, and the leases last.
     """
 
     TYPE: ClassVar[int] = 58

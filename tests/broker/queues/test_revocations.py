@@ -92,9 +92,9 @@ def test_workers_of_other_queues_are_not_disturbed(world):
     assert (revocations(worker), world.left()) == ([], [0, 1, 2])
 
 
-def test_purge_reports_timed_leases_as_kept(world):
+def test_purge_reports_timed_leases_as_stale(world):
     world.ask(Poll(TOPIC, 0, "app", 1, "holder", 1, 60_000, 0))
-    assert (world.ask(purge(0, 1, 2)).stale, world.left()) == ((0,), [0])
+    assert (world.ask(purge(0, 1, 2)).stale, world.left()) == ((0,), [])
 
 
 def test_purge_of_all_queues_includes_prefetched_messages(world):

@@ -221,7 +221,7 @@ def test_a_deleted_message_keeps_its_key_across_a_change_of_leader(deleted: str,
 
 @pytest.mark.parametrize("how", ["all queues", "one queue", "age"])
 def test_purges_and_limits_spare_the_locks_of_an_earlier_leader(how: str) -> None:
-    world, _, _ = holding(**({"queue_age_ms": "1000"} if how == "age" else {}))
+    world, _, two = holding(**({"queue_age_ms": "1000"} if how == "age" else {}))
     world.hand_over()
     if how == "all queues":
         world.ask(PurgeQueues(TOPIC, 0, "app", before=Offset(4)))
@@ -229,7 +229,9 @@ def test_purges_and_limits_spare_the_locks_of_an_earlier_leader(how: str) -> Non
         world.ask(SettleMessages(TOPIC, 0, "app", tuple(map(Offset, range(4))), worker="cli", cause=Cause.PURGE))
     else:
         world.run(2.5, 0.05)
-    assert world.left() == [0, 2]
+    assert world.left() == ([0, 2] if how == "age" else [])
+    world.publish(b"a")
+    assert (two.ask(), 4 in two.has) == ("", False), "the key waits for the lock"
 
 
 @pytest.mark.parametrize("end", ["accepted", "released", "expired"])

@@ -274,13 +274,13 @@ def test_timed_leases_count_against_the_concurrency_limit(maybe_fail_over) -> No
     assert other.taken == [1]
 
 
-def test_a_purge_leaves_a_leased_message_alone(maybe_fail_over) -> None:
+def test_purge_settles_a_leased_message(maybe_fail_over) -> None:
     world = QueueCluster()
     world.publish(b"a", b"b")
     lend(world, 0)
     maybe_fail_over(world)
     world.purge()
-    assert world.left() == [0]
+    assert world.left() == []
 
 
 def test_nothing_settles_a_message_that_was_delivered_before_a_reset() -> None:

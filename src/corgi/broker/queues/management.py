@@ -27,6 +27,7 @@ from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.leasing import Leasing
+from corgi.broker.queues.settlement.purged_leases import purge_leased
 from corgi.broker.queues.timer_purge import purge_timers
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
@@ -102,6 +103,9 @@ class Management(Service):
             consumers.require_reports()
             with _purging(consumers):
                 await self._revocations.revoke(consumers, None)
+                if not message.leased:
+                    in_flight = consumers.dispatch.in_flight.before(message.before)
+                    await purge_leased(self._led, consumers, in_flight, message.by)
                 return await self._purge_messages(consumers, message)
 
     def _end_of(self, part: Partition, *, timers: bool) -> Offset:
@@ -110,7 +114,7 @@ class Management(Service):
         return part.log.end
 
     async def _purge_messages(self, consumers: GroupConsumers, message: q.PurgeQueues) -> q.PurgeQueuesReply:
-        """Settle the messages that wait. Those in flight stay, so that their handlers may still retry them."""
+        """Settle the messages that wait. Those that workers run stay, so that their handlers may still retry them."""
         part = consumers.part
         dispatch = consumers.dispatch
         settled = dispatch.settled
@@ -121,6 +125,7 @@ class Management(Service):
         more = len(ranges) > PURGE_RANGES_MAX
         del ranges[PURGE_RANGES_MAX:]
         if not ranges:
+            dispatch.rechecks.purged()
             return q.PurgeQueuesReply(OK, before=before)
         _, end = ranges[-1]
         running = [offset for offset in staying if part.log.start <= offset < end and not settled.has(offset)]

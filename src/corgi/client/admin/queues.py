@@ -271,7 +271,9 @@ class Queues:
         return await (await self._of(topic, group)).controls()
 
     async def purge_all(self, topic: str, *, group: str, delayed: bool = True) -> int:
-        """Settle every message of a topic for one consumer group, except those that have started.
+        """Settle every message of a topic for one consumer group, except those that a worker has started.
+
+        Messages with timed leases are not delivered again, and are not counted.
 
         Args:
             topic: The topic.
@@ -287,7 +289,7 @@ class Queues:
         """Settle the messages of one queue for one consumer group.
 
         A message that is counted never starts afterwards. A running handler finishes, and is not retried. Messages
-        with timed leases, and those of a worker that does not answer, stay and are not counted.
+        with timed leases are not delivered again, and those of a worker that does not answer stay. Neither count.
 
         Args:
             topic: The topic.

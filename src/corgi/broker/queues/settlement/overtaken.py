@@ -1,7 +1,8 @@
 """Reporting messages that retention deleted before a consumer group had settled them.
 
 The leader counts them, logs a warning, and settles them in retention's name. That makes traces show them as expired,
-removes them from the retry table, and resumes the queues that were waiting for them.
+removes them from the retry table, and resumes the queues that were waiting for them. It also ends the
+leases that polls hold on them, which could otherwise block their keys for hours.
 """
 
 from __future__ import annotations
@@ -10,12 +11,15 @@ from functools import partial
 
 from corgi.base.settlements import Cause
 from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.settlement.settlements import submit_settlement
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.standby import is_primary_group_in
 from corgi.state.outcomes import Outcome
+from corgi.state.retry_table import is_member
 from corgi.state.settled import Overtaken, SettledKey, Settlement
 
 WARNING_INTERVAL_S = 60.0  # for one consumer group and topic
@@ -64,6 +68,8 @@ class OvertakenGroups(Service):
 
     def _settled(self, key: SettledKey, had_retries: bool, _outcome: Outcome) -> None:
         work = self._led.find_consumers(key)
+        if work is not None and had_retries:
+            _end_polled_leases(work)
         if work is not None and (had_retries or work.dispatch.withheld.pauses):
             work.dispatch.rechecks.resume_waiting()
             work.schedule()
@@ -75,3 +81,15 @@ class OvertakenGroups(Service):
             self._warned_at[key.group, key.topic] = now
             text = f"retention deleted {what} that consumer group {key.group!r} had not handled"
             self._host.note("unhandled-messages-deleted", group.id, text)
+
+
+def _end_polled_leases(consumers: GroupConsumers) -> None:
+    """End the leases on deleted messages, as a new leader would. Share locks and workers' extended leases last."""
+    start = consumers.part.log.start
+    deleted = [
+        offset
+        for offset, lease in consumers.timed.leases.items()
+        if offset < start and lease.client is None and not is_member(lease.holder)
+    ]
+    Leasing.drop(consumers, sorted(deleted))
+    consumers.wake_consumers()

@@ -31,6 +31,7 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
+from corgi.broker.queues.settlement.purged_leases import purge_leased
 from corgi.broker.queues.settlement.receipts import Receipts, lacks_history
 from corgi.broker.queues.settlement.settlements import settlement_batch
 from corgi.broker.queues.transitions import State, transition
@@ -42,6 +43,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.validation import check_writable
+from corgi.broker.service.waits import error_number_of
 from corgi.state import dedup
 from corgi.state.commands import guard_producer_at
 from corgi.state.data_records import data_record
@@ -194,7 +196,10 @@ class Settling(Service):
             write(written)
 
     def _purge(self, work: GroupConsumers, message: SettleMessages, reply: Reply) -> None:
-        """Settle messages that wait or have started. Those that a consumer may still start stay, and are stale."""
+        """Settle messages that wait or have started. Those that a consumer may still start are stale.
+
+        Of those, the ones with timed leases are settled and keep them, and the others stay.
+        """
         part = work.part
         stale: set[int] = set()
 
@@ -202,8 +207,15 @@ class Settling(Service):
             work.dispatch.withheld.end_settling(message.done)
             reply(error, text, stale=tuple(sorted(stale)))
 
-        def revoked(unconfirmed: Future[set[int]]) -> None:
-            stale.update(unconfirmed.result())
+        async def take_back() -> None:
+            stale.update(await self._revocations.revoke(work, frozenset(message.done)))
+            if not part.ended:
+                await purge_leased(self._led, work, message.done, message.worker)
+
+        def revoked(outcome: Future[int]) -> None:
+            if error := outcome.result():
+                ended(error)
+                return
             purge = msgspec.structs.replace(message, done=tuple([at for at in message.done if at not in stale]))
             if part.ended or not purge.done:
                 ended(NOT_LEADER if part.ended else OK)
@@ -213,7 +225,7 @@ class Settling(Service):
 
         work.require_reports()
         work.dispatch.withheld.begin_settling(message.done)
-        self._revocations.revoke(work, frozenset(message.done)).when_done(revoked)
+        self._host.driver.start(error_number_of(take_back())).when_done(revoked)
 
     def _results(self, part: Partition, message: SettleMessages, payload: memoryview) -> Appends:
         appends: Appends = []
