@@ -40,10 +40,10 @@ def check_settings(config: Mapping[str, str] | Mapping[str, str | None]) -> None
 
 def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Level) -> None:
     """Raise CorgiError "unsupported-version" for a setting that needs a higher feature level."""
-    for key, text in config.items():
-        needed, feature = _level_of(key, text)
-        if level < needed:
-            raise levels.not_active(feature, needed)
+    needs = [_level_of(key, text) for key, text in config.items()]
+    needed, feature = max(needs, default=(levels.FIRST, ""))
+    if level < needed:
+        raise levels.not_active(feature, needed)
 
 
 def _level_of(key: str, text: str | None) -> tuple[Level, str]:
