@@ -151,7 +151,10 @@ def test_idempotent_producer_survives_a_recreated_topic(cluster: ProcessCluster,
         assert [message.value for message in mq.replay(topic)] == [b"new"] * 3
 
 
-def test_idempotent_producer_sends_while_its_topic_is_deleted(cluster: ProcessCluster, topic: str) -> None:
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_idempotent_producer_sends_while_its_topic_is_deleted(
+    cluster: ProcessCluster, topic: str, reconnects: bool
+) -> None:
     """For librdkafka, an unknown producer would be fatal, because the batches have been retried."""
     settings = {"enable.idempotence": True, "allow.auto.create.topics": False, "batch.num.messages": 1}
     producer = Producer({"bootstrap.servers": cluster.kafka, "topic.metadata.refresh.interval.ms": 100, **settings})
@@ -165,6 +168,9 @@ def test_idempotent_producer_sends_while_its_topic_is_deleted(cluster: ProcessCl
         for value in values:
             producer.produce(topic, value, partition=0, on_delivery=lambda error, _: errors.append(error))
         producer.poll(0.5)
+        if reconnects:
+            cluster.kill(1, 2, 3)
+            cluster.start_nodes(cluster.nodes)
         mq.topics.create(topic, partitions=1)
         assert producer.flush(PATIENCE_S) == 0
         assert errors == [None] * len(values)

@@ -12,17 +12,12 @@ from kafka_world import KafkaClient, KafkaNode, decoded, encoded, fields_of, nes
 
 from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CONTROL, HEADER, parse_header
-from corgi.base.command import CommandKind
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.records import decode_batch, encode_batch, sign
-from corgi.kafka import continuations
 from corgi.kafka.apis import find_coordinator
 from corgi.kafka.context import LISTED_DEAD_S
-from corgi.kafka.errors import Code
 from corgi.kafka.table import APIS
-from corgi.state.commands import encode_feature_level
-from corgi.wire.messages import DeleteTopic
 from one_node import START_MS
 
 PRODUCE, FETCH, LIST_OFFSETS, METADATA, API_VERSIONS, INIT_PRODUCER_ID = 0, 1, 2, 3, 18, 22
@@ -488,36 +483,6 @@ def test_idempotent_producer_gets_an_id_and_is_deduplicated(
     assert world.node.log(topic, 0).end == 1
     late = batch_of(b"y", producer_id=found.producer_id, producer_epoch=0, base_sequence=5)
     assert client.call(produce(9, "a", {0: late})).responses[0].partition_responses[0].error_code == 45
-
-
-def test_producer_continues_in_a_recreated_topic_only_without_a_gap(world: KafkaNode, client: KafkaClient) -> None:
-    def send(sequence: int, producer: int = 7, connection: KafkaClient = client) -> int:
-        batch = batch_of(b"x", b"y", producer_id=producer, producer_epoch=0, base_sequence=sequence)
-        return connection.call(produce(9, "a", {0: batch})).responses[0].partition_responses[0].error_code
-
-    for group in world.node.groups:
-        world.node.apply(group, [world.node.command(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.DELAYS))])
-    world.node.create("a")
-    assert send(0) == Code.NONE
-    world.node.client().ask(DeleteTopic("a"))
-    world.node.wait(1.0)
-    topic = world.node.create("a")
-    unproven = [send(4), send(2, producer=8), send(2, connection=world.client())]
-    assert unproven == [Code.UNKNOWN_PRODUCER_ID] * 3
-    assert [send(2), send(4)] == [Code.NOT_ENOUGH_REPLICAS, Code.OUT_OF_ORDER_SEQUENCE_NUMBER]
-    assert world.node.log(topic, 0).end == 0
-    assert [send(2), send(2), send(4)] == [Code.NONE] * 3
-    assert world.node.log(topic, 0).end == 4
-
-
-def test_connection_remembers_a_limited_number_of_partitions(
-    world: KafkaNode, client: KafkaClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(continuations, "PARTITIONS_MAX", 2)
-    world.node.create("a", 3)
-    for partition in (0, 1, 1, 2):
-        client.call(produce(9, "a", {partition: batch_of(b"x")}))
-    assert list(client.session.continuations._last) == [("a", 1), ("a", 2)]
 
 
 @pytest.mark.parametrize(

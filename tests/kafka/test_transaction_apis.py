@@ -130,7 +130,8 @@ def test_checkpoints_move_when_the_transaction_commits(world: KafkaNode, version
         cursors = world.node.groups[world.node.group_of(topic, 0)].machine.cursors
         return int(cursors.by_partition.get((topic, 0), {}).get(("readers", 0), (0, "", 0, -1))[3])
 
-    assert producer.move("readers", "a", {0: 1}, version) == [48], "no transaction is open"
+    without_transaction = [0] if version >= 5 else [48]  # version 5 opens one
+    assert producer.move("readers", "a", {0: 1}, version) == without_transaction
     for commit, offset, after in ((True, 2, 2), (False, 3, 2), (True, 1, 1)):
         assert producer.add_offsets("readers") == 0
         before = checkpoint()
@@ -138,7 +139,7 @@ def test_checkpoints_move_when_the_transaction_commits(world: KafkaNode, version
         assert checkpoint() == before
         assert producer.end(commit=commit) == 0
         assert checkpoint() == after
-    assert producer.move("readers", "a", {0: 1}, version) == [48]
+    assert producer.move("readers", "a", {0: 1}, version) == without_transaction
 
 
 def fetch_offsets(world: KafkaNode, *, stable: bool, named: bool = True) -> tuple[int, list[tuple[int, int]]]:

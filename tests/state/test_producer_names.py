@@ -37,7 +37,8 @@ def test_a_producer_has_a_name_in_each_epoch() -> None:
     names = Names()
     assert names.tell(encode_name(7, 0, "web-3", 0)) == ""
     assert names.tell(encode_name(7, 1, "x" * 200, 0)) == ""
-    assert (names.find(7), names.find(7, 1), names.find(7, 2), names.find(-1)) == ("web-3", "x" * 100, "", "")
+    assert (names.find(7), names.find(7, 1), names.find(8), names.find(-1)) == ("web-3", "x" * 100, "", "")
+    assert (names.find(7, 255), names.find(7, 256)) == ("x" * 100, ""), "a name lasts for the following epochs"
 
 
 def test_names_are_not_stored_below_the_feature_level() -> None:

@@ -89,6 +89,8 @@ SETTLEMENT_FIELDS = Level(6)  # a settlement states its cause and verdicts, and 
 ACCEPTED_SIZES = Level(6)  # a delayed or scheduled message is published even if its topic's limit was lowered since
 PURGED_LEASES = Level(6)  # a purge settles the jobs with timed leases, and the leases last
 SPLIT_TIMERS = Level(6)  # a timer with several messages is split into one timer for each
+TRANSACTION_EPOCHS = Level(6)  # a Kafka producer may begin a new epoch with each transaction
+EMPTY_CLAIMS = Level(6)  # a claim without records lets an unknown producer begin at any sequence
 
 # The peer protocol version of the first release of each level.
 PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5, Level(4): 6, Level(5): 7, Level(6): 8}

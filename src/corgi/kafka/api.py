@@ -63,6 +63,7 @@ class Session(ClientSession, Protocol):
     listener: str
     caller: Caller
     continuations: Continuations
+    joining: Future[None] | None  # done once the latest transactional Produce of version 12 is submitted
     login: Login | None
     refusal: CorgiError | None
     leaders_checked_at: float

@@ -174,6 +174,12 @@ transaction_code_of = _mapping(
 )
 """For transactional producers: the request is retried, regardless of the first attempt's outcome."""
 
+joining_code_of = _mapping(
+    dict.fromkeys(_TRANSIENT, Code.NOT_ENOUGH_REPLICAS),
+    {"transaction-fenced": Code.INVALID_PRODUCER_EPOCH, "unknown-transaction": Code.INVALID_PRODUCER_ID_MAPPING},
+)
+"""For a Produce that adds its partitions to a transaction."""
+
 _IN_GROUPS = {
     **dict.fromkeys(_TRANSIENT, Code.COORDINATOR_NOT_AVAILABLE),
     "not-leader": Code.NOT_COORDINATOR,

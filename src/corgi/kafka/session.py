@@ -18,6 +18,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Message
 from corgi.broker.access.authority import REQUEST_BYTES, Principal
+from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
 from corgi.kafka.api import AnyApi, AnyCall, Call, Then
 from corgi.kafka.login import ALLOWED, API_VERSIONS, Login
@@ -83,6 +84,7 @@ class KafkaSession:
         "closed",
         "context",
         "continuations",
+        "joining",
         "leaders_checked_at",
         "listener",
         "login",
@@ -95,6 +97,7 @@ class KafkaSession:
         self.listener = listener
         self.closed = False
         self.continuations = Continuations(context.node)
+        self.joining: Future[None] | None = None
         self.refusal: CorgiError | None = None  # set if the node has no capacity for this client
         self.leaders_checked_at = float("-inf")  # when the leaders were last confirmed alive for this client
         authority = context.authority

@@ -214,18 +214,21 @@ class GroupState:
         """Check a producer's batch by its header and advance the producer's sequence, without storing anything.
 
         The batch's records are in the same command. Returns the result, and whether the batch is a duplicate.
+        A claim of no sequences introduces an unknown producer, whose lower sequences may still arrive from a spool.
         """
         log = self.partitions.get((topic, partition))
         if log is None or log.dormant:
             result = _answer_when_closed(log, value, at, HEADER_BYTES)
             return result, not result.error
         _, magic, _, delta, _, producer_id, epoch, first, _ = _BATCH(value, at)
-        if magic != MAGIC or delta < 0 or producer_id < 0 or topic < FIRST_USER_TOPIC:
+        introduces = delta == -1 and self.level >= levels.EMPTY_CLAIMS and producer_id not in log.producers
+        if magic != MAGIC or (delta < 0 and not introduces) or producer_id < 0 or topic < FIRST_USER_TOPIC:
             return _CORRUPT, False
         if log.transactions is not None and producer_id in log.transactions.open:
             return _NO_TRANSACTION, False
         known = log.producers.get(producer_id)
-        answer, producer = judge(known, epoch, first, delta, expired=producer_id < self.producers_expired_below)
+        expired = introduces or producer_id < self.producers_expired_below
+        answer, producer = judge(known, epoch, first, delta, expired=expired)
         if answer is not None or producer is None:
             return answer or _CORRUPT, answer is not None and not answer.error
         self.touch(log)

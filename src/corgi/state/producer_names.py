@@ -18,6 +18,7 @@ from corgi.base.records import decode_batch, encode_batch
 
 NAMES_MAX = 50_000  # about 200 bytes of memory each
 NAME_CHARS_MAX = 100
+EPOCHS_PER_NAME = 256  # a producer that begins an epoch with each transaction is named again after this many
 _KEY = struct.Struct(">QH")  # producer id, epoch
 _EPOCHS = 1 << 16
 
@@ -40,8 +41,13 @@ class ProducerNames:
         self.by_producer: dict[bytes, str] = {}
 
     def find(self, producer_id: int, epoch: int) -> str:
-        """Return the producer's name, or "" if it was never recorded or has been evicted."""
-        return self.by_producer.get(key_of(producer_id, epoch), "") if producer_id >= 0 else ""
+        """Return the producer's name at this epoch or a recent one, or "" if none is known."""
+        if producer_id < 0:
+            return ""
+        for earlier in range(epoch, epoch - epoch % EPOCHS_PER_NAME - 1, -1):
+            if name := self.by_producer.get(key_of(producer_id, earlier)):
+                return name
+        return ""
 
     def take(self, batch: Buffer) -> None:
         """Apply a batch. Raises CorgiError, the same on every replica, and then changes nothing."""

@@ -8,8 +8,8 @@ from transaction_fixture import Caller, TransactionFixture, code, end_of, opened
 from corgi.base.ids import NodeId
 from corgi.broker.service.futures import Future
 from corgi.broker.service.waits import error_number_of
+from corgi.broker.transactions.record_checks import LAST_ONE
 from corgi.broker.transactions.record_format import Phase
-from corgi.broker.transactions.transactions import LAST_ONE
 from corgi.state.fingerprint import fingerprint
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t

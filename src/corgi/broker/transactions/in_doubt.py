@@ -210,6 +210,7 @@ class InDoubt:
             epoch=min(max(epoch, record.epoch) + 1, EPOCH_MAX),
             number=number,
             timed_out=True,
+            ended_by=None,
             groups=self._host.options.durable,
         )
         failure = await failure_of(self._decisions.write(name, record, aborted, SUBMIT_TIMEOUT_S))

@@ -48,8 +48,11 @@ NEXT = {
 }  # docs/adr/0009-transactions.md has this table
 
 
-class TransactionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The body of a record. ``committed`` and ``timed_out`` describe transaction ``number`` once it is done."""
+class TransactionState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """The body of a record. ``committed`` and ``timed_out`` describe transaction ``number`` once it is done.
+
+    ``ended_by`` is the producer ID and epoch that ended the transaction, if that began a new epoch (see ``epochs``).
+    """
 
     producer_id: int
     epoch: int
@@ -61,6 +64,7 @@ class TransactionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     partitions: tuple[tuple[TopicId, int], ...] = ()
     life_ms: int = 0
     started_ms: int = 0
+    ended_by: tuple[int, int] | None = None
 
 
 encode = msgspec.msgpack.Encoder().encode

@@ -20,6 +20,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.transactions import rules
 from corgi.broker.transactions.decisions import Decisions
+from corgi.broker.transactions.epochs import Epochs
 from corgi.broker.transactions.fencing import Fencing
 from corgi.broker.transactions.prepared import Prepared
 from corgi.broker.transactions.queries import UNFINISHED, Unfinished
@@ -46,6 +47,7 @@ class TransactionRequests(Service):
         self.decisions = Decisions(host, queries)
         fencing = Fencing(host, queries, self.decisions)
         self.transactions = Transactions(host, router, self.decisions, fencing, producers, names)
+        self.epochs = Epochs(host, self.transactions, self.decisions, producers, names)
         self.staged = StagedTransactions(host, router, queries, self.decisions, self.transactions)
         self.prepared = Prepared(host, router, queries)
 

@@ -6,7 +6,7 @@ distinguish producers, and numbers distinguish the transactions of one producer.
 
 Kafka's protocol has no transaction numbers. Its requests mean the open transaction, the next one, or the last one, and
 the record says which that is, so any node can serve them. A write names the record that it replaces, and a reply based
-on the record alone is sent only after a barrier.
+on the record alone is sent only after a barrier. ``epochs`` protects newer Kafka clients from delayed requests.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from corgi.broker.transactions.attempts import Attempts
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing, Producer
 from corgi.broker.transactions.queries import Unfinished
+from corgi.broker.transactions.record_checks import Request, check_outcome, mismatch_of, number_of, still_owns_name
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import unless_overtaken
 from corgi.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
@@ -47,13 +48,8 @@ from corgi.state.transaction_rules import EPOCH_MAX, StagedCheckpoint, encode_tr
 from corgi.wire import transaction_messages as t
 
 LIFE_MS = 60_000  # the default transaction timeout
-OPEN_OR_NEXT = -1  # a transaction number that means the open transaction, or else the next
-OPEN_ONE = -2  # the open transaction
-LAST_ONE = -3  # the open transaction, or else the one that ended last
 IN_MEMORY = "a transaction cannot include topics with durability memory: a power loss could lose a part of it"
 _replace = msgspec.structs.replace
-
-Request = t.OpenTransaction | t.EndTransaction | t.Transact
 
 
 class Transactions:
@@ -94,7 +90,7 @@ class Transactions:
         attempts = Attempts(self._host, decisions, name, timeout_ms)
         while True:
             record = await attempts.read()
-            if mine is not None and not _still_owns_name(record, mine):
+            if mine is not None and not still_owns_name(record, mine):
                 fenced = CorgiError("transaction-fenced", f"another producer has taken the name {name!r}")
                 await attempts.refuse_or_refresh(fenced)
             elif record is not None and record.state == Phase.OPEN:
@@ -119,20 +115,21 @@ class Transactions:
     ) -> tuple[TransactionState, TransactionState | None]:
         """Return the record of the next epoch or of a new producer ID, and the one that fences its predecessor."""
         if record is None:
-            return TransactionState(self._new_id(), 0, 0, life_ms=life_ms), None
+            return TransactionState(self.new_id(), 0, 0, life_ms=life_ms), None
         if self._home_level(name) >= levels.STAGED_TRANSACTIONS:
             # Parts of the next transaction may be stored without a record, so that one is ended too.
             record = _replace(record, number=record.number + 1)
         if record.epoch >= EPOCH_MAX - 1:
-            successor = TransactionState(self._new_id(), 0, record.number, life_ms=life_ms)
+            successor = TransactionState(self.new_id(), 0, record.number, life_ms=life_ms)
             return successor, _replace(record, epoch=EPOCH_MAX)
-        successor = _replace(record, epoch=record.epoch + 1, timed_out=False, life_ms=life_ms)
+        successor = _replace(record, epoch=record.epoch + 1, timed_out=False, life_ms=life_ms, ended_by=None)
         return successor, successor
 
     def _home_level(self, name: str) -> levels.Level:
         return self._host.groups[self._decisions.home(name)].level
 
-    def _new_id(self) -> int:
+    def new_id(self) -> int:
+        """Return an unused producer ID. The source of IDs must be ready."""
         number = self._producers.next()
         if number is None:
             raise CorgiError("overloaded", "no producer IDs are left for this millisecond")
@@ -171,7 +168,7 @@ class Transactions:
             groups = {self._router.to_write(topic, partition).group for topic, partition in _touched(message)}
             if any(map(self._host.options.is_memory, groups)):
                 raise CorgiError("invalid-argument", IN_MEMORY)
-            number = _number_of(record, message)
+            number = number_of(record, message)
             if record.number == number and record.state != Phase.OPEN:
                 code: Code = "transaction-aborted" if record.timed_out else "transaction-ended"
                 ended = CorgiError(code, f"transaction {number} of {name!r} has ended")
@@ -232,7 +229,7 @@ class Transactions:
         attempts = Attempts(self._host, decisions, name, message.timeout_ms)
         while True:
             record = await self.record_for(message, attempts)
-            number = _number_of(record, message)
+            number = number_of(record, message)
             if message.number < 0 and record.state != Phase.OPEN and not attempts.current:  # another may be open by now
                 await attempts.refresh()
             elif record.number < number:  # it was never opened, or this node is stale
@@ -247,7 +244,7 @@ class Transactions:
             else:
                 marked = record.state == Phase.DONE or decisions.markers_applied(name, record)
                 if marked or record.state != Phase.STAGED:  # until then, a staged transaction may go either way
-                    _check_outcome(record, commit=message.commit)
+                    check_outcome(record, commit=message.commit)
                 if marked:
                     return
                 await unless_overtaken(decisions.write_markers(name, attempts.remaining_s))
@@ -260,11 +257,9 @@ class Transactions:
         """
         while True:
             record = await attempts.read()
-            if record is None:
-                mismatch = CorgiError("unknown-transaction", f"no producer was initialised as {message.name!r}")
-            elif (error := _mismatch(record, message)) is not None:
-                mismatch = error
-            else:
+            mismatch = mismatch_of(record, message)
+            if mismatch is None:
+                assert record is not None
                 return record
             await attempts.refuse_or_refresh(mismatch)
 
@@ -376,58 +371,8 @@ def _atomic_reply(message: t.Atomic, outcome: Outcome) -> t.AtomicReply:
     return t.AtomicReply(OK, "", offsets, outcome.timestamp_ms)
 
 
-def _mismatch(record: TransactionState, message: Request) -> CorgiError | None:
-    """Compare a request's producer and number with the record.
-
-    Raises the error if no later record could remove it, and returns it if the record may only be stale.
-    """
-    name = message.name
-    number = _number_of(record, message)
-    recorded = (record.producer_id, record.epoch)
-    claimed = (message.producer_id, message.producer_epoch)
-    if recorded != claimed:
-        next_epoch = (message.producer_id, message.producer_epoch + 1)
-        late = record.timed_out and record.number == number and recorded == next_epoch
-        if late and message.number >= 0:  # without a number, it looks the same as a later transaction
-            # It is not raised, because the name may have been taken since.
-            return CorgiError("transaction-aborted", f"transaction {number} of {name!r} was open for too long")
-        fenced = CorgiError("transaction-fenced", f"a newer producer has taken the name {name!r}")
-        if recorded > claimed:
-            raise fenced
-        return fenced
-    if number < record.number:
-        raise CorgiError("transaction-ended", f"transaction {number} of {name!r} has ended")
-    if number > record.number + 1:
-        return CorgiError("invalid-argument", f"the next transaction of {name!r} is {record.number + 1}, not {number}")
-    return None
-
-
-def _check_outcome(record: TransactionState, *, commit: bool) -> None:
-    """Raise CorgiError if a decided transaction has the opposite outcome."""
-    committed = record.committed if record.state == Phase.DONE else record.state != Phase.ABORT
-    if committed != commit:
-        code: Code = "transaction-aborted" if commit else "transaction-ended"
-        raise CorgiError(code, f"transaction {record.number} has ended with the opposite outcome")
-
-
 def _touched(message: t.OpenTransaction) -> list[tuple[TopicId, int]]:
     return [*message.partitions, *((checkpoint.topic, checkpoint.partition) for checkpoint in message.checkpoints)]
-
-
-def _number_of(record: TransactionState, message: Request) -> int:
-    """Return the number of the transaction that the request means, according to the record."""
-    if message.number >= 0:
-        return message.number
-    return record.number + (message.number == OPEN_OR_NEXT and record.state != Phase.OPEN)
-
-
-def _still_owns_name(record: TransactionState | None, mine: tuple[int, int]) -> bool:
-    """Return whether no other producer took the name after ``mine``. An epoch raised by a timeout does not count."""
-    if record is None:
-        return False
-    return mine == (record.producer_id, record.epoch) or (
-        record.timed_out and mine == (record.producer_id, record.epoch - 1)
-    )
 
 
 def _joined(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from corgi.auth.access import Kind, Operation
 from corgi.broker.service.waits import error_number_of
-from corgi.broker.transactions.transactions import OPEN_OR_NEXT
+from corgi.broker.transactions.record_checks import OPEN_OR_NEXT
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
 from corgi.kafka.transactional import PATIENCE_MS, code_in_transaction

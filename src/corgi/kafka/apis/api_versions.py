@@ -2,7 +2,7 @@
 
 Unlike with other APIs, an unknown version does not close the connection. It is answered in version 0 with
 UNSUPPORTED_VERSION and the full list, so that the client can retry. A node without capacity for another client also
-reports that here. No feature flags, such as ``transaction.version`` or ``group.version``, are advertised.
+reports that here. The only feature flag is ``transaction.version``, which tells clients to use KIP-890.
 """
 
 from __future__ import annotations
@@ -10,13 +10,15 @@ from __future__ import annotations
 import re
 from typing import Annotated
 
+from corgi.base import levels
 from corgi.kafka.api import Api, Call, bodies
-from corgi.kafka.codec import Body, Int16, Int32, Since
+from corgi.kafka.codec import Body, Int16, Int32, Int64, Since, Tag
 from corgi.kafka.errors import Code
 from corgi.kafka.login import API_VERSIONS
 
 _SOFTWARE = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")
 _FLEXIBLE = 3
+_TRANSACTION_VERSION = "transaction.version"
 
 
 class Request(Body, frozen=True):
@@ -30,10 +32,25 @@ class Versions(Body, frozen=True):
     highest: Int16
 
 
+class SupportedFeature(Body, frozen=True):
+    name: str
+    lowest: Int16
+    highest: Int16
+
+
+class FinalizedFeature(Body, frozen=True):
+    name: str
+    highest: Int16
+    lowest: Int16
+
+
 class Response(Body, frozen=True):
     error: Int16
     apis: tuple[Versions, ...]
     throttle_ms: Annotated[Int32, Since(1)] = 0
+    supported: Annotated[tuple[SupportedFeature, ...], Since(3), Tag(0)] = ()
+    features_epoch: Annotated[Int64, Since(3), Tag(1)] = -1
+    finalized: Annotated[tuple[FinalizedFeature, ...], Since(3), Tag(2)] = ()
 
 
 def handle(call: Call[Request]) -> None:
@@ -47,7 +64,14 @@ def handle(call: Call[Request]) -> None:
     elif call.version >= _FLEXIBLE and not _sound(request):
         error = Code.INVALID_REQUEST
     apis = sorted(call.context.apis.items())
-    call.answer(Response(error, tuple([Versions(key, *api.advertised) for key, api in apis])))
+    versions = tuple([Versions(key, *api.advertised) for key, api in apis])
+    level = call.context.node.meta.level
+    if level < levels.TRANSACTION_EPOCHS:
+        call.answer(Response(error, versions))
+        return
+    supported = SupportedFeature(_TRANSACTION_VERSION, 1, 2)
+    finalized = FinalizedFeature(_TRANSACTION_VERSION, 2, 2)
+    call.answer(Response(error, versions, 0, (supported,), level, (finalized,)))
 
 
 def _sound(request: Request) -> bool:

@@ -1,22 +1,27 @@
-"""EndTxn (26), versions 0 to 4: commits or aborts the producer's transaction in every partition.
+"""EndTxn (26), versions 0 to 5: commits or aborts the producer's transaction in every partition.
 
-It may be repeated: the same outcome succeeds, and the opposite one gets INVALID_TXN_STATE. These versions do not number
-transactions, so a request that is delayed until the next transaction has begun ends that one (see KIP-890). The native
-protocol does not have this gap.
+It may be repeated: the same outcome succeeds, and the opposite one gets INVALID_TXN_STATE. Version 5 returns a new
+epoch for the next transaction (KIP-890). Earlier versions do not number transactions, so a request that is delayed
+until the next transaction has begun ends that one.
 """
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from corgi.auth.access import Kind, Operation
-from corgi.broker.service.waits import error_number_of
-from corgi.broker.transactions.transactions import LAST_ONE
+from corgi.base import levels
+from corgi.base.errors import CorgiError, InvariantError
+from corgi.broker.transactions.record_checks import LAST_ONE
 from corgi.kafka.api import Api, Call, bodies
-from corgi.kafka.codec import Body, Int16, Int32, Int64
+from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
+from corgi.kafka.errors import Code
 from corgi.kafka.transactional import PATIENCE_MS, code_in_transaction
 from corgi.wire.transaction_messages import EndTransaction
 
 _FLEXIBLE = 3
 _FENCED_SINCE = 2
+_NEW_EPOCH = 5
 
 
 class Request(Body, frozen=True):
@@ -29,6 +34,8 @@ class Request(Body, frozen=True):
 class Response(Body, frozen=True):
     throttle_ms: Int32
     error: Int16
+    producer_id: Annotated[Int64, Since(5)] = -1
+    producer_epoch: Annotated[Int16, Since(5)] = -1
 
 
 async def handle(call: Call[Request]) -> Response:
@@ -40,8 +47,17 @@ async def handle(call: Call[Request]) -> Response:
     message = EndTransaction(
         request.name, request.producer_id, request.producer_epoch, LAST_ONE, request.commit, PATIENCE_MS
     )
-    error = await error_number_of(call.context.services.transactions.transactions.decide(message))
-    return Response(0, code_in_transaction(error, call.version, _FENCED_SINCE))
+    services = call.context.services.transactions
+    try:
+        if call.version >= _NEW_EPOCH and call.context.node.recorded_level >= levels.TRANSACTION_EPOCHS:
+            record = await services.epochs.end(message, call.client_id)
+            return Response(0, Code.NONE, record.producer_id, record.epoch)
+        await services.transactions.decide(message)
+    except InvariantError:
+        raise
+    except CorgiError as error:
+        return Response(0, code_in_transaction(error.kind.number, call.version, _FENCED_SINCE))
+    return Response(0, Code.NONE)
 
 
-API = Api(26, "EndTxn", (0, 4), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)
+API = Api(26, "EndTxn", (0, 5), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

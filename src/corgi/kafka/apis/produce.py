@@ -1,4 +1,4 @@
-"""Produce (0), versions 3 to 10. It is advertised from 0, or old librdkafka would assume there is no compression.
+"""Produce (0), versions 3 to 12. It is advertised from 0, or old librdkafka would assume there is no compression.
 
 The messages are decoded and encoded without the generic codec, and batches reach the node unchanged. Both acks=1 and
 acks=all wait for the quorum. With acks=0 there is no response, and an error closes the connection. Any replica accepts
@@ -6,6 +6,7 @@ a write and forwards it to the leader, so stale metadata never fails one. Each p
 
 Batches that Kafka refuses are refused here too: not exactly one batch per partition, old formats, control batches,
 inconsistent counts, and LogAppendTime. If the client must use another node, version 10 adds a leader hint (KIP-951).
+In version 12, a transactional batch adds its partition to the transaction (KIP-890).
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ from corgi.base.tuples import new
 from corgi.broker.access.letters import marked
 from corgi.broker.service.bounds import REQUEST_BATCHES_MAX
 from corgi.broker.service.delay_headers import is_sound
+from corgi.broker.service.futures import Future
 from corgi.broker.service.validation import untimely
+from corgi.broker.service.waits import failure_of
+from corgi.kafka import joins
 from corgi.kafka.api import Api, Call, error_of
 from corgi.kafka.context import KafkaContext
 from corgi.kafka.errors import Code, code_of
@@ -52,6 +56,7 @@ QUORUM = 2
 _ZSTD = CODECS["zstd"]
 _FLEXIBLE = 9
 _HINTS = 10
+_JOINS = 12
 _CURRENT_LEADER = 0  # the tag of a partition's leader
 _ACKS = (-1, 0, 1)
 _ANSWERED = (-1, 1)
@@ -87,7 +92,7 @@ def read(reader: Reader, version: int) -> Request:
     compact = version >= _FLEXIBLE
     if compact and (request := _read_single(reader)) is not None:
         return request
-    transactional_id = reader.text(compact=compact)  # for authorization only; the batches name their producer
+    transactional_id = reader.text(compact=compact)  # the batches name their producer
     acks, timeout_ms = _HEAD.unpack(reader.take(_HEAD.size))
     topics = []
     for _ in range(reader.count(compact=compact, bytes_each=2)):
@@ -148,7 +153,6 @@ class _Result:
 class _Batch(NamedTuple):
     """A batch that passed the checks, and its result."""
 
-    name: str
     topic: TopicId
     partition: int
     data: memoryview
@@ -166,11 +170,39 @@ class _Pending:
         self._topics = topics
         self._waiting = 1
 
-    def give(self, batches: Sequence[_Batch]) -> None:
+    def submit(self, batches: Sequence[_Batch]) -> None:
+        """Submit the request's valid batches."""
+        continuations = self._call.session.continuations
+        if continuations.watched:
+            for batch in batches:
+                continuations.arrived(batch.result.group, batch.topic, batch.partition, batch.data)
+        for start in range(0, len(batches), REQUEST_BATCHES_MAX):
+            self._give(batches[start : start + REQUEST_BATCHES_MAX])
+        self.done()
+
+    async def join_and_submit(self, batches: Sequence[_Batch], previous: Future[None] | None) -> None:
+        """Add the partitions to the transaction, then submit. ``previous`` does so for the preceding request."""
+        if previous is not None:
+            await failure_of(previous)
+        call = self._call
+        by_producer: dict[joins.Producer, list[_Batch]] = {}
+        for batch in batches:
+            header = parse_header(batch.data)
+            if header.attributes & ATTRIBUTE_TRANSACTIONAL:
+                by_producer.setdefault((header.producer_id, header.producer_epoch), []).append(batch)
+        name = call.request.transactional_id
+        for producer, joining in by_producer.items():
+            places = [joins.Place(batch.result.group, batch.topic, batch.partition) for batch in joining]
+            code = await joins.join(call.context, name, producer, places, _timeout_ms(call.request))
+            for batch in joining:
+                batch.result.error = code
+        self.submit([batch for batch in batches if not batch.result.error])
+
+    def _give(self, batches: Sequence[_Batch]) -> None:
         """Submit batches as one native Produce."""
         self._waiting += 1
         payload = batches[0].data if len(batches) == 1 else memoryview(b"".join([one.data for one in batches]))
-        timeout_ms = min(max(self._call.request.timeout_ms, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
+        timeout_ms = _timeout_ms(self._call.request)
         named = tuple([(one.topic, one.partition, len(one.data)) for one in batches])
 
         def answered(reply: Message, _payload: Sequence[Buffer]) -> None:
@@ -188,18 +220,16 @@ class _Pending:
             return
         context, continuations = self._call.context, self._call.session.continuations
         for batch, (error, offset, time_ms) in zip(batches, reply.results, strict=True):
-            result, name = batch.result, (batch.name, batch.partition)
+            result = batch.result
             result.error = Code.INVALID_PRODUCER_EPOCH if error == TRANSACTION_FENCED else code_of(error)
             if error == OUT_OF_ORDER_SEQUENCE:
-                continued = continuations.out_of_order(name, batch.topic, result.group, batch.data)
-                result.error = continued or (Code.UNKNOWN_PRODUCER_ID if _is_unknown(context, batch) else result.error)
+                result.error = continuations.refused(result.group, batch.topic, batch.partition, batch.data)
             if error == INVALID_RECORD:
                 result.error, result.bad = _refused_records(context, batch)
             result.offset = offset
             if error:
                 result.message = reply.message
             else:
-                continuations.stored(name, batch.topic, batch.data)
                 result.time = time_ms if batch.append_time else -1
                 result.start = _start(context, batch.topic, batch.partition)
 
@@ -217,10 +247,16 @@ class _Pending:
         call.answer_bytes((body,), len(body))
 
 
+def _timeout_ms(request: Request) -> int:
+    return min(max(request.timeout_ms, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
+
+
 def handle(call: Call[Request]) -> None:
     """Submit the valid batches, and respond once each is chosen or refused."""
     request, context, version = call.request, call.session.context, call.version
-    if len(request.topics) == 1 and len(request.topics[0][1]) == 1 and _handle_single(call):
+    may_join = version >= _JOINS and request.transactional_id
+    is_plain = not (may_join or call.session.continuations.watched)
+    if is_plain and len(request.topics) == 1 and len(request.topics[0][1]) == 1 and _handle_single(call):
         return
     refused = Code.NONE if request.acks in _ACKS else Code.INVALID_REQUIRED_ACKS
     caller = call.session.caller
@@ -240,12 +276,14 @@ def handle(call: Call[Request]) -> None:
             result = _Result(partition, group, error)
             results.append(result)
             if not error and topic is not None and batch is not None:
-                batches.append(_Batch(name, topic.topic, partition, batch, result, topic.settings.uses_append_time))
+                batches.append(_Batch(topic.topic, partition, batch, result, topic.settings.uses_append_time))
         topics.append((name, results))
     pending = _Pending(call, topics)
-    for at in range(0, len(batches), REQUEST_BATCHES_MAX):
-        pending.give(batches[at : at + REQUEST_BATCHES_MAX])
-    pending.done()
+    if may_join:
+        session = call.session
+        session.joining = context.node.driver.start(pending.join_and_submit(batches, session.joining))
+    else:
+        pending.submit(batches)
 
 
 def _handle_single(call: Call[Request]) -> bool:
@@ -266,11 +304,10 @@ def _handle_single(call: Call[Request]) -> bool:
         if type(reply) is not ProduceReply or reply.results[0][0]:
             result = _Result(partition, group, Code.NONE)
             pending = _Pending(call, [(name, [result])])
-            pending.take([_Batch(name, topic.topic, partition, data, result, append_time)], reply)
+            pending.take([_Batch(topic.topic, partition, data, result, append_time)], reply)
             pending.done()
             return
         _, offset, time_ms = reply.results[0]
-        session.continuations.stored((name, partition), topic.topic, data)
         hosted = session.context.node.groups[group]
         log = hosted.machine.partitions.get((topic.topic, partition)) if hosted.held else None
         start = log.start if log is not None and log.open else -1
@@ -353,18 +390,6 @@ def _refused_records(context: KafkaContext, batch: _Batch) -> tuple[Code, list[i
     return Code.INVALID_RECORD, bad
 
 
-def _is_unknown(context: KafkaContext, batch: _Batch) -> bool:
-    """Return whether the partition has no state for the producer, for example because its topic was recreated.
-
-    Clients then continue with a new epoch, whereas a sequence gap is fatal to them.
-    """
-    try:
-        log = context.services.router.to_read(batch.topic, batch.partition)[1]
-    except CorgiError:
-        return False
-    return parse_header(batch.data).producer_id not in log.producers
-
-
 def _start(context: KafkaContext, topic: TopicId, partition: int) -> int:
     """Return the log start offset of a partition, or -1."""
     try:
@@ -411,4 +436,4 @@ def _silent(request: Request) -> bool:
     return request.acks == 0
 
 
-API = Api(0, "Produce", (3, 10), _FLEXIBLE, read, handle, floor=0, quiet=_silent)
+API = Api(0, "Produce", (3, 12), _FLEXIBLE, read, handle, floor=0, quiet=_silent)

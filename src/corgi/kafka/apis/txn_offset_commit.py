@@ -1,9 +1,10 @@
-"""TxnOffsetCommit (28), versions 0 to 3: stages offsets that are committed together with the transaction.
+"""TxnOffsetCommit (28), versions 0 to 5: stages offsets that are committed together with the transaction.
 
 It goes to the group's coordinator, which checks the member and generation as for OffsetCommit (from version 3 on; older
 clients do not send them). The offsets are staged in their own Paxos groups, within the open transaction. Until it ends,
 no other client can move them, and a fetch with require_stable reports them as unstable. Without an open transaction the
-result is INVALID_TXN_STATE, so that a late request does not join the next transaction.
+result is INVALID_TXN_STATE, so that a late request does not join the next transaction. Version 5 opens the
+transaction instead, as the epoch identifies it (KIP-890).
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from corgi.base.ids import Offset, TopicId
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.commits import MOVES_MAX, Committer
 from corgi.broker.service.waits import error_number_of
-from corgi.broker.transactions.transactions import OPEN_ONE
+from corgi.broker.transactions.record_checks import OPEN_ONE, OPEN_OR_NEXT
 from corgi.kafka.api import NEVER, Api, Call, bodies
 from corgi.kafka.apis.offset_commit import DoneTopic, results_in_order
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
@@ -28,6 +29,7 @@ from corgi.wire.transaction_messages import Checkpoint, OpenTransaction
 
 PATIENCE_S = 5.0  # timeout for claiming the partitions
 _FLEXIBLE = 3
+_OPENS = 5
 _FENCED_SINCE = NEVER  # this API never returns PRODUCER_FENCED
 _OF_GROUPS = frozenset(
     BY_CODE[code].number for code in ("consumer-fenced", "transaction-in-progress", "offset-out-of-range")
@@ -112,13 +114,14 @@ class _Staging:
             return
         request = self._call.request
         services = self._call.context.services
+        number = OPEN_OR_NEXT if self._call.version >= _OPENS else OPEN_ONE
         error = OK
         for attempt in range(1, MOVES_MAX + 1):
             checkpoints = await self._checkpoints()
             if not checkpoints:
                 return
             message = OpenTransaction(
-                request.name, request.producer_id, request.producer_epoch, OPEN_ONE, (), checkpoints, 0, PATIENCE_MS
+                request.name, request.producer_id, request.producer_epoch, number, (), checkpoints, 0, PATIENCE_MS
             )
             error = await error_number_of(services.transactions.transactions.begin(message))
             if error != CONSUMER_FENCED or attempt >= MOVES_MAX:
@@ -159,4 +162,4 @@ def _code_of(error: int) -> Code:
     return _FOR_PRODUCERS.get(code, code)
 
 
-API = Api(28, "TxnOffsetCommit", (0, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)
+API = Api(28, "TxnOffsetCommit", (0, 5), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -13,6 +13,7 @@ from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.group import ConsumerGroup, Member
+from corgi.broker.transactions import record_checks
 from corgi.broker.transactions import transactions as transaction_requests
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.in_doubt import InDoubt
@@ -111,12 +112,14 @@ def read_past_the_last_stable_offset() -> tuple[object, str, Callable[..., Any]]
 
 
 def decide_for_zombies() -> tuple[object, str, Callable[..., Any]]:
-    mismatch = transaction_requests._mismatch
+    mismatch = record_checks.mismatch_of
 
-    def unfenced(record: TransactionState, message: Any) -> Any:
-        return mismatch(record, msgspec.structs.replace(message, producer_epoch=record.epoch))
+    def unfenced(record: TransactionState | None, message: Any) -> Any:
+        if record is not None:
+            message = msgspec.structs.replace(message, producer_epoch=record.epoch)
+        return mismatch(record, message)
 
-    return transaction_requests, "_mismatch", unfenced
+    return transaction_requests, "mismatch_of", unfenced
 
 
 def open_for_zombies() -> tuple[object, str, Callable[..., Any]]:
