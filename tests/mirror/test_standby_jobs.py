@@ -107,6 +107,16 @@ async def test_schedule_fires_only_after_the_promotion(world, monkeypatch):
     assert (await take(world.target, 1))[0].value == b"scheduled"
 
 
+async def test_freed_deduplication_id_is_free_after_a_promotion(world):
+    await world.source.publish("jobs", b"cancelled", dedup_id="order-1", dedup_for="1h", key="k")
+    async with world.mirror():
+        await same(world)
+        assert await world.source.topics.free_dedup_id("jobs", "order-1", key="k")
+        await same(world)
+    await world.promote(freeze=False)
+    assert not (await world.target.publish("jobs", b"replacement", dedup_id="order-1", key="k")).duplicate
+
+
 async def test_deduplication_ids_names_and_pauses_survive(world):
     first = await world.source.publish("jobs", b"once", dedup_id="order-1", dedup_for="1h", key="k")
     named = await world.source.publish("jobs", b"later", delay="1h", timer_id="reminder", key="k")

@@ -350,6 +350,11 @@ cases(
 )
 cases(
     "write log",
+    {"topics.free_dedup_id": lambda mq, _: mq.topics.free_dedup_id("log", "id")},
+    *("corgi topic free-dedup-id log id", f"POST {LOG}/dedup-ids/free?dedup_id=id"),
+)
+cases(
+    "write log",
     {"schedules.delete": lambda mq, _: mq.schedules.delete("tick", "log")},
     *("corgi schedule delete tick log", f"DELETE {LOG}/schedules/tick", "POST /scheduled/delete?topic=log&name=tick"),
     given=a_schedule,

@@ -281,6 +281,8 @@ async def write_level_6(mq, prefix):
     await _write_handover(mq, prefix)
     await _write_settlements(mq, prefix)
     await _write_split_timer(mq, prefix)
+    await mq.publish(f"{prefix}-split", b"freed", key="key", dedup_id="freed", dedup_for="30d")
+    assert await mq.topics.free_dedup_id(f"{prefix}-split", "freed", key="key")
 
 
 async def _write_split_timer(mq, prefix):
@@ -377,6 +379,7 @@ async def check_level_6(mq, prefix):
 
     await _check_handover(mq, prefix)
     await _check_settlements(mq, prefix)
+    assert not await mq.topics.free_dedup_id(f"{prefix}-split", "freed", key="key")
     delayed = await mq.jobs.list(f"{prefix}-split", group=GROUP, state="delayed")
     assert [job.message.value for job in delayed.items] == [b"first", b"second"]
     assert await values_by_key(mq, f"{prefix}-tiered") == {"": BLOCKS}

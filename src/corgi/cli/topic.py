@@ -297,6 +297,49 @@ def trim(
 
 
 @app.command(help_epilogue="")
+def free_dedup_id(
+    name: str,
+    dedup_id: str,
+    /,
+    *,
+    key: str | None = None,
+    partition: int | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Free a deduplication ID, so that the next publish with it is stored.
+
+    Example: corgi topic free-dedup-id reports report-7
+
+    JSON: {"freed"}
+
+    Parameters
+    ----------
+    name
+        The topic.
+    dedup_id
+        The ID.
+    key
+        The key with which it was published, if any.
+    partition
+        The partition with which it was published, if any.
+    """
+
+    async def work() -> bool:
+        async with connected(cluster) as mq:
+            return await mq.topics.free_dedup_id(name, dedup_id, key=key, partition=partition)
+
+    freed = run(work())
+    if output == "json":
+        print_json({"freed": freed})
+    elif freed:
+        say(f"freed the deduplication ID {dedup_id!r}")
+    else:
+        say(f"the deduplication ID {dedup_id!r} is not in use; if its message has a key, pass --key")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
 def delete(
     name: str,
     /,

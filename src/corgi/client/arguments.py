@@ -207,3 +207,29 @@ def _encodable(text: str) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+def short_id(text: object, name: str, bytes_max: int) -> bytes:
+    """Encode an ID that the application has chosen. Raises "invalid-argument"."""
+    encoded = text.encode(errors="surrogatepass") if isinstance(text, str) else b""
+    if not 1 <= len(encoded) <= bytes_max or encoded.decode(errors="replace") != text:
+        raise CorgiError("invalid-argument", f"{name} must be text of 1 to {bytes_max} bytes, not {text!r:.300}")
+    return encoded
+
+
+def as_bytes(field: object, name: str) -> bytes | None:
+    """Return a key or value as bytes, encoding text as UTF-8. Raises "invalid-argument" for other types."""
+    if field is None or type(field) is bytes:
+        return field
+    if isinstance(field, str):
+        try:
+            return field.encode()
+        except UnicodeEncodeError as error:
+            raise CorgiError("invalid-argument", f"the {name} cannot be encoded as UTF-8: {error}") from None
+    if isinstance(field, (bytes, bytearray, memoryview)):
+        return bytes(field)
+    raise CorgiError(
+        "invalid-argument",
+        f"a {name} must be bytes or str, not {type(field).__name__}",
+        hint="for typed values use mq.topic(name, type)",
+    )

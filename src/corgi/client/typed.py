@@ -7,7 +7,18 @@ from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
 from typing import Any, Generic, TypeVar, Unpack, cast, overload
 
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import Acks, Duration, Headers, Read, StartAt, Time, header_list, start_at, topic_name
+from corgi.client.arguments import (
+    Acks,
+    Duration,
+    Headers,
+    Read,
+    StartAt,
+    Time,
+    as_bytes,
+    header_list,
+    start_at,
+    topic_name,
+)
 from corgi.client.codecs import Codec
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.delivered import location
@@ -21,15 +32,7 @@ from corgi.client.consume.replay import ReplayFrom, ReplayTo
 from corgi.client.consume.subscription import Subscription
 from corgi.client.messages import Message, Receipt
 from corgi.client.publish.job_options import Expiry
-from corgi.client.publish.publishing import (
-    DelayedPublishOptions,
-    Item,
-    Key,
-    PublishOptions,
-    as_bytes,
-    check_items,
-    pair_of,
-)
+from corgi.client.publish.publishing import DelayedPublishOptions, Item, Key, PublishOptions, check_items, pair_of
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
 from corgi.client.publish.timers import Timer
 

@@ -12,12 +12,14 @@ import msgspec
 from corgi.base import levels
 from corgi.base.command import FORMAT_VERSION, Item
 from corgi.base.errors import CorgiError
-from corgi.state.dedup import Claim
+from corgi.base.levels import Level
+from corgi.state.dedup import Claim, Freed
 from corgi.state.freeze import check_not_frozen
 from corgi.state.group_state import GroupState
 from corgi.state.outcomes import AppendResult
 from corgi.state.schedules import Deleted, Fired, Schedule
 
+Record = Claim | Freed | Schedule | Fired | Deleted
 Commit = Callable[[Sequence[AppendResult]], None]
 
 
@@ -28,21 +30,24 @@ class DataRecordKind(IntEnum):
     SCHEDULE = 31
     SCHEDULE_FIRED = 32
     SCHEDULE_DELETED = 33
+    DEDUP_FREED = 34
 
 
-_TYPES: dict[int, type[Claim | Schedule | Fired | Deleted]] = {
+_TYPES: dict[int, type[Record]] = {
     DataRecordKind.DEDUP_CLAIM: Claim,
     DataRecordKind.SCHEDULE: Schedule,
     DataRecordKind.SCHEDULE_FIRED: Fired,
     DataRecordKind.SCHEDULE_DELETED: Deleted,
+    DataRecordKind.DEDUP_FREED: Freed,
 }
+_LATER_LEVELS: dict[int, Level] = {DataRecordKind.DEDUP_FREED: levels.FREED_IDS}
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(one) for kind, one in _TYPES.items()
 }
 
 
-def data_record(record: Claim | Schedule | Fired | Deleted) -> tuple[int, bytes]:
+def data_record(record: Record) -> tuple[int, bytes]:
     """Return a record in the form that ``encode_data`` takes."""
     return _KINDS[type(record)], msgspec.msgpack.encode(record)
 
@@ -50,7 +55,8 @@ def data_record(record: Claim | Schedule | Fired | Deleted) -> tuple[int, bytes]
 def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
     """Check a command's only record, and return the function that applies it. Raises CorgiError on every replica."""
     item = items[0]
-    if state.level < levels.DATA_RECORDS or len(items) > 1 or item.version != FORMAT_VERSION or item.kind not in _TYPES:
+    needed = _LATER_LEVELS.get(item.kind, levels.DATA_RECORDS)
+    if state.level < needed or len(items) > 1 or item.version != FORMAT_VERSION or item.kind not in _TYPES:
         raise CorgiError("unsupported-version", f"records of kind {item.kind} have no rule yet")
     try:
         record = _DECODERS[item.kind].decode(item.body)
@@ -59,6 +65,8 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
     if isinstance(record, Claim):
         state.dedup_ids.check(record, state.elapsed_ms, state.level, state.advance_retry_horizon())
         return partial(_add_claim, state, record)
+    if isinstance(record, Freed):
+        return lambda _: state.dedup_ids.free(record, state.elapsed_ms)
     if (old := state.schedules.by_key.get((record.topic, record.name))) is not None:
         check_not_frozen(state.partitions, old.topic, old.partition)
     if isinstance(record, Schedule):

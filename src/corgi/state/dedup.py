@@ -8,6 +8,8 @@ Every claim also frees the expired entries of one bucket, which keeps the table 
 From feature level 5, an application's ID is stored under a **portable** key: its topic, its partition, and a digest
 that is the same in every cluster. A standby can copy such an entry. Earlier entries count until they expire.
 
+From feature level 6, an ID can be freed. Its entry stays, so that a late retry of its publish is still recognised.
+
 Invariant: the table holds at most IDS_MAX entries, and its layout is the same on every replica.
 """
 
@@ -56,6 +58,13 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return (self.portable, self.id) if is_portable else (self.id,)
 
 
+class Freed(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The record that ends the windows of these keys. With a ``token``, the claims of other calls stay."""
+
+    keys: tuple[bytes, ...]
+    token: bytes | None = None
+
+
 class Published(NamedTuple):
     """The result of the publish that holds an ID. Either ``offset`` or ``due_ms`` is -1."""
 
@@ -84,14 +93,17 @@ class CapturedIds(NamedTuple):
         for run in self.table.runs():
             yield DedupSection(self.ahead_ms, self.next_bucket, [run])
 
-    def portable(self, elapsed_ms: int) -> Iterator[tuple[tuple[TopicId, int], bytes] | None]:
-        """Yield the partition and the row for a standby of each portable entry, or None if its window has ended."""
+    def portable(self, elapsed_ms: int, *, ended: bool = False) -> Iterator[tuple[tuple[TopicId, int], bytes] | None]:
+        """Yield the partition and the row for a standby of each portable entry, or None if its window has ended.
+
+        With ``ended``, those entries have rows too, which end their windows on the standby.
+        """
         for record in FrozenTable(_HEAD.size, {_PORTABLE.size: self.table.buckets.get(_PORTABLE.size, [])}).records():
             expires, stored, result, token = _HEAD.unpack_from(record)
             topic, partition, digest = _PORTABLE.unpack_from(record, _HEAD.size)
             left_ms = int.from_bytes(expires, "big") - self.ahead_ms - elapsed_ms
             row = DEDUP_ID.pack(digest, token, max(left_ms, 0), int.from_bytes(stored, "big"), result)
-            yield ((topic, partition), row) if left_ms > 0 else None
+            yield ((topic, partition), row) if left_ms > 0 or ended else None
 
 
 class DedupIds:
@@ -114,6 +126,22 @@ class DedupIds:
             return None
         _, stored, result, token = _HEAD.unpack_from(record)
         return Published(token, int.from_bytes(stored, "big"), max(result, -1), max(-result - 1, -1))
+
+    def holder(self, key: bytes, elapsed_ms: int) -> bytes | None:
+        """Return the token of the claim with this key, unless its window has ended."""
+        record = self._table.get(key)
+        if record is None:
+            return None
+        expires, _, _, token = _HEAD.unpack_from(record)
+        return bytes(token) if expires > _time(elapsed_ms + self._ahead_ms) else None
+
+    def free(self, freed: Freed, elapsed_ms: int) -> None:
+        for key in freed.keys:
+            holder = self.holder(key, elapsed_ms)
+            record = self._table.get(key)
+            if record is not None and holder is not None and freed.token in (None, holder):
+                _, stored, result, _ = _HEAD.unpack_from(record)
+                self._put(key, elapsed_ms, int.from_bytes(stored, "big"), result, holder)
 
     def check(self, claim: Claim, elapsed_ms: int, level: Level, horizon_ms: int) -> None:
         """Raise CorgiError "duplicate" or "too-many-dedup-ids" unless the claim may be added."""

@@ -213,10 +213,10 @@ def _schedule_changes(
 
 
 def _new_ids(old: CapturedIds, new: JobVersion, places: Collection[Place]) -> Iterator[Change | None]:
-    """IDs are never removed from a standby: they expire there too."""
+    """IDs are never removed from a standby: they expire there too. A freed ID is a change of its entry."""
     table = yield from new.ids.table.without(old.table)
     rows: dict[Place, list[bytes]] = {}
-    for some in _parts(new.ids._replace(table=table).portable(new.elapsed_ms)):
+    for some in _parts(new.ids._replace(table=table).portable(new.elapsed_ms, ended=True)):
         for place, row in filter(None, some):
             if place in places:
                 rows.setdefault(place, []).append(row)

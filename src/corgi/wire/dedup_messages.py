@@ -1,4 +1,4 @@
-"""The request that publishes a message unless an earlier publish has the same deduplication ID or timer name."""
+"""The requests that publish a message unless its deduplication ID or timer name is in use, and that free an ID."""
 
 from __future__ import annotations
 
@@ -66,3 +66,33 @@ class PublishOnceReply(WireMessage, frozen=True, array_like=True, gc=False):
     timestamp_ms: int = -1
     timer: bytes = b""
     due_ms: int = -1
+
+
+class FreeDedupId(WireRequest, frozen=True, array_like=True, gc=False):
+    """Ends the window of a deduplication ID, if the publish with the token ``holder`` still has it.
+
+    Without a ``holder``, it changes nothing, and the reply names the present one.
+    """
+
+    TYPE: ClassVar[int] = 280
+    topic: TopicId
+    partition: int
+    dedup_id: bytes
+    holder: bytes | None = None
+    timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the length of dedup_id", len(self.dedup_id), 1, DEDUP_ID_BYTES_MAX)
+        if self.holder is not None:
+            check_range("the length of holder", len(self.holder), TOKEN_BYTES, TOKEN_BYTES)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+
+
+class FreeDedupIdReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``holder`` answers a request without one. It is None if the ID is not in use."""
+
+    TYPE: ClassVar[int] = 408
+    error: int
+    message: str = ""
+    holder: bytes | None = None

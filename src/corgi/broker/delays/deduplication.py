@@ -1,4 +1,4 @@
-"""The service that publishes messages with a deduplication ID or a timer name. Any node accepts them."""
+"""The service that publishes messages with a deduplication ID or a timer name, and frees IDs, on any node."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from corgi.base.origin_headers import named_timer_id
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import on_topic
+from corgi.broker.delays import rules
 from corgi.broker.delays.requests import TIMER, check_repeatable
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
@@ -24,12 +25,13 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.replies import answer
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
-from corgi.broker.service.validation import check_plain_batch, check_writable
+from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
+from corgi.broker.service.waits import write
 from corgi.state.data_records import data_record
-from corgi.state.dedup import ID_BYTES, Claim, Published, portable_key
+from corgi.state.dedup import ID_BYTES, Claim, Freed, Published, portable_key
 from corgi.state.outcomes import Outcome
 from corgi.state.timers import encode_timer
-from corgi.wire.dedup_messages import PublishOnce, PublishOnceReply
+from corgi.wire.dedup_messages import FreeDedupId, FreeDedupIdReply, PublishOnce, PublishOnceReply
 
 DUPLICATE = BY_CODE["duplicate"].number
 
@@ -103,17 +105,36 @@ class Deduplication(Service):
         timer = b"" if first.due_ms < 0 else named or first.token
         return PublishOnceReply(OK, "", duplicate, first.offset, first.timestamp_ms, timer, first.due_ms)
 
+    @handles(
+        FreeDedupId,
+        permission=on_topic(Operation.WRITE),
+        feature=Feature(levels.FREED_IDS, "freeing a deduplication ID"),
+        audit=rules.audit_free,
+    )
+    async def free(self, client: ClientSession, message: FreeDedupId) -> FreeDedupIdReply:
+        route = self._router.to_write(message.topic, message.partition)
+        check_not_mirrored(route)
+        keys = _portable_key(message), _table_id(message)
+        wait_s = timeout_s(message.timeout_ms)
+        if message.holder is None:
+            holder = await self._queries.query_one(HOLDER, route.group, keys, wait_s)
+            return FreeDedupIdReply(OK, "", holder)
+        body = encode_data([], records=[data_record(Freed(keys, message.holder))])
+        await write(self._host, route.group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.GUARDED)
+        return FreeDedupIdReply(OK)
+
     def gauges(self) -> dict[str, float]:
         return {"dedup_ids": sum([len(group.machine.dedup_ids) for group in self._host.groups if group.held])}
 
 
-def _table_id(message: PublishOnce) -> bytes:
+def _table_id(message: PublishOnce | FreeDedupId) -> bytes:
     """Without a deduplication ID the token is claimed, which protects the call only against its own retries."""
     scope = b"%d/%d/%d/" % (message.topic, message.partition, bool(message.dedup_id))
-    return blake2b(scope + (message.dedup_id or message.token), digest_size=ID_BYTES).digest()
+    token = message.token if isinstance(message, PublishOnce) else b""
+    return blake2b(scope + (message.dedup_id or token), digest_size=ID_BYTES).digest()
 
 
-def _portable_key(message: PublishOnce) -> bytes:
+def _portable_key(message: PublishOnce | FreeDedupId) -> bytes:
     if not message.dedup_id:
         return b""
     return portable_key(message.topic, message.partition, blake2b(message.dedup_id, digest_size=ID_BYTES).digest())
@@ -125,4 +146,11 @@ def _published(group: PaxosGroup, keys: bytes) -> Iterator[Published | None]:
     yield ids.find(keys[ID_BYTES:]) or ids.find(keys[:ID_BYTES])
 
 
+def _holder(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[bytes | None]:
+    machine = group.machine
+    holders = [machine.dedup_ids.holder(key, machine.elapsed_ms) for key in keys]
+    yield next(filter(None, holders), None)
+
+
 PUBLISHED = QueryKind(30, bytes, Published, _published)
+HOLDER = QueryKind(40, tuple[bytes, bytes], bytes, _holder)

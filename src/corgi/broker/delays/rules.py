@@ -8,6 +8,7 @@ from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.ids import TopicId
 from corgi.broker.access.check import Check, Narrowed
 from corgi.broker.access.entries import Entry, NameOf, detail
+from corgi.wire.dedup_messages import FreeDedupId
 from corgi.wire.delay_messages import CancelTimer, ListTimers
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules, ListSchedulesReply
 from corgi.wire.steering_messages import FireTimers
@@ -56,6 +57,13 @@ def audit_fire(request: FireTimers, name_of: NameOf) -> Entry | None:
     if request.id is None:
         return "fire-timers", name_of(request.topic), detail(partition=request.partition)
     return "fire-timer", name_of(request.topic), detail(partition=request.partition, timer=request.id.hex())
+
+
+def audit_free(request: FreeDedupId, name_of: NameOf) -> Entry | None:
+    if request.holder is None:
+        return None  # it only asks whether the ID is in use
+    dedup_id = request.dedup_id.decode(errors="replace")
+    return "free-dedup-id", name_of(request.topic), detail(partition=request.partition, dedup_id=dedup_id)
 
 
 def audit_schedule(request: ChangeSchedule, name_of: NameOf) -> Entry:

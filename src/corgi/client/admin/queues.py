@@ -16,12 +16,11 @@ from corgi.base.ids import Offset
 from corgi.base.queue_controls import ControlChange
 from corgi.base.settlements import Cause
 from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueLimits, QueueStats, change_of
-from corgi.client.arguments import OFFSET_MAX, between, group_name, topic_name
+from corgi.client.arguments import OFFSET_MAX, as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.pages import Page, bad_cursor
-from corgi.client.publish.publishing import as_bytes
 from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell

@@ -14,9 +14,9 @@ from corgi.base.ids import TopicId
 from corgi.base.job_headers import check_job_options
 from corgi.base.records import Header, encode_batch
 from corgi.client.admin.topics import Topics
-from corgi.client.arguments import Headers, as_datetime, between, header_list, one_of, topic_name
+from corgi.client.arguments import Headers, as_bytes, as_datetime, between, header_list, one_of, topic_name
 from corgi.client.publish.job_options import job_headers
-from corgi.client.publish.publishing import Key, Value, as_bytes
+from corgi.client.publish.publishing import Key, Value
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire import schedule_messages as s

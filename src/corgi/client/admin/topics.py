@@ -13,11 +13,24 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import RESERVED_NAMES, TopicId
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.client.admin.generated_settings import TopicSettings
-from corgi.client.arguments import OFFSET_MAX, Duration, Time, between, group_name, moment, seconds, topic_name
+from corgi.client.arguments import (
+    OFFSET_MAX,
+    Duration,
+    Time,
+    as_bytes,
+    between,
+    group_name,
+    moment,
+    seconds,
+    short_id,
+    topic_name,
+)
 from corgi.client.messages import Message, NodeDescription, PartitionDescription, TopicDescription
+from corgi.client.transport.dedup_ids import free_id, partition_of_id
 from corgi.client.transport.fetching import FETCHES_AT_ONCE, FetchTarget, fetch, fetch_each
-from corgi.client.transport.requests import ask, ask_for, info_of
+from corgi.client.transport.requests import ask, ask_for, info_of, route_of
 from corgi.client.transport.shell import Shell
+from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX
 from corgi.wire.messages import (
     AlterTopic,
     CreateTopic,
@@ -292,6 +305,30 @@ class Topics:
             if error.code != "unknown-topic":
                 raise
             raise CorgiError(error.code, error.message, hint="list the topics: corgi topic list") from None
+
+    async def free_dedup_id(
+        self, name: str, dedup_id: str, *, key: str | bytes | None = None, partition: int | None = None
+    ) -> bool:
+        """End the window of a deduplication ID, so that the next publish with it is stored.
+
+        Call it before you replace a cancelled or purged job. The earlier message is not changed.
+
+        Args:
+            name: The topic.
+            dedup_id: The ID.
+            key: The key with which it was published, if any. An ID applies to one partition.
+            partition: The partition with which it was published, if any.
+
+        Returns:
+            Whether the ID was in use.
+
+        Raises:
+            CorgiError: "unknown-topic", or "unsupported-version" below feature level 6.
+        """
+        id_ = short_id(dedup_id, "dedup_id", DEDUP_ID_BYTES_MAX)
+        route = await route_of(self._shell, topic_name(name))
+        partition = partition_of_id(route, id_, as_bytes(key, "key"), partition)
+        return await free_id(self._shell, route.topic, partition, int(route.groups[partition]), id_)
 
     async def trim(self, name: str, before: Mapping[int, int] | str, *, timeout: Duration = "10s") -> dict[int, int]:
         """Permanently delete the records before an offset.

@@ -12,6 +12,7 @@ from corgi.client.arguments import (
     Duration,
     Read,
     StartAt,
+    as_bytes,
     between,
     committed,
     partition_numbers,
@@ -44,7 +45,7 @@ from corgi.client.consume.store import LocalStatistics, Store
 from corgi.client.consume.subscription import Subscription
 from corgi.client.core.subscriber import Start
 from corgi.client.messages import Message
-from corgi.client.publish.publishing import Key, Publisher, as_bytes
+from corgi.client.publish.publishing import Key, Publisher
 from corgi.client.transport.shell import Shell
 
 V = TypeVar("V")

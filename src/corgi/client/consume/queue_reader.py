@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import Duration, group_name, topic_name
+from corgi.client.arguments import Duration, as_bytes, group_name, topic_name
 from corgi.client.consume.delivered import Delivered, location, not_delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.runner import Decode, decoded_value
@@ -24,7 +24,7 @@ from corgi.client.consume.retry_policy import (
     error_text,
 )
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
-from corgi.client.publish.publishing import Key, as_bytes
+from corgi.client.publish.publishing import Key
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 

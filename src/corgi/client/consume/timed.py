@@ -8,13 +8,13 @@ from functools import partial
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import Duration, between, group_name, seconds, topic_name
+from corgi.client.arguments import Duration, as_bytes, between, group_name, seconds, topic_name
 from corgi.client.consume.leases.lender import LeaseTerms, Lender, Settle
 from corgi.client.consume.leases.polls import PollTerms, poll
 from corgi.client.consume.leases.receipts import REQUEST_VERDICTS_MAX, Leased, Verdict, lease_seconds, settle
 from corgi.client.consume.options import check_queues
 from corgi.client.consume.retry_policy import ATTEMPTS, ATTEMPTS_MAX
-from corgi.client.publish.publishing import Key, as_bytes
+from corgi.client.publish.publishing import Key
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 

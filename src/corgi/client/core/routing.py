@@ -267,3 +267,16 @@ class Routing:
         if info.term >= self.terms[group]:  # each ballot has one replica set
             self.replicas[group] = info.replicas
         self.leader_changed(group, info.leader, info.term)
+
+
+def choose_partition(route: TopicRoute, key: bytes | None, partition: int | None, chance: float) -> int:
+    """Return the partition of a message that is sent in a request of its own. ``chance`` is between 0 and 1."""
+    if key is None and route.needs_key:
+        raise route.keyless()
+    if partition is None:
+        partition = int(chance * route.partitions) if key is None else route.keyed[key]
+    if partition >= route.partitions:
+        raise CorgiError("unknown-partition", f"{route.name} has partitions 0 to {route.partitions - 1}")
+    if key is not None:
+        route.check_key_partition(key, partition)
+    return partition

@@ -25,6 +25,7 @@ from corgi.client.arguments import (
     Duration,
     Headers,
     Time,
+    as_bytes,
     between,
     group_name,
     header_list,
@@ -34,7 +35,7 @@ from corgi.client.arguments import (
 )
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
-from corgi.client.publish.publishing import Key, Publisher, Value, as_bytes
+from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.publish.transactions import Identity, OwnProducers, Part, PartitionKey, TwoPhases
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import ask_for

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from zlib import crc32
 
 from corgi.base.errors import CorgiError
-from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.origin_headers import DEDUP_ID, TIMER_NAME_BYTES_MAX
 from corgi.base.records import Header, encode_batch
-from corgi.client.arguments import Duration, Time, between, milliseconds, seconds, topic_name
+from corgi.client.arguments import Duration, Time, milliseconds, seconds, short_id, topic_name
 from corgi.client.messages import Receipt
-from corgi.client.publish.timers import Timer, Timers, choose_partition, due_time, short_id
+from corgi.client.publish.timers import Timer, Timers, due_time
 from corgi.client.publish.timers import timer_id as public_timer_id
+from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX, TOKEN_BYTES, WINDOW_MS_MAX, PublishOnce, PublishOnceReply
@@ -45,10 +44,8 @@ async def publish_once(
     # A copy of a consumed message carries the header of the publish that it came from.
     headers = [header for header in headers if header[0] != DEDUP_ID] + [(DEDUP_ID, id_)] * bool(id_)
     batch = encode_batch([(key, value, headers, expected_ms if timestamp is None else milliseconds(timestamp))])
-    if partition is not None:
-        between(partition, "partition", 0, PARTITIONS_MAX)
     route = await route_of(shell, topic_name(topic))
-    partition = choose_partition(route, key, partition, crc32(id_ or name) / 2**32)
+    partition = partition_of_id(route, id_ or name, key, partition)
     token = bytes.fromhex(shell.token() + shell.token())[:TOKEN_BYTES]
     request = PublishOnce(
         token, route.topic, partition, len(batch), id_, window_ms, due_ms, delay_ms if delayed else -1, name

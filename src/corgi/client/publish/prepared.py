@@ -21,10 +21,20 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.records import encode_batch
-from corgi.client.arguments import Duration, Headers, Time, between, header_list, milliseconds, seconds, topic_name
+from corgi.client.arguments import (
+    Duration,
+    Headers,
+    Time,
+    as_bytes,
+    between,
+    header_list,
+    milliseconds,
+    seconds,
+    topic_name,
+)
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
-from corgi.client.publish.publishing import Key, Value, as_bytes
+from corgi.client.publish.publishing import Key, Value
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import ask_for, error_in, route_of
 from corgi.client.transport.shell import Shell

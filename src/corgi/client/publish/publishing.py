@@ -15,6 +15,7 @@ from corgi.client.arguments import (
     Headers,
     Time,
     acks_number,
+    as_bytes,
     header_list,
     milliseconds,
     seconds,
@@ -432,24 +433,6 @@ class Publisher:
     async def topic_known(self, topic: str) -> None:
         """Wait until the client has the topic's metadata. Raises "unknown-topic"."""
         await route_of(self._shell, topic)
-
-
-def as_bytes(field: object, name: str) -> bytes | None:
-    """Return a key or value as bytes, encoding text as UTF-8. Raises "invalid-argument" for other types."""
-    if field is None or type(field) is bytes:
-        return field
-    if isinstance(field, str):
-        try:
-            return field.encode()
-        except UnicodeEncodeError as error:
-            raise CorgiError("invalid-argument", f"the {name} cannot be encoded as UTF-8: {error}") from None
-    if isinstance(field, (bytes, bytearray, memoryview)):
-        return bytes(field)
-    raise CorgiError(
-        "invalid-argument",
-        f"a {name} must be bytes or str, not {type(field).__name__}",
-        hint="for typed values use mq.topic(name, type)",
-    )
 
 
 def pair_of(item: tuple[T, ...]) -> tuple[T, T]:

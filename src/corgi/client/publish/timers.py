@@ -13,8 +13,18 @@ from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named, named_timer_id, timer_name
 from corgi.base.records import Header, encode_batch
 from corgi.client.admin.topics import Topics
-from corgi.client.arguments import Duration, Time, as_datetime, between, milliseconds, moment, seconds, topic_name
-from corgi.client.core.routing import TopicRoute
+from corgi.client.arguments import (
+    Duration,
+    Time,
+    as_datetime,
+    between,
+    milliseconds,
+    moment,
+    seconds,
+    short_id,
+    topic_name,
+)
+from corgi.client.core.routing import choose_partition
 from corgi.client.pages import Page, bad_cursor
 from corgi.client.publish.timer_order import LaneEntry, Lanes
 from corgi.client.transport.requests import ask_for, route_of
@@ -270,19 +280,6 @@ async def cancel_timer(shell: Shell, id_: str, *, audited: bool = False) -> None
     await ask_for(shell, message, CancelTimerReply, group=group)
 
 
-def choose_partition(route: TopicRoute, key: bytes | None, partition: int | None, chance: float) -> int:
-    """Return the partition of a message that is sent in a request of its own. ``chance`` is between 0 and 1."""
-    if key is None and route.needs_key:
-        raise route.keyless()
-    if partition is None:
-        partition = int(chance * route.partitions) if key is None else route.keyed[key]
-    if partition >= route.partitions:
-        raise CorgiError("unknown-partition", f"{route.name} has partitions 0 to {route.partitions - 1}")
-    if key is not None:
-        route.check_key_partition(key, partition)
-    return partition
-
-
 def due_time(delay: Duration | None, deliver_at: Time | None) -> tuple[int, int]:
     """Return the request's ``delay_ms`` and ``due_ms``, which is -1 for a delay. Raises "invalid-argument"."""
     if deliver_at is not None:
@@ -292,14 +289,6 @@ def due_time(delay: Duration | None, deliver_at: Time | None) -> tuple[int, int]
     if delay is None or (type(delay) in (int, float, timedelta) and not delay):
         return 0, -1
     return int(seconds(delay, "delay") * 1000), -1
-
-
-def short_id(text: object, name: str, bytes_max: int) -> bytes:
-    """Encode an ID that the application has chosen. Raises "invalid-argument"."""
-    encoded = text.encode(errors="surrogatepass") if isinstance(text, str) else b""
-    if not 1 <= len(encoded) <= bytes_max or encoded.decode(errors="replace") != text:
-        raise CorgiError("invalid-argument", f"{name} must be text of 1 to {bytes_max} bytes, not {text!r:.300}")
-    return encoded
 
 
 def timer_id(topic: str, partition: int, id_: bytes) -> str:

@@ -18,10 +18,9 @@ from typing import Any, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import Duration, milliseconds, seconds
+from corgi.client.arguments import Duration, as_bytes, milliseconds, seconds
 from corgi.client.core.routing import TopicRoute
 from corgi.client.pages import bad_cursor, cursor_of, numbers_in
-from corgi.client.publish.publishing import as_bytes
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import WireMessage

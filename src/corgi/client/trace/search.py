@@ -10,10 +10,9 @@ from datetime import datetime
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.client.admin.topics import Topics
-from corgi.client.arguments import Duration, between
+from corgi.client.arguments import Duration, as_bytes, between
 from corgi.client.messages import Message, TopicDescription
 from corgi.client.pages import Page, bad_cursor, numbers_in
-from corgi.client.publish.publishing import as_bytes
 from corgi.client.trace.finder import Finder, Hit, check_partition, requests_for
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell

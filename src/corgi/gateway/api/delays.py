@@ -1,15 +1,15 @@
-"""Administration of delayed messages and recurring schedules."""
+"""Administration of delayed messages, deduplication IDs and recurring schedules."""
 
 from __future__ import annotations
 
 from typing import Annotated
 
 import msgspec
-from litestar import delete, get, put
+from litestar import delete, get, post, put
 from litestar.params import JSONBody, PathParameter, QueryParameter
 
 from corgi import Missed, Schedule
-from corgi.gateway.api.common import After, Client, Limit, Page, TopicPath, bytes_of, page_of
+from corgi.gateway.api.common import After, Client, Key, KeyBase64, Limit, Page, TopicPath, bytes_of, page_of
 
 SCHEDULES_MAX = 10_000  # the SDK lists no more
 SchedulePath = Annotated[str, PathParameter(description="The schedule's name.", max_length=249)]
@@ -30,6 +30,16 @@ class PendingTimer(msgspec.Struct):
     topic: str
     partition: int
     due: int
+
+
+class FreedId(msgspec.Struct):
+    """The result of freeing a deduplication ID.
+
+    Attributes:
+        freed: Whether the ID was in use.
+    """
+
+    freed: bool
 
 
 class PendingTimers(msgspec.Struct):
@@ -108,6 +118,23 @@ async def cancel_timer(
     await mq.timers.cancel(timer)
 
 
+@post("/topics/{topic:str}/dedup-ids/free", status_code=200)
+async def free_dedup_id(
+    mq: Client,
+    topic: TopicPath,
+    dedup_id: Annotated[str, QueryParameter(description="The ID.")],
+    key: Key = None,
+    key_base64: KeyBase64 = None,
+    partition: Annotated[int | None, QueryParameter(description="The partition, if the publish named one.")] = None,
+) -> FreedId:
+    """Free a deduplication ID
+
+    The next publish with it is stored. Give the key with which it was published, if any.
+    """
+    message_key = bytes_of(key, key_base64, "key")
+    return FreedId(await mq.topics.free_dedup_id(topic, dedup_id, key=message_key, partition=partition))
+
+
 @get("/schedules")
 async def list_schedules(
     mq: Client, topic: OnlyTopic = None, after: After = None, limit: Limit = 100
@@ -143,4 +170,4 @@ def _active(one: Schedule) -> ActiveSchedule:
     return ActiveSchedule(one.name, one.topic, one.cron, one.zone, next_ms, last_ms, one.owner, one.suspended)
 
 
-HANDLERS = (list_timers, cancel_timer, list_schedules, put_schedule, delete_schedule)
+HANDLERS = (list_timers, cancel_timer, free_dedup_id, list_schedules, put_schedule, delete_schedule)

@@ -129,7 +129,9 @@ class Queues:
         return self._thread.call(lambda: self._queues.controls(topic, group=group))
 
     def purge_all(self, topic: str, *, group: str, delayed: bool = True) -> int:
-        """Settle every message of a topic for one consumer group, except those that have started.
+        """Settle every message of a topic for one consumer group, except those that a worker has started.
+
+        Messages with timed leases are not delivered again, and are not counted.
 
         Args:
             topic: The topic.
@@ -145,7 +147,7 @@ class Queues:
         """Settle the messages of one queue for one consumer group.
 
         A message that is counted never starts afterwards. A running handler finishes, and is not retried. Messages
-        with timed leases, and those of a worker that does not answer, stay and are not counted.
+        with timed leases are not delivered again, and those of a worker that does not answer stay. Neither count.
 
         Args:
             topic: The topic.

@@ -161,6 +161,27 @@ class Topics:
         """
         self._thread.call(lambda: self._topics.delete(name, timeout=timeout))
 
+    def free_dedup_id(
+        self, name: str, dedup_id: str, *, key: str | bytes | None = None, partition: int | None = None
+    ) -> bool:
+        """End the window of a deduplication ID, so that the next publish with it is stored.
+
+        Call it before you replace a cancelled or purged job. The earlier message is not changed.
+
+        Args:
+            name: The topic.
+            dedup_id: The ID.
+            key: The key with which it was published, if any. An ID applies to one partition.
+            partition: The partition with which it was published, if any.
+
+        Returns:
+            Whether the ID was in use.
+
+        Raises:
+            CorgiError: "unknown-topic", or "unsupported-version" below feature level 6.
+        """
+        return self._thread.call(lambda: self._topics.free_dedup_id(name, dedup_id, key=key, partition=partition))
+
     def trim(self, name: str, before: Mapping[int, int] | str, *, timeout: Duration = "10s") -> dict[int, int]:
         """Permanently delete the records before an offset.
 

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import Headers, header_list, topic_name
+from corgi.client.arguments import Headers, as_bytes, header_list, topic_name
 from corgi.client.consume.delivered import Delivered, Result, result_in
 from corgi.client.messages import Message
-from corgi.client.publish.publishing import Key, Value, as_bytes
+from corgi.client.publish.publishing import Key, Value
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
