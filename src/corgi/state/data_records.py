@@ -13,7 +13,7 @@ from corgi.base import levels
 from corgi.base.command import FORMAT_VERSION, Item
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
-from corgi.state.dedup import Claim, Freed
+from corgi.state.dedup import Claim, Freed, ReservedClaim
 from corgi.state.freeze import check_not_frozen
 from corgi.state.group_state import GroupState
 from corgi.state.outcomes import AppendResult
@@ -31,6 +31,7 @@ class DataRecordKind(IntEnum):
     SCHEDULE_FIRED = 32
     SCHEDULE_DELETED = 33
     DEDUP_FREED = 34
+    RESERVED_CLAIM = 35
 
 
 _TYPES: dict[int, type[Record]] = {
@@ -39,8 +40,12 @@ _TYPES: dict[int, type[Record]] = {
     DataRecordKind.SCHEDULE_FIRED: Fired,
     DataRecordKind.SCHEDULE_DELETED: Deleted,
     DataRecordKind.DEDUP_FREED: Freed,
+    DataRecordKind.RESERVED_CLAIM: ReservedClaim,
 }
-_LATER_LEVELS: dict[int, Level] = {DataRecordKind.DEDUP_FREED: levels.FREED_IDS}
+_LATER_LEVELS: dict[int, Level] = {
+    DataRecordKind.DEDUP_FREED: levels.FREED_IDS,
+    DataRecordKind.RESERVED_CLAIM: levels.RESERVED_CLAIMS,
+}
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(one) for kind, one in _TYPES.items()
@@ -50,6 +55,13 @@ _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
 def data_record(record: Record) -> tuple[int, bytes]:
     """Return a record in the form that ``encode_data`` takes."""
     return _KINDS[type(record)], msgspec.msgpack.encode(record)
+
+
+def request_claim(claim: Claim, level: Level) -> tuple[int, bytes]:
+    """Return the record by which a repeated request of an operator is recognised, in the form for this level."""
+    if level < levels.RESERVED_CLAIMS:
+        return data_record(claim)
+    return data_record(ReservedClaim(claim.id, claim.token, claim.window_ms))
 
 
 def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:

@@ -10,7 +10,7 @@ that is the same in every cluster. A standby can copy such an entry. Earlier ent
 
 From feature level 6, an ID can be freed. Its entry stays, so that a late retry of its publish is still recognised.
 
-Invariant: the table holds at most IDS_MAX entries, and its layout is the same on every replica.
+Invariant: the table holds at most IDS_MAX + RESERVED_MAX entries, and its layout is the same on every replica.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from corgi.base.levels import NEWEST, STANDBY_JOBS, Level, remembered_ms
 from corgi.state.packed_table import BucketRun, FrozenTable, PackedTable
 
 IDS_MAX = 2_000_000  # in one Paxos group; 48 or 54 bytes each
+RESERVED_MAX = 100_000  # further entries, which only a ``ReservedClaim`` can take
 ID_BYTES = 16
 TOKEN_BYTES = 12
 SWEEPS_WHEN_FULL = 64  # buckets
@@ -56,6 +57,10 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the keys that refuse the claim. It is stored under the first."""
         is_portable = level >= STANDBY_JOBS and len(self.portable) == _PORTABLE.size
         return (self.portable, self.id) if is_portable else (self.id,)
+
+
+class ReservedClaim(Claim, frozen=True, array_like=True, gc=False):
+    """The claim of an operator's request, which publishers must not crowd out (level 6)."""
 
 
 class Freed(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -151,7 +156,8 @@ class DedupIds:
             if token == claim.token or expires > _time(now_ms):
                 raise CorgiError("duplicate")
         if records[0] is None:
-            self._make_space(min(elapsed_ms - remembered_ms(level), horizon_ms), level)
+            reserve = RESERVED_MAX if isinstance(claim, ReservedClaim) else 0
+            self._make_space(min(elapsed_ms - remembered_ms(level), horizon_ms), level, reserve)
 
     def add(self, claim: Claim, offset: int, elapsed_ms: int, log_time_ms: int, level: Level = NEWEST) -> None:
         """Record a claim that ``check`` has accepted."""
@@ -175,7 +181,7 @@ class DedupIds:
         self._table.pop(key)
         self._table.add(_HEAD.pack(_time(expires_ms + self._ahead_ms), _time(stored_ms), result, token), key)
 
-    def _make_space(self, forgotten_ms: int, level: Level) -> None:
+    def _make_space(self, forgotten_ms: int, level: Level, reserve: int = 0) -> None:
         """Free entries that expired before this time. An entry outlives its window, for the retries of its call."""
         forgotten = _time(forgotten_ms + self._ahead_ms)
         for _ in range(SWEEPS_WHEN_FULL):
@@ -184,7 +190,7 @@ class DedupIds:
             if level >= STANDBY_JOBS:
                 self._table.trim_bucket(_PORTABLE.size, number, forgotten)
                 self._next_bucket = (number + 1) % _SWEEP_CYCLE
-            if len(self._table) < IDS_MAX:
+            if len(self._table) < IDS_MAX + reserve:
                 return
         raise CorgiError("too-many-dedup-ids", f"a Paxos group remembers at most {IDS_MAX} deduplication IDs")
 

@@ -217,3 +217,17 @@ async def test_cleanup_keeps_a_cancelled_job_after_many_leases(mq, name, virtual
     assert await next_offsets(mq, name, 20) == []
     await mq.leases.settle(name, [Verdict(leased.receipt, "ack")])
     assert await next_offsets(mq, name, 5) == [following]
+
+
+async def test_repeated_cancellation_is_answered_although_the_deduplication_table_is_full(
+    mq, name, virtual_cluster, monkeypatch
+):
+    await topic_with(mq, name, *JOBS)
+    monkeypatch.setattr(dedup, "IDS_MAX", 0)
+    await mq.leases.receive(name, lease="1h", **G)
+    with monkeypatch.context() as patch:
+        written = hang_after_the_write(patch)
+        call = asyncio.create_task(mq.jobs.cancel(f"{name}/0@0", **G))
+        await eventually(lambda: written)
+    await fail_over(virtual_cluster, mq, name)
+    assert (await call).running

@@ -36,7 +36,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
 from corgi.broker.service.waits import submit
 from corgi.state.commands import guard_timers_at
-from corgi.state.data_records import data_record
+from corgi.state.data_records import request_claim
 from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, Claim
 from corgi.state.outcomes import Outcome
 from corgi.state.timer_table import id_of
@@ -177,7 +177,8 @@ class DelayRequests(Service):
     def _end_named(self, message: d.CancelTimer, group: GroupId, offset: Offset, *, claim: bool) -> Future[Outcome]:
         ended = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
         claim_id = blake2b(b"cancel/%d/%b" % (offset, message.id), digest_size=ID_BYTES).digest()
-        records = [data_record(Claim(claim_id, bytes(TOKEN_BYTES), 0))] if claim else []
+        level = self._host.groups[group].level
+        records = [request_claim(Claim(claim_id, bytes(TOKEN_BYTES), 0), level)] if claim else []
         body = encode_data([(DELAY, int(group), ended)], [guard_timers_at([(message.id, offset)])], records)
         wait_s = timeout_s(message.timeout_ms)
         return submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)

@@ -40,7 +40,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import write
 from corgi.state import dedup
 from corgi.state.commands import guard_producer_at
-from corgi.state.data_records import data_record
+from corgi.state.data_records import request_claim
 from corgi.state.dedup import Claim
 from corgi.state.settled import SettledKey, Settlement
 from corgi.wire.steering_messages import CancelJob, CancelJobReply
@@ -135,8 +135,10 @@ class Cancellations(Service):
         settlement = record_lease(consumers, offset, settlement)
         key = SettledKey(consumers.name, message.topic, message.partition)
         append = CHECKPOINTS, int(part.group), settlement_batch(self._host, part.group, key, settlement)
-        has_space = len(self._host.groups[part.group].machine.dedup_ids) < dedup.IDS_MAX - 1  # and for a mark
-        records = [data_record(_claim(message, progress))] if has_space else []
+        machine = self._host.groups[part.group].machine
+        records = []
+        if machine.level >= levels.RESERVED_CLAIMS or len(machine.dedup_ids) < dedup.IDS_MAX - 1:  # and one for a mark
+            records.append(request_claim(_claim(message, progress), machine.level))
         body = encode_data([append], [guard_producer_at(0, 0)], records)
         try:
             await write(self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot)
