@@ -11,7 +11,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.legacy_settlements import decode_request, encode_request
 from corgi.base.records import decode_batch
-from corgi.base.settlements import Cause, Verdict
+from corgi.base.settlements import Cause, Mode, Verdict
 from corgi.state.settled import SettledKey, Settlement, encode_settlement, read_settlement
 from corgi.wire.queue_messages import SettleMessages
 
@@ -82,7 +82,13 @@ def test_stored_failure_of_a_worker_named_purge_keeps_its_name():
     [
         ({"worker": "ops", "cause": Cause.PURGE}, {"worker": "purge:ops"}),
         (
-            {"dead": ((1, "no"),), "tracebacks": ((1, "frames"),), "history": "h", "cause": Cause.CONSUMER},
+            {
+                "dead": ((1, "no"),),
+                "mode": Mode.HOLDER,
+                "tracebacks": ((1, "frames"),),
+                "history": "h",
+                "cause": Cause.CONSUMER,
+            },
             {"dead": ((1, "no\0traceback\0frames"),), "history": "h"},
         ),
     ],
@@ -117,3 +123,20 @@ def test_node_of_0_4_0_gets_no_traceback():
 def test_contradictory_request_is_refused(fields):
     with pytest.raises(CorgiError, match="invalid-argument"):
         request(**fields).check()
+
+
+@pytest.mark.parametrize(
+    ("fields", "mode"),
+    [
+        ({}, Mode.SESSION),
+        ({"dead": ((1, "no"),)}, Mode.HOLDER),
+        ({"extended": ((1, 5),)}, Mode.HOLDER),
+        ({"attempts_max": 5}, Mode.RECEIPTS),
+    ],
+)
+def test_mode_is_a_field_that_the_old_form_implies(fields, mode):
+    current = request(cause=Cause.CONSUMER, mode=mode, **fields)
+    current.check()
+    assert decode_request(encode_request(current, LEVEL_5, 255)) == current
+    with pytest.raises(CorgiError, match="invalid-argument"):
+        request(cause=Cause.CONSUMER, mode=Mode.SESSION if mode else Mode.RECEIPTS, **fields).check()

@@ -6,6 +6,8 @@
 | the broker's own settlement         | `cause`      | a name like "retention"                                |
 | a return that counts no attempt     | `verdicts`   | a reason like "postponed without counting an attempt"  |
 | the traceback of a dead letter      | `tracebacks` | the reason, NUL, "traceback", NUL and the traceback    |
+| a request with receipts             | `mode`       | `attempts_max` is not 0                                |
+| a worker's rejection or extension   | `mode`       | `dead` or `extended` is not empty                      |
 
 No other module knows these forms. A request is a ``SettleMessages``, and a record is a ``Settlement`` of the nodes or
 of the client; this layer can import none of them.
@@ -21,7 +23,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corgi.base import levels
-from corgi.base.settlements import BROKER_NAMES, Cause, Verdict
+from corgi.base.settlements import BROKER_NAMES, Cause, Mode, Verdict
 
 S = TypeVar("S", bound=Struct)
 
@@ -54,7 +56,7 @@ def encode_request(request: S, level: int, name_chars_max: int) -> S:
     # A node of release 0.4.0, whose receipts name no history, would store a traceback as part of the error.
     tracebacks = dict(fields.tracebacks) if fields.history else {}
     dead = tuple([(offset, _with_traceback(reason, tracebacks.get(offset))) for offset, reason in fields.dead])
-    return replace(request, worker=worker[:name_chars_max], dead=dead, cause=None, tracebacks=())
+    return replace(request, worker=worker[:name_chars_max], dead=dead, cause=None, tracebacks=(), mode=Mode.SESSION)
 
 
 def decode_request(request: S) -> S:
@@ -62,7 +64,7 @@ def decode_request(request: S) -> S:
     fields: Any = request
     action, _, client_name = fields.worker.partition(":")
     if action == _ACTIONS[Cause.PURGE] and _could_be_purge(fields):
-        return replace(request, cause=Cause.PURGE, worker=client_name)
+        return replace(request, cause=Cause.PURGE, worker=client_name, mode=Mode.SESSION)
     dead = []
     tracebacks = []
     for offset, text in fields.dead:
@@ -70,7 +72,7 @@ def decode_request(request: S) -> S:
         dead.append((offset, reason))
         if traceback:
             tracebacks.append((offset, traceback))
-    return replace(request, cause=Cause.CONSUMER, dead=tuple(dead), tracebacks=tuple(tracebacks))
+    return replace(request, cause=Cause.CONSUMER, dead=tuple(dead), tracebacks=tuple(tracebacks), mode=_mode_of(fields))
 
 
 def encode_record(record: S) -> S:
@@ -102,6 +104,14 @@ def decode_record(record: S) -> S:
         ]
     )
     return replace(record, cause=cause, by=by, verdicts=verdicts, why=_without(fields.why, verdicts))
+
+
+def _mode_of(request: Any) -> Mode:
+    if request.attempts_max:
+        return Mode.RECEIPTS
+    if request.dead or request.extended:
+        return Mode.HOLDER
+    return Mode.SESSION
 
 
 def _could_be_purge(request: Any) -> bool:

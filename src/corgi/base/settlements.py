@@ -34,6 +34,14 @@ class Cause(IntEnum):
     TIMED_LEASE = 9  # it only locks messages; like the deliveries of other leases, traces omit it
 
 
+class Mode(IntEnum):
+    """How a settlement request names the leases that it concerns."""
+
+    SESSION = 0  # by offset; it only acknowledges, retries or reopens messages
+    HOLDER = 1  # as session leases of the worker ``holder``; it may also dead-letter messages and extend leases
+    RECEIPTS = 2  # by receipts, which any connection may send, for leases of either kind
+
+
 # What traces show instead of a client's name.
 BROKER_NAMES: dict[int, str] = {
     Cause.LIMITS: "limits of the queue",

@@ -11,7 +11,7 @@ from typing import ClassVar
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.queue_controls import ControlChange, Controls, check_change
-from corgi.base.settlements import Cause
+from corgi.base.settlements import Cause, Mode
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.queue_bounds import (
@@ -122,8 +122,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         resets: ``WorkReply.resets`` of the deliveries. The request is refused if the group has been reset since.
         dead: (offset, reason) of messages that the leader shall move to the dead-letter topic.
         extended: (offset, ms) of messages whose lease shall end after that time, whatever becomes of their worker.
-        attempts_max: If not 0, the request is made with receipts, and this is their limit of attempts. It then names
-            the ``holder``, and ``attempts`` has an entry for each message.
+        attempts_max: The receipts' limit of attempts. It is 0 in a request without receipts.
         polled: The receipts are from a Poll. An extension then applies to its own message only, and an expiry never
             dead-letters the message.
         patient: Nothing on the client waits for the reply, so the write may be delayed by a few tens of milliseconds.
@@ -133,6 +132,8 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         cause: ``Cause.CONSUMER``, or ``Cause.PURGE`` for a request that has only ``done``. None: the request is in the
             form of ``base/legacy_settlements``, which clients send below feature level 6.
         tracebacks: (offset, traceback) for the dead letters of messages in ``dead``.
+        mode: A ``Mode``; it needs ``cause``. With receipts, the request names the ``holder``, and ``attempts`` has an
+            entry for each message.
     """
 
     TYPE: ClassVar[int] = 35
@@ -159,6 +160,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
     postponed: tuple[Offset, ...] = ()
     cause: int | None = None
     tracebacks: tuple[tuple[Offset, str], ...] = ()
+    mode: int = Mode.SESSION
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
@@ -178,11 +180,19 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("the length of a token", len(self.token or b""), 0, TOKEN_BYTES_MAX)
         check_range("the length of a worker's name", len(self.worker), 0, NAME_CHARS_MAX)
         check_range("tracebacks", len(self.tracebacks), 0, len(self.dead))
+        if self.cause is not None and (self.mode or self.dead or self.extended or self.attempts_max):
+            self._check_mode()
         if self.cause == Cause.PURGE:
-            if any(entries[1:]) or self.results or self.attempts_max:
+            if any(entries[1:]) or self.results or self.mode:
                 raise CorgiError("invalid-argument", "a purge can only settle the messages in `done`")
         elif self.cause not in (None, Cause.CONSUMER):
             raise CorgiError("invalid-argument", f"a client cannot settle messages with the cause {self.cause}")
+
+    def _check_mode(self) -> None:
+        if self.mode not in (Mode.HOLDER, Mode.RECEIPTS) or self.results or self.reopened:
+            raise CorgiError("invalid-argument", f"the fields of the request do not fit the mode {self.mode}")
+        if bool(self.attempts_max) != (self.mode == Mode.RECEIPTS):
+            raise CorgiError("invalid-argument", "attempts_max is required with receipts, and not allowed without")
 
     def check_payload(self, payload: memoryview) -> None:
         check_batches([length for _, _, length in self.results], payload)

@@ -19,7 +19,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.incarnation import foreign_receipt, history_id
 from corgi.base.mirrors import primary_topic_id
-from corgi.base.settlements import Verdict
+from corgi.base.settlements import Mode, Verdict
 from corgi.broker.options import NodeOptions
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number
 from corgi.broker.queues.led_partitions import Answer
@@ -129,7 +129,7 @@ class Receipts:
 
 def lacks_history(message: SettleMessages) -> bool:
     """Return whether a request has receipts of release 0.4.0, which another cluster or history may have issued."""
-    return bool(message.attempts_max) and not message.history
+    return message.mode == Mode.RECEIPTS and not message.history
 
 
 def _has_earlier_history(options: NodeOptions, log: PartitionLog) -> bool:
@@ -167,7 +167,7 @@ class _Receipts:
         self._work = work
         self._holder = message.holder
         self._may_be_late = message.polled and bool(message.history)
-        self._number = holder_number(message.holder) if message.attempts_max else 0  # a worker's own request has none
+        self._number = holder_number(message.holder) if message.mode == Mode.RECEIPTS else 0
 
     def is_timed(self, offset: Offset) -> bool:
         """Return whether the delivery has a timed lease that has not ended."""

@@ -24,7 +24,7 @@ from corgi.base.errors import BY_CODE, BY_NUMBER, CHECKPOINT_MOVED, NOT_LEADER, 
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
-from corgi.base.settlements import Cause, Verdict
+from corgi.base.settlements import Cause, Mode, Verdict
 from corgi.broker.access.declarations import handles
 from corgi.broker.queues import rules
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -136,7 +136,7 @@ class Settling(Service):
             self._led.check_own_group(part, message.group)
             if message.postponed:
                 self._host.require_level(self._host.groups[part.group].level, levels.STEERED_JOBS, "postponing a job")
-            if message.attempts_max or message.dead or message.extended:
+            if message.mode != Mode.SESSION:
                 self._settle_receipts(part, client, message, reply)
             elif message.cause == Cause.PURGE:
                 self._purge(self._led.consumers_of(part, message.group), message, reply)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
@@ -20,7 +20,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.incarnation import HISTORY_BYTES, foreign_receipt
 from corgi.base.limits import HEADER_BYTES_MAX, MIB
-from corgi.base.settlements import Cause
+from corgi.base.settlements import Cause, Mode
 from corgi.client.arguments import NAME_MAX, Duration, seconds
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import (
@@ -207,6 +207,14 @@ def _entry_of(shell: Shell, route: TopicRoute, position: int, verdict: Any) -> _
     return _Entry(position, receipt, action, int((after_s or 0) * 1000), verdict)
 
 
+def _mode_for(entries: Iterable[_Entry], *, as_worker: bool) -> Mode:
+    if not as_worker:
+        return Mode.RECEIPTS
+    if any(entry.action in ("dead", "extend") for entry in entries):
+        return Mode.HOLDER
+    return Mode.SESSION
+
+
 async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_worker: bool) -> list[CorgiError | None]:
     """Send the entries of one holder in one partition. If it has several for one message, an acknowledgement wins."""
     first = entries[0].receipt
@@ -234,6 +242,7 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
         polled=first.polled,
         history=first.history,
         cause=Cause.CONSUMER,
+        mode=_mode_for(latest.values(), as_worker=as_worker),
         tracebacks=tuple([(offset, traceback_in(reason)) for offset, reason in dead.items() if traceback_in(reason)]),
     )
     request = legacy_settlements.encode_request(request, shell.core.routing.level, NAME_MAX)
