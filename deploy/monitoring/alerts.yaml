@@ -222,7 +222,7 @@ groups:
           severity: warning
         annotations:
           summary: "Jobs of {{ $labels.group }} in {{ $labels.topic }} keep failing."
-          description: "The workers' logs have the tracebacks; see also corgi queue list."
+          description: "See corgi job list --state retrying --tracebacks."
       - alert: CorgiJobsUnreported
         expr: corgi_jobs_unreported_queues > 0
         for: 15m

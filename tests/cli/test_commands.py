@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from corgi import Verdict
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.cli import connection
@@ -342,6 +343,24 @@ def test_jobs_are_listed_cancelled_and_run_now(corgi: Shell) -> None:
     assert corgi.json("job", "run-now", "mail", "--all", "-g", "g") == {"count": 1}
     ready = corgi.json("job", "list", "mail", "-g", "g", "--state", "ready")["jobs"]
     assert [job["message"]["value"] for job in ready] == ["later", "later"]
+
+
+@pytest.mark.long
+def test_retrying_jobs_are_listed_with_their_failures(corgi: Shell) -> None:
+    corgi("topic", "create", "mail", "--queues", "--partitions", "1")
+    with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
+        mq.publish("mail", b"job", key="ada")
+        [job] = mq.leases.receive("mail", group="g", lease="1h")
+        try:
+            raise ValueError("\x1b[2Jno such address")
+        except ValueError as error:
+            mq.leases.settle("mail", [Verdict(job.receipt, "retry", "1h", error)])
+    command = ("job", "list", "mail", "-g", "g", "--state", "retrying")
+    assert "no such address" in corgi(*command)[1]
+    out = corgi(*command, "--tracebacks")[1]
+    assert "in test_retrying_jobs" in out
+    assert "\x1b" not in out
+    assert "in test_retrying_jobs" in corgi.json(*command)["jobs"][0]["traceback"]
 
 
 def test_queue_top_shows_the_busiest_queues(corgi: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,14 +27,15 @@ async def busy_queue(mq: corgi.Corgi) -> AsyncIterator[list[bytes]]:
         if job.offset == 0:
             await stop.wait()
         if job.value == b"flaky" and job.attempt == 1:
-            job.retry("1h")
-        else:
-            succeeded.append(job.value)
+            raise ValueError(HOSTILE)
+        succeeded.append(job.value)
 
     await mq.topics.create("mail", queues=True, partitions=1)
     await mq.publish_many("mail", [(HOSTILE, HOSTILE), (HOSTILE, "next"), ("bob", "flaky")])
     await mq.publish("mail", "reminder", key="eve", delay="1h")
-    run = asyncio.create_task(mq.run(handle, "mail", group="g", concurrency=4, stop=stop, session_timeout=PATIENCE_S))
+    run = asyncio.create_task(
+        mq.run(handle, "mail", group="g", concurrency=4, backoff="1h", stop=stop, session_timeout=PATIENCE_S)
+    )
 
     async def is_busy() -> bool:
         return all([(await mq.jobs.list("mail", group="g", state=state)).items for state in ("running", "retrying")])
@@ -58,6 +59,11 @@ async def test_jobs_are_listed_and_steered_over_http() -> None:
         assert (running["id"], running["message"]["key"]) == ("mail/0@0", HOSTILE)
         assert running["running_ms"] >= 0
         assert (retrying["attempts"], delayed["message"]["value"]) == (1, "reminder")
+        assert retrying["error"] == f"ValueError: {HOSTILE}"
+        assert "in handle" in retrying["traceback"]
+        page = (await site.http.get("/queues/jobs?topic=mail&group=g&state=retrying&traceback=mail/0@2")).text
+        assert "in handle" in page
+        assert HOSTILE not in page
         answers = [await site.http.post("/v1/jobs/cancel?group=g&job=mail/0@0") for _ in range(2)]
         assert answers[0].json() == {"started": True, "running": True}
         assert (answers[1].status_code, answers[1].json()["code"]) == (409, "job-over")

@@ -15,7 +15,7 @@ from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
 from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
 from corgi.cli.queue_controls import GroupOption
-from corgi.cli.terminal import one_line, plural, say
+from corgi.cli.terminal import one_line, plural, printable, say
 
 if TYPE_CHECKING:
     from corgi.client.admin.jobs import Cancellation, Job
@@ -45,6 +45,7 @@ def list_(
     state: Literal["ready", "running", "retrying", "delayed"] = "running",
     limit: LimitOption = 20,
     after: str | None = None,
+    tracebacks: Annotated[bool, Parameter(negative=())] = False,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -53,7 +54,7 @@ def list_(
     Example: corgi job list mail --group senders --state retrying
 
     JSON: {"next", "jobs": [{"id", "state", "attempts", "due_ms", "worker",
-    "running_ms", "cancelled", "message"}]}
+    "running_ms", "cancelled", "error", "traceback", "message"}]}
 
     Parameters
     ----------
@@ -67,6 +68,8 @@ def list_(
         How many to show, 1,000 at most.
     after
         Continue an earlier listing from this position.
+    tracebacks
+        Print the traceback of each job's last failure below the table.
     """
 
     async def work() -> Page[Job]:
@@ -80,6 +83,7 @@ def list_(
     if page.items:
         timing = "running for" if state == "running" else "due"
         print_table(("job", "key", ">failures", timing, "worker", "value"), [_row(job) for job in page.items])
+        _print_failures(page.items, tracebacks=tracebacks)
     if page.next is not None:
         say(f"there may be more; continue with --after {page.next}")
     elif not page.items:
@@ -164,7 +168,7 @@ def run_now(
 
 
 def _document(job: Job) -> dict[str, Any]:
-    fields = ("id", "state", "attempts", "due_ms", "worker", "running_ms", "cancelled")
+    fields = ("id", "state", "attempts", "due_ms", "worker", "running_ms", "cancelled", "error", "traceback")
     return {name: getattr(job, name) for name in fields} | {"message": json.loads(as_json(job.message))}
 
 
@@ -177,6 +181,20 @@ def _row(job: Job) -> tuple[str, str, int, str, str, str]:
             datetime.fromtimestamp(job.due_ms / 1000).astimezone().isoformat(" ", "seconds") if job.due_ms else "now"
         )
     return job.id, _shown(job.message.key), job.attempts, timing, one_line(job.worker), _shown(job.message.value)
+
+
+def _print_failures(jobs: list[Job], *, tracebacks: bool) -> None:
+    failed = [job for job in jobs if job.error]
+    if not failed:
+        return
+    if tracebacks:
+        for job in failed:
+            print(f"\n{job.id}:\n{printable(job.traceback or job.error)}")
+        return
+    print()
+    print_table(("job", "last error"), [(job.id, one_line(job.error)) for job in failed])
+    if any(job.traceback for job in failed):
+        say("add --tracebacks to see the tracebacks")
 
 
 def _shown(data: bytes | None) -> str:

@@ -30,6 +30,7 @@ from corgi.base.levels import Level
 from corgi.base.offset_ranges import Range, contains, difference, ranges_of, union
 from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
 from corgi.base.records import encode_batch
+from corgi.base.retry_tracebacks import RetryTracebacks
 from corgi.base.settlements import Cause
 from corgi.state.commands import Natural
 from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
@@ -176,6 +177,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         cancelled: (offset, holder) of the session leases that this settlement cancels (level 6).
         cancelled_over: Offsets whose cancelled session leases have ended (level 6).
         keeps_leases: The timed leases of the messages in ``done`` last, as they do in a cancellation (level 6).
+        tracebacks: The tracebacks of the failed attempts in ``tries``, for lists of jobs (level 6).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -201,6 +203,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cancelled: tuple[tuple[Natural, Natural], ...] = ()
     cancelled_over: tuple[Natural, ...] = ()
     keeps_leases: bool = False
+    tracebacks: RetryTracebacks = ()
 
     @property
     def has_deadlines(self) -> bool:
@@ -244,7 +247,7 @@ def encode_settlement(
     if settlement is not None:
         stored = legacy_settlements.encode_record(settlement)
         fields = msgspec.structs.astuple(stored)
-        if stored.exact_by is None or level < levels.SETTLEMENT_FIELDS:
+        if (stored.exact_by is None and not stored.tracebacks) or level < levels.SETTLEMENT_FIELDS:
             fields = fields[: LEVEL_5_FIELDS if stored.shift_ms or stored.leased else LEVEL_4_FIELDS]
         value = _encode(fields)
     return encode_batch([(name, value, (), timestamp_ms)])

@@ -11,6 +11,7 @@ from typing import ClassVar
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.queue_controls import ControlChange, Controls, check_change
+from corgi.base.retry_tracebacks import RetryTracebacks
 from corgi.base.settlements import Cause, Mode
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
@@ -134,6 +135,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         tracebacks: (offset, traceback) for the dead letters of messages in ``dead``.
         mode: A ``Mode``; it needs ``cause``. With receipts, the request names the ``holder``, and ``attempts`` has an
             entry for each message.
+        retry_tracebacks: The tracebacks of messages in ``again``. They are stored from feature level 6 on.
     """
 
     TYPE: ClassVar[int] = 35
@@ -161,6 +163,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
     cause: int | None = None
     tracebacks: tuple[tuple[Offset, str], ...] = ()
     mode: int = Mode.SESSION
+    retry_tracebacks: RetryTracebacks = ()
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
@@ -182,6 +185,9 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("tracebacks", len(self.tracebacks), 0, len(self.dead))
         if self.cause is not None and (self.mode or self.dead or self.extended or self.attempts_max):
             self._check_mode()
+        if self.retry_tracebacks:
+            traced = sum([len(offsets) for _, offsets in self.retry_tracebacks])
+            check_range("retries with tracebacks", traced, 0, len(self.again))
         if self.cause == Cause.PURGE:
             if any(entries[1:]) or self.results or self.mode:
                 raise CorgiError("invalid-argument", "a purge can only settle the messages in `done`")

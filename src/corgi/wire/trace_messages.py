@@ -94,6 +94,7 @@ class EventInfo(WireMessage, frozen=True, array_like=True, gc=False):
     again: int = 0
     places: tuple[tuple[str, int, int], ...] = ()
     node: int = 0
+    traceback: str = ""
 
 
 class RecordInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -133,13 +134,17 @@ class FindMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class TraceMessages(WireRequest, frozen=True, array_like=True, gc=False):
-    """Assemble the traces of messages of one partition. ``offsets`` are in ascending order."""
+    """Assemble the traces of messages of one partition. ``offsets`` are in ascending order.
+
+    ``traceback_of`` names a consumer group, whose last "failed" event of each message then has its traceback.
+    """
 
     TYPE: ClassVar[int] = 61
     topic: TopicId
     partition: int
     offsets: tuple[Offset, ...]
     timeout_ms: int = 10_000
+    traceback_of: str = ""
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)

@@ -77,7 +77,7 @@ class Assembly:
         self._history_start_ms = 0
         self._work = 0
 
-    def run(self, offsets: Sequence[int]) -> Job[list[Assembled]]:
+    def run(self, offsets: Sequence[int], traceback_of: str = "") -> Job[list[Assembled]]:
         """Return the traces of ``offsets``, or of the first of them if the messages are large.
 
         Raises:
@@ -89,7 +89,7 @@ class Assembly:
         for offset, message in self._messages.items():
             info = None if message.record is None else record_info(message.record)
             aborted = message.undeliverable or any(event.kind == "aborted" for event in message.events)
-            self._timelines[offset] = Timeline(offset, info, complete=True, aborted=aborted)
+            self._timelines[offset] = Timeline(offset, info, complete=True, aborted=aborted, traceback_of=traceback_of)
         place, machine, now_ms = (self._log.topic, self._log.partition), self._group.machine, self._host.wall_ms()
         cursors = dict(machine.cursors.by_partition.get(place, {}))
         sets = dict(machine.settled.by_partition.get(place, {}))

@@ -141,7 +141,7 @@ class Traces(Service):
     async def _trace(self, target: _Target, request: t.TraceMessages) -> t.TraceMessagesReply:
         await self._catch_up_with_leader(target)
         assembly = Assembly(self._host, self.indexes, self._in_flight, target.group, target.log)
-        traces = await self._run(target, assembly.run(request.offsets))
+        traces = await self._run(target, assembly.run(request.offsets, request.traceback_of))
         producers = sorted({producer for _, producer in traces if producer is not None})
         lookups = {producer: self._host.driver.start(self._names.find(*producer)) for producer in producers}
         named = []

@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from operator import itemgetter
 
+from msgspec.structs import replace
+
 from corgi.base.murmur2 import slice_of
 from corgi.base.offset_ranges import contains
 from corgi.base.queue_controls import Controls
@@ -51,9 +53,12 @@ class Timeline:
     """The events of one message. Pass it the history records in log order.
 
     ``complete`` says that no record about the message was deleted. ``record`` is None if the message was deleted.
+    The last failure in the consumer group ``traceback_of`` gets its traceback.
     """
 
-    def __init__(self, offset: int, record: RecordInfo | None, *, complete: bool, aborted: bool = False) -> None:
+    def __init__(
+        self, offset: int, record: RecordInfo | None, *, complete: bool, aborted: bool = False, traceback_of: str = ""
+    ) -> None:
         self.offset = offset
         self.record = record
         self.complete = complete
@@ -62,6 +67,9 @@ class Timeline:
         self._events: deque[tuple[int, EventInfo]] = deque(maxlen=EVENTS_MAX)  # each with the time to sort it by
         self._current: list[EventInfo] = []
         self._omitted = 0
+        self._traceback_of = traceback_of
+        self._last_failure: EventInfo | None = None
+        self._traceback = ""
         self._clock = 0  # never goes back, although the clocks of the nodes differ
 
     # -- history ------------------------------------------------------------------------------------------------------
@@ -94,7 +102,11 @@ class Timeline:
             if at == offset and (kind := retry_kind(body.cause, verdict)):
                 again = not_before_ms if not_before_ms > time else 0
                 details = (attempt, why or "") if kind == "failed" else (0, "")
-                self._attempt(EventInfo(time, kind, name, by, *details, again))
+                event = EventInfo(time, kind, name, by, *details, again)
+                self._attempt(event)
+                if kind == "failed" and name == self._traceback_of:
+                    self._last_failure = event
+                    self._traceback = next((text for text, offsets in body.tracebacks if offset in offsets), "")
         for first, end, _, attempt in lease_runs(body):
             if first <= offset < end and body.cause != Cause.TIMED_LEASE:
                 self._attempt(EventInfo(time, "given", name, by, attempt))
@@ -230,6 +242,10 @@ class Timeline:
     def events(self, history_start_ms: int) -> list[EventInfo]:
         """Return the events after publishing, oldest first."""
         events = [event for _, event in sorted(self._events, key=itemgetter(0))]
+        if self._traceback:
+            events = [
+                replace(event, traceback=self._traceback) if event is self._last_failure else event for event in events
+            ]
         if self._omitted:
             text = f"unknown: {self._omitted} earlier events are omitted"
             events.insert(0, EventInfo(events[0].timestamp, "unknown", text=text))

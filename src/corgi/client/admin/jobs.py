@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from typing import Literal, get_args
 
 import msgspec
+from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.client.admin.job_failures import last_failures
 from corgi.client.arguments import between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
@@ -49,6 +51,8 @@ class Job(msgspec.Struct, frozen=True):
         worker: The consumer that runs it or has prefetched it, or "".
         running_ms: How long it has run. None unless it is running, and for a timed lease from an earlier leader.
         cancelled: It was cancelled or purged, and is still running.
+        error: The error of its last failed attempt, or "" if it has none or the history no longer has it.
+        traceback: The traceback of that attempt, or "". It is stored from feature level 6 on.
     """
 
     id: str
@@ -59,6 +63,8 @@ class Job(msgspec.Struct, frozen=True):
     worker: str = ""
     running_ms: int | None = None
     cancelled: bool = False
+    error: str = ""
+    traceback: str = ""
 
 
 class Cancellation(msgspec.Struct, frozen=True):
@@ -108,7 +114,7 @@ class Jobs:
             partition, first = (partition + 1, 0) if reply.resume < 0 else (partition, reply.resume)
             continuations += reply.resume >= 0
         following = cursor_of(partition, first) if partition < route.partitions else None
-        return Page(await self._with_messages(route, state, found), following)
+        return Page(await self._with_failures(route, group, await self._with_messages(route, state, found)), following)
 
     async def cancel(self, id: str, *, group: str) -> Cancellation:
         """Cancel a job, so that it is not delivered again.
@@ -220,6 +226,15 @@ class Jobs:
                 )  # fmt: skip
                 jobs.append(job)
         return jobs
+
+    async def _with_failures(self, route: TopicRoute, group: str, jobs: Sequence[Job]) -> builtins.list[Job]:
+        failed = [(job.message.partition, job.message.offset) for job in jobs if job.attempts]
+        failures = await last_failures(self._shell, route, group, failed)
+        described = []
+        for job in jobs:
+            event = failures.get((job.message.partition, job.message.offset))
+            described.append(job if event is None else replace(job, error=event.text, traceback=event.traceback))
+        return described
 
     async def _delayed(self, topic: str, after: str | None, limit: int) -> Page[Job]:
         page = await Timers(self._shell).page(topic, after=after, limit=limit)

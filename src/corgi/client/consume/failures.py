@@ -89,8 +89,9 @@ class FailureHandler:
         reason = reason or error_text(error)
         if error.__traceback__ is not None and not logged:
             self._log_exception(message, error, last=delay_s is None)
-        if delay_s is None:
+        if delay_s is None or self._queues:
             reason = Reason.of(reason, traceback_in(reason) or traceback_of(error))
+        if delay_s is None:
             topic, fields = self._writer.dead_letter(message, reason)
             _ = self._track(self._move(leases, message, topic, fields, reason, None, after_dead_letter))
             return

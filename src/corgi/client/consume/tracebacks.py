@@ -1,4 +1,4 @@
-"""The tracebacks that are stored with dead letters. They never contain the values of local variables."""
+"""The tracebacks that are stored with dead letters and retries. They never contain the values of local variables."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _RUNNERS = ("corgi.client.", "corgi.contrib.", "corgi.sim.", "concurrent.futures
 
 
 class Reason(str):
-    """The text of a failure, with the traceback for its dead letter. A slice of it is plain text."""
+    """The text of a failure, with its traceback. A slice of it is plain text."""
 
     __slots__ = ("traceback",)
 

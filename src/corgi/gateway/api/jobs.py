@@ -33,6 +33,8 @@ class Job(msgspec.Struct):
         running_ms: How long it has run, if it is running and that is known.
         cancelled: It was cancelled or purged, and is still running.
         message: Its message. That of a delayed job has the offset -1.
+        error: The error of its last failed attempt, or empty.
+        traceback: The traceback of that attempt, or empty.
     """
 
     id: str
@@ -43,6 +45,8 @@ class Job(msgspec.Struct):
     running_ms: int | None
     cancelled: bool
     message: StoredMessage
+    error: str
+    traceback: str
 
 
 class Expedited(msgspec.Struct):
@@ -67,7 +71,7 @@ async def list_jobs(
     jobs = [
         Job(
             one.id, one.state, one.attempts, one.due_ms, one.worker, one.running_ms, one.cancelled,
-            to_json(one.message, StoredMessage),
+            to_json(one.message, StoredMessage), one.error, one.traceback,
         )
         for one in page.items
     ]  # fmt: skip

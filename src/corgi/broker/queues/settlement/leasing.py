@@ -17,6 +17,7 @@ from typing import NamedTuple
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, OK, UNSETTLED
 from corgi.base.ids import Offset
 from corgi.base.offset_ranges import ranges_of
+from corgi.base.retry_tracebacks import group_tracebacks
 from corgi.base.settlements import LEASE_EXPIRED, Cause, Verdict
 from corgi.broker.queues.dispatch.queue_state import Taker
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, consumer_of, holder_number
@@ -61,6 +62,7 @@ class Ending(NamedTuple):
     verdict: Verdict
     reason: str = ""
     delay_ms: int = 0
+    traceback: str = ""
 
 
 RELEASED = Ending(Verdict.RELEASE)
@@ -177,7 +179,10 @@ class Leasing(Service):
                 _restore(work, ended if error else {})
             then(error, text)
 
-        settlement = Settlement(tries=tuple(tries[:RANGES_MAX]), by=by, why=tuple(why), verdicts=tuple(verdicts))
+        tracebacks = group_tracebacks([(head, endings[head].traceback) for head in heads])
+        settlement = Settlement(
+            tries=tuple(tries[:RANGES_MAX]), by=by, why=tuple(why), verdicts=tuple(verdicts), tracebacks=tracebacks
+        )
         self._led.write_settlement(work.part, work.name, settlement, written)
 
     def lapse(self, work: GroupConsumers, heads: Iterable[Offset], reason: str, by: str = "") -> None:

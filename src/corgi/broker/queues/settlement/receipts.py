@@ -19,6 +19,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.incarnation import foreign_receipt, history_id
 from corgi.base.mirrors import primary_topic_id
+from corgi.base.retry_tracebacks import tracebacks_by_offset
 from corgi.base.settlements import Mode, Verdict
 from corgi.broker.options import NodeOptions
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number
@@ -77,7 +78,11 @@ class Receipts:
             writes.append(partial(self._extend, work, extended, message))
         if again := {at: min(max(ms, 0), DELAY_MS_MAX) for at, ms in message.again if receipts.is_timed(at)}:
             verdicts = dict.fromkeys(message.postponed, Verdict.POSTPONE)
-            endings = {at: Ending(verdicts.get(at, Verdict.FAIL), reasons.get(at, ""), ms) for at, ms in again.items()}
+            tracebacks = tracebacks_by_offset(message.retry_tracebacks)
+            endings = {
+                at: Ending(verdicts.get(at, Verdict.FAIL), reasons.get(at, ""), ms, tracebacks.get(at, ""))
+                for at, ms in again.items()
+            }
             writes.append(partial(self._leasing.end, work, endings, message.worker))
         if dead := {offset: reason for offset, reason in message.dead if offset not in stale}:
             attempts = {offset: receipts.attempts.get(offset, 0) for offset in dead}

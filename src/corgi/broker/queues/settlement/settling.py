@@ -24,6 +24,7 @@ from corgi.base.errors import BY_CODE, BY_NUMBER, CHECKPOINT_MOVED, NOT_LEADER, 
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
+from corgi.base.retry_tracebacks import RetryTracebacks, group_tracebacks, tracebacks_by_offset
 from corgi.base.settlements import Cause, Mode, Verdict
 from corgi.broker.access.declarations import handles
 from corgi.broker.queues import rules
@@ -276,6 +277,7 @@ class Settling(Service):
             resets=message.resets,
             cause=message.cause or Cause.CONSUMER,
             verdicts=_postponements(message) if message.postponed else (),
+            tracebacks=_tracebacks(message) if message.retry_tracebacks else (),
         )
 
         worker = _acknowledging(part, client, message)
@@ -412,6 +414,12 @@ def _postponements(message: SettleMessages) -> tuple[tuple[Offset, Verdict], ...
     """Return the ``Settlement.verdicts`` of a request."""
     postponed = frozenset(message.postponed)
     return tuple([(offset, Verdict.POSTPONE) for offset, _ in message.again if offset in postponed])
+
+
+def _tracebacks(message: SettleMessages) -> RetryTracebacks:
+    """Return the tracebacks of the retries that remain in a request."""
+    tracebacks = tracebacks_by_offset(message.retry_tracebacks)
+    return group_tracebacks([(offset, tracebacks.get(offset, "")) for offset, _ in message.again])
 
 
 def _last_offset(message: SettleMessages) -> int:

@@ -17,10 +17,13 @@ from typing import Any, NamedTuple, Protocol, cast
 from corgi.base import legacy_settlements
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
+from corgi.base.limits import HEADER_BYTES_MAX
 from corgi.base.records import encode_batch
+from corgi.base.retry_tracebacks import RetryTracebacks, group_tracebacks
 from corgi.base.settlements import Cause
 from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.consume.leases.held_messages import RESERVED, STARTED, HeldMessages, Lane, QueueMessage
+from corgi.client.consume.tracebacks import traceback_in
 from corgi.client.core.links import Answer
 from corgi.client.core.queue_workers import WorkerSpec
 from corgi.client.core.requests import PendingRequest
@@ -34,6 +37,7 @@ from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 
 logger = logging.getLogger("corgi.client")
 ENTRIES_MAX = 5_000  # acknowledgements, and as many retries, in one request
+TEXT_BYTES_MAX = HEADER_BYTES_MAX // 2  # of the reasons and tracebacks in one request
 SETTLE_TIMEOUT_S = 30.0
 GATHERED_MIN = 50  # with this many acknowledgements at once, a request waits for more,
 GATHERED_PER_READY = 4  # until it has this many for each message that is ready,
@@ -50,6 +54,7 @@ class _Retry(NamedTuple):
     delay_ms: int
     reason: str
     postponed: bool = False
+    traceback: str = ""
 
 
 class PartitionEvents(Protocol):
@@ -306,7 +311,9 @@ class QueuePartition(HeldMessages):
 
     def retry(self, message: Any, delay_s: float, reason: str, *, postponed: bool = False) -> None:
         """Return a leased message, and the rest of its queue, with the next request. ``postponed`` costs no attempt."""
-        self._retries[message.offset] = _Retry(message.attempt, int(delay_s * 1000), reason[:REASON_MAX], postponed)
+        self._retries[message.offset] = _Retry(
+            message.attempt, int(delay_s * 1000), reason[:REASON_MAX], postponed, traceback_in(reason)
+        )
         self.forget(message.with_followers())
         self._failed_queues[message.lane] = message.offset
         self._flush_soon()
@@ -395,7 +402,7 @@ class QueuePartition(HeldMessages):
             return
         acks = cast("tuple[Offset, ...]", tuple(self._acks)[: self._entries_max])
         space = self._entries_max if self._entries_max == ENTRIES_MAX else self._entries_max - len(acks)
-        retries = {Offset(offset): self._retries.pop(offset) for offset in list(self._retries)[:space]}
+        retries = self._take_retries(space) if self._retries else {}
         self._in_flight = frozenset((*acks, *retries))
         for offset in acks:
             del self._acks[offset]
@@ -409,6 +416,7 @@ class QueuePartition(HeldMessages):
             attempts=tuple([(offset, retry.attempt) for offset, retry in retries.items()]), resets=self.work.resets,
             patient=not (self.watchers or self.open),
             postponed=tuple([offset for offset, retry in retries.items() if retry.postponed]), cause=Cause.CONSUMER,
+            retry_tracebacks=_tracebacks_of(retries) if retries else (),
         )  # fmt: skip
         request = legacy_settlements.encode_request(request, self._shell.core.routing.level, NAME_CHARS_MAX)
 
@@ -438,6 +446,21 @@ class QueuePartition(HeldMessages):
             self._events.left(self, offsets)
 
         self._shell.core.ask(request, answered, group=spec.home, judge=_error_in, timeout_s=SETTLE_TIMEOUT_S)
+
+    def _take_retries(self, limit: int) -> dict[Offset, _Retry]:
+        """Remove the next retries, as many as one request has space for."""
+        retries: dict[Offset, _Retry] = {}
+        tracebacks: set[str] = set()
+        size = 0
+        for offset in list(self._retries)[:limit]:
+            retry = retries[Offset(offset)] = self._retries.pop(offset)
+            size += len(retry.reason.encode())
+            if retry.traceback not in tracebacks:
+                tracebacks.add(retry.traceback)
+                size += len(retry.traceback.encode())
+            if size >= TEXT_BYTES_MAX:
+                break
+        return retries
 
     def _isolate(self, acks: Sequence[Offset], retries: dict[Offset, _Retry], error: CorgiError) -> None:
         """Bisect a refused request, so that only the invalid entry fails."""
@@ -498,6 +521,10 @@ _ENTRY_ERRORS = frozenset(("invalid-argument", "offset-out-of-range"))  # a sing
 def is_passing(error: CorgiError) -> bool:
     """Return whether a settlement that failed with this error should be sent again."""
     return error.retryable or error.code == "outcome-unknown"
+
+
+def _tracebacks_of(retries: dict[Offset, _Retry]) -> RetryTracebacks:
+    return group_tracebacks([(offset, retry.traceback) for offset, retry in retries.items()])
 
 
 def _error_in(answer: WireMessage) -> CorgiError | None:

@@ -20,6 +20,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.incarnation import HISTORY_BYTES, foreign_receipt
 from corgi.base.limits import HEADER_BYTES_MAX, MIB
+from corgi.base.retry_tracebacks import group_tracebacks
 from corgi.base.settlements import Cause, Mode
 from corgi.client.arguments import NAME_MAX, Duration, seconds
 from corgi.client.consume.delivered import Delivered
@@ -30,7 +31,7 @@ from corgi.client.consume.retry_policy import (
     reason_text,
     retry_request,
 )
-from corgi.client.consume.tracebacks import traceback_in
+from corgi.client.consume.tracebacks import Reason, traceback_in
 from corgi.client.core.queue_workers import UNKNOWN_RESETS
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
@@ -180,8 +181,13 @@ async def settle(
 
 
 def _requests(entries: list[_Entry]) -> list[list[_Entry]]:
-    step = REQUEST_LETTERS_MAX if entries[0].action == "dead" else REQUEST_VERDICTS_MAX
+    has_tracebacks = entries[0].action == "dead" or any(_has_traceback(entry.verdict.reason) for entry in entries)
+    step = REQUEST_LETTERS_MAX if has_tracebacks else REQUEST_VERDICTS_MAX
     return [entries[at : at + step] for at in range(0, len(entries), step)]
+
+
+def _has_traceback(reason: str | BaseException) -> bool:
+    return isinstance(reason, BaseException | Reason)
 
 
 def _entry_of(shell: Shell, route: TopicRoute, position: int, verdict: Any) -> _Entry:
@@ -225,6 +231,7 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
         return [(offset, entry) for offset, entry in latest.items() if entry.action == action]
 
     dead = {offset: reason_text(entry.verdict.reason) for offset, entry in having("dead")}
+    retried = {offset: reason_text(entry.verdict.reason) for offset, entry in having("retry")}
     request = SettleMessages(
         TopicId(first.topic_id),
         first.partition,
@@ -232,7 +239,7 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
         done=tuple([offset for offset, _ in having("ack")]),
         again=tuple([(offset, entry.after_ms) for offset, entry in having("retry")]),
         worker=shell.process_name[:NAME_MAX],
-        reasons=tuple([(offset, reason_text(entry.verdict.reason)[:REASON_MAX]) for offset, entry in having("retry")]),
+        reasons=tuple([(offset, reason[:REASON_MAX]) for offset, reason in retried.items()]),
         holder=first.holder,
         attempts=tuple([(offset, entry.receipt.attempt) for offset, entry in latest.items()]),
         resets=first.resets,
@@ -244,6 +251,7 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
         cause=Cause.CONSUMER,
         mode=_mode_for(latest.values(), as_worker=as_worker),
         tracebacks=tuple([(offset, traceback_in(reason)) for offset, reason in dead.items() if traceback_in(reason)]),
+        retry_tracebacks=group_tracebacks([(offset, traceback_in(reason)) for offset, reason in retried.items()]),
     )
     request = legacy_settlements.encode_request(request, shell.core.routing.level, NAME_MAX)
     try:
