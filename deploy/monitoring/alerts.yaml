@@ -204,7 +204,15 @@ groups:
       - alert: CorgiJobsWithoutWorker
         expr: |
           max by (job, group, topic) (corgi_jobs_oldest_seconds{group!=""}) > 300
-          and sum by (job, group, topic) (corgi_jobs{state=~"running|retrying"}) == 0
+          and sum by (job, group, topic) (corgi_jobs{state="running"}) == 0
+          unless sum by (job, group, topic) (
+            corgi_jobs{state="retrying"} - ignoring (state) corgi_jobs_postponed
+            or ignoring (state) corgi_jobs{state="retrying"}
+          ) > 0
+          unless (
+            sum by (job, group, topic) (corgi_jobs_postponed) > 0
+            and max by (job, group, topic) (corgi_jobs_workers) > 0
+          )
           unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
         for: 5m
         labels:
@@ -214,7 +222,10 @@ groups:
           description: "Start its workers, or check their logs."
       - alert: CorgiJobsRetrying
         expr: |
-          sum by (job, group, topic) (corgi_jobs{state="retrying"}) > 0
+          sum by (job, group, topic) (
+            corgi_jobs{state="retrying"} - ignoring (state) corgi_jobs_postponed
+            or ignoring (state) corgi_jobs{state="retrying"}
+          ) > 0
           and max by (job, group, topic) (corgi_jobs_oldest_seconds) > 900
           unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
         for: 15m

@@ -176,6 +176,20 @@ def test_failing_jobs_raise_alerts_that_name_their_queues(outage: Outage, tmp_pa
     evaluate(tmp_path, outage.failing_jobs, {firing: alerts})
 
 
+@pytest.mark.parametrize(("workers", "alerts"), [(0, ["JobsWithoutWorker"]), (1, [])])
+def test_postponed_jobs_raise_an_alert_only_without_a_worker(tmp_path: Path, workers: int, alerts: list[str]) -> None:
+    labels = 'group="g",topic="t"'
+    scrape = f"""
+corgi_jobs{{{labels},state="running"}} 0
+corgi_jobs{{{labels},state="retrying"}} 1
+corgi_jobs_postponed{{{labels}}} 1
+corgi_jobs_workers{{{labels}}} {workers}
+corgi_jobs_oldest_seconds{{{labels}}} 3600
+"""
+    firing = 'group by (alertname) (ALERTS{alertstate="firing", alertname=~"CorgiJobs.*"})'
+    evaluate(tmp_path, {1: scrape}, {firing: {f'{{alertname="Corgi{name}"}}': 1.0 for name in alerts}})
+
+
 def test_the_query_of_the_autoscaling_guide_counts_waiting_jobs(outage: Outage, tmp_path: Path) -> None:
     guide = MONITORING.parents[1] / "docs" / "guides" / "operations" / "autoscaling.md"
     [query] = re.findall(r"query: (.*)", guide.read_text())

@@ -209,3 +209,18 @@ def test_a_share_group_of_a_plain_topic_is_counted() -> None:
     world.run(1.0)
     world.publish(b"d", b"e")
     assert jobs_of(*world.nodes.values()) == {"ready": 2, "running": 1, "dead": 1}
+
+
+async def test_postponed_jobs_and_workers_are_counted(virtual_cluster: Any) -> None:
+    def series() -> list[int]:
+        totals = scrape(virtual_cluster)
+        return [totals[name, "workers", "jobs"] for name in ("jobs_postponed", "jobs_workers")]
+
+    async with corgi.connect(virtual_cluster.servers) as mq:
+        await mq.topics.create("jobs", queues=True, partitions=1)
+        await mq.publish("jobs", b"job", key="a")
+        async with mq.receiver("jobs", group="workers") as receiver:
+            await (await receiver.receive())[0].postpone("1h")
+            await asyncio.sleep(120)  # an idle worker still counts
+            assert series() == [1, 1]
+        await eventually(lambda: series() == [1, 0])

@@ -88,7 +88,7 @@ def test_backoff_keeps_its_remaining_time_and_a_share_lock_becomes_one():
     for item in set_changes("g", None, source, 5_000):
         target = copied_set(target, item, END, 70_000)
     expected = {1: (74_000, 2, 0), 2: (0, 1, 0), 3: (70_000, 1, 0), 4: (71_000, 1, 0)}
-    assert dict(target.tries.entries()) == expected
+    assert {offset: tried[:3] for offset, tried in target.tries.entries()} == expected
 
 
 @given(st.lists(st.lists(st.tuples(st.integers(0, 40), st.none() | st.integers(0, 2)), max_size=30), max_size=5))

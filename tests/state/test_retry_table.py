@@ -20,12 +20,14 @@ def test_table_matches_a_dict_and_old_versions_are_immutable(seed: int, monkeypa
         act = chance.random()
         if act < 0.25:
             firsts = [chance.randrange(180) for _ in range(chance.randrange(5))]
-            runs = [(at, at + chance.randrange(1, 20), Try(chance.randrange(99), 2, at % 3)) for at in firsts]
+            runs = [
+                (at, at + chance.randrange(1, 20), Try(chance.randrange(99), 2, at % 3, at % 2 * at)) for at in firsts
+            ]
             table = table.with_runs(runs)
             plain = plain | {at: one for first, end, one in runs for at in range(first, end)}
         elif act < 0.55:
             entries = [
-                (chance.randrange(200), Try(chance.randrange(99), 1, chance.randrange(3)))
+                (chance.randrange(200), Try(chance.randrange(99), chance.randrange(2), chance.randrange(3)))
                 for _ in range(chance.randrange(20))
             ]
             table, plain = table.updated(entries), plain | dict(entries)
@@ -44,6 +46,7 @@ def test_table_matches_a_dict_and_old_versions_are_immutable(seed: int, monkeypa
         assert list(table.entries()) == sorted(plain.items())
         assert dict(table.locks(30)) == {at: one for at, one in plain.items() if one.holder and one.not_before_ms > 30}
         assert (len(table), list(table), table.end) == (len(plain), sorted(plain), max(plain, default=-1) + 1)
+        assert table.postponed == sum(tried.postponed for tried in plain.values())
         some = sorted(chance.sample(range(210), 150))
         assert table.among(some) == {at: plain[at] for at in some if at in plain}
         assert [table.get(at) for at in range(-1, 201)] == [plain.get(at) for at in range(-1, 201)]

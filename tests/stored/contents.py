@@ -299,7 +299,8 @@ async def _write_split_timer(mq, prefix):
 
 
 async def _write_settlements(mq, prefix):
-    """Store a purge, a postponement, and a cancelled lease of a session that never leaves."""
+    """Store a purge, a traceback, a postponement, and a cancelled lease of a session that never leaves."""
+    from corgi.client.consume.tracebacks import Reason
     from corgi.client.transport.requests import ask_for, route_of
     from corgi.wire.queue_messages import StillWorking, StillWorkingReply, Work, WorkReply
 
@@ -309,6 +310,8 @@ async def _write_settlements(mq, prefix):
     assert await mq.queues.purge(topic, "purged", group=GROUP) == 1
     await mq.publish(topic, b"job", key="postponed")
     async with mq.receiver(topic, group=GROUP) as receiver:
+        [job] = await receiver.receive()
+        await job.retry(0, reason=Reason.of("failed", "its traceback"))
         [job] = await receiver.receive()
         await job.postpone("1h")
     await mq.publish(topic, b"job", key="cancelled")
@@ -336,6 +339,7 @@ async def _check_settlements(mq, prefix):
     assert [(place.offset, event.kind) async for place, event in events] == [
         (0, "purged"), (1, "postponed"), (2, "cancelled")
     ]  # fmt: skip
+    assert (await mq.queues.stats(topic, group=GROUP)).postponed == 1
 
 
 async def _write_handover(mq, prefix):

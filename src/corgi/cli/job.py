@@ -54,7 +54,8 @@ def list_(
     Example: corgi job list mail --group senders --state retrying
 
     JSON: {"next", "jobs": [{"id", "state", "attempts", "due_ms", "worker",
-    "running_ms", "cancelled", "error", "traceback", "message"}]}
+    "running_ms", "cancelled", "error", "traceback", "postponed",
+    "message"}]}
 
     Parameters
     ----------
@@ -168,7 +169,18 @@ def run_now(
 
 
 def _document(job: Job) -> dict[str, Any]:
-    fields = ("id", "state", "attempts", "due_ms", "worker", "running_ms", "cancelled", "error", "traceback")
+    fields = (
+        "id",
+        "state",
+        "attempts",
+        "due_ms",
+        "worker",
+        "running_ms",
+        "cancelled",
+        "error",
+        "traceback",
+        "postponed",
+    )
     return {name: getattr(job, name) for name in fields} | {"message": json.loads(as_json(job.message))}
 
 
@@ -180,6 +192,7 @@ def _row(job: Job) -> tuple[str, str, int, str, str, str]:
         timing = (
             datetime.fromtimestamp(job.due_ms / 1000).astimezone().isoformat(" ", "seconds") if job.due_ms else "now"
         )
+        timing += ", postponed" if job.postponed else ""
     return job.id, _shown(job.message.key), job.attempts, timing, one_line(job.worker), _shown(job.message.value)
 
 

@@ -17,14 +17,15 @@ if TYPE_CHECKING:
     from corgi.client.admin.queue_controls import QueueControls, QueueStats
 
 GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
-COUNTS = ("ready", "running", "retrying", "delayed", "dead")
+COUNTS = ("ready", "running", "failing", "postponed", "delayed", "dead")
 LIMITS = ("key_concurrency", "key_rate", "concurrency", "rate")
 
 
 def stats(topic: str, /, *, group: GroupOption, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """Count a consumer group's messages in the whole topic.
 
-    JSON: {"ready", "running", "retrying", "delayed", "dead", "paused"}
+    JSON: {"ready", "running", "failing", "postponed", "delayed", "dead",
+    "retrying", "paused"}; "retrying" is the sum of "failing" and "postponed".
 
     Parameters
     ----------
@@ -44,7 +45,7 @@ def stats(topic: str, /, *, group: GroupOption, cluster: ClusterOption = None, o
         say(f"warning: the dead letters are not counted, because you may not read the redrive topic of {topic}")
     counts = {name: getattr(found, name) for name in COUNTS}
     if output == "json":
-        print_json(counts | {"paused": found.paused})
+        print_json(counts | {"retrying": found.retrying, "paused": found.paused})
     else:
         print_table(
             [f">{name}" for name in COUNTS], [tuple((counts if dead_known else counts | {"dead": "unknown"}).values())]

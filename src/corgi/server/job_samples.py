@@ -32,5 +32,8 @@ def job_samples(node: Node) -> Iterator[Sample | None]:
     yield from (
         Sample("jobs_oldest_seconds", jobs.oldest_s, labels) for labels, jobs in rows if "ready" in jobs.by_state
     )
+    queues = [(labels, jobs) for labels, jobs in rows if "ready" in jobs.by_state]
+    yield from (Sample("jobs_postponed", jobs.postponed, labels) for labels, jobs in queues)
+    yield from (Sample("jobs_workers", jobs.workers, labels) for labels, jobs in queues)
     yield from (Sample("jobs_paused", 1, labels) for labels, jobs in rows if jobs.paused)
     yield from (Sample("jobs_redrive_topic", 1, labels) for labels, jobs in rows if jobs.dead_letter_queue)

@@ -26,11 +26,18 @@ class Try(NamedTuple):
     """A message has failed ``attempts`` times and may be redelivered at ``not_before_ms``, in elapsed time.
 
     With a ``holder``, it is leased to that consumer until then, and its attempt has been counted in advance.
+    ``postponement`` identifies the postponement that followed its last attempt, or is 0 (level 6).
     """
 
     not_before_ms: int
     attempts: int
     holder: int = 0
+    postponement: int = 0
+
+    @property
+    def postponed(self) -> bool:
+        """Whether it waits because its handler asked to. Below level 6, that is known only if it has never failed."""
+        return not self.holder and bool(self.postponement or not (self.attempts or self.suspect))
 
     @property
     def suspect(self) -> bool:
@@ -62,38 +69,58 @@ class _Page(NamedTuple):
     times: array[int]
     attempts: array[int]
     holders: dict[int, int]  # by first offset, for the runs that have one
+    postponements: dict[int, int]  # likewise
 
     @property
     def columns(self) -> tuple[array[int], array[int], array[int], array[int]]:
         return self.firsts, self.ends, self.times, self.attempts
 
     def at(self, row: int) -> Try:
-        return Try(self.times[row], self.attempts[row], self.holders.get(self.firsts[row], 0))
+        first = self.firsts[row]
+        return Try(self.times[row], self.attempts[row], self.holders.get(first, 0), self.postponements.get(first, 0))
 
     def runs(self) -> Iterator[RunFields]:
         holders = map(self.holders.get, self.firsts, repeat(0))
-        return zip(self.firsts, self.ends, map(Try, self.times, self.attempts, holders), strict=True)
+        postponements = map(self.postponements.get, self.firsts, repeat(0))
+        return zip(self.firsts, self.ends, map(Try, self.times, self.attempts, holders, postponements), strict=True)
+
+    def count_postponed(self, low: int, high: int, first: int, end: int) -> int:
+        """Count the postponed messages from ``first`` to before ``end``, which overlap the rows ``low`` to ``high``."""
+        rows = [row for row in range(low, high) if self.at(row).postponed]
+        return sum([min(self.ends[row], end) - max(self.firsts[row], first) for row in rows])
 
     def copy(self) -> _Page:
-        return _Page(self.firsts[:], self.ends[:], self.times[:], self.attempts[:], self.holders.copy())
+        return _Page(
+            self.firsts[:],
+            self.ends[:],
+            self.times[:],
+            self.attempts[:],
+            self.holders.copy(),
+            self.postponements.copy(),
+        )
 
     def part(self, start: int, stop: int | None) -> _Page:
         firsts, ends, times, attempts = [column[start:stop] for column in self.columns]
         holders = {first: holder for first, holder in self.holders.items() if firsts[0] <= first <= firsts[-1]}
-        return _Page(firsts, ends, times, attempts, holders)
+        postponements = {first: id_ for first, id_ in self.postponements.items() if firsts[0] <= first <= firsts[-1]}
+        return _Page(firsts, ends, times, attempts, holders, postponements)
 
     def joined(self, other: _Page) -> _Page:
         firsts, ends, times, attempts = [left + right for left, right in zip(self.columns, other.columns, strict=True)]
-        return _Page(firsts, ends, times, attempts, self.holders | other.holders)
+        return _Page(
+            firsts, ends, times, attempts, self.holders | other.holders, self.postponements | other.postponements
+        )
 
     def insert(self, row: int, first: int, end: int, tried: Try) -> None:
-        not_before_ms, attempts, holder = tried
+        not_before_ms, attempts, holder, postponement = tried
         self.firsts.insert(row, first)
         self.ends.insert(row, end)
         self.times.insert(row, min(not_before_ms, _FIELD_MAX))
         self.attempts.insert(row, min(attempts, _FIELD_MAX))
         if holder:
             self.holders[first] = holder
+        if postponement:
+            self.postponements[first] = postponement
 
     def cut(self, low: int, high: int, first: int, end: int) -> int:
         """Remove the offsets ``first`` to ``end``, which overlap the rows ``low`` to ``high``. Return their number."""
@@ -107,6 +134,9 @@ class _Page(NamedTuple):
         if self.holders:
             for offset in firsts[low:high]:
                 self.holders.pop(offset, None)
+        if self.postponements:
+            for offset in firsts[low:high]:
+                self.postponements.pop(offset, None)
         del firsts[low:high], ends[low:high], self.times[low:high], self.attempts[low:high]
         for run in remains:
             self.insert(low, *run)
@@ -115,11 +145,14 @@ class _Page(NamedTuple):
 
 
 class RetryTable(Mapping[int, Try]):
-    """Maps offsets to their ``Try``. Iterates in offset order."""
+    """Maps offsets to their ``Try``. Iterates in offset order. ``postponed`` counts the postponed ones."""
 
-    __slots__ = ("_count", "_firsts", "_pages")
+    __slots__ = ("_count", "_firsts", "_pages", "postponed")
 
-    def __init__(self, pages: Sequence[_Page] = (), firsts: Sequence[int] = (), count: int = 0) -> None:
+    def __init__(
+        self, pages: Sequence[_Page] = (), firsts: Sequence[int] = (), count: int = 0, postponed: int = 0
+    ) -> None:
+        self.postponed = postponed
         self._pages = pages
         self._firsts = firsts  # the first offset of each page
         self._count = count
@@ -193,8 +226,12 @@ class RetryTable(Mapping[int, Try]):
             yield from [(offset, tried) for first, end, tried in page.runs() for offset in range(first, end)]
 
     def rows(self) -> Iterator[tuple[int, Any]]:
-        """Iterate over the entries as they are stored. One without a holder has the form that every release reads."""
-        return ((offset, tried if tried.holder else tried[:2]) for offset, tried in self.entries())
+        """Iterate over the entries as they are stored. Later fields are left out unless they are used."""
+        for offset, tried in self.entries():
+            if tried.postponement:
+                yield offset, tried
+            else:
+                yield offset, tried[: 3 if tried.holder else 2]
 
     def leases(self, now_ms: int) -> Iterator[Run]:
         """Yield the runs whose leases have not expired, in offset order."""
@@ -219,18 +256,21 @@ class RetryTable(Mapping[int, Try]):
 
     def with_runs(self, runs: Iterable[RunFields]) -> RetryTable:
         """Return a table with these runs, which replace the entries that they overlap."""
-        draft = _Draft(self._pages, self._firsts, self._count)
+        draft = _Draft(self._pages, self._firsts, self._count, self.postponed)
         for first, end, tried in runs:
             draft.put(first, end, tried)
-        return RetryTable(draft.pages, draft.firsts, draft.count)
+        return RetryTable(draft.pages, draft.firsts, draft.count, draft.postponed)
 
     def without(self, ranges: Sequence[Range]) -> RetryTable:
         """Return a table without the offsets in these half-open ranges, or this table if it has none of them."""
-        draft, table_end = _Draft(self._pages, self._firsts, self._count), self.end
+        draft = _Draft(self._pages, self._firsts, self._count, self.postponed)
+        table_end = self.end
         for first, end in ranges:
             if first < table_end and first < end:
                 draft.remove(first, end)
-        return self if draft.count == self._count else RetryTable(draft.pages, draft.firsts, draft.count)
+        return (
+            self if draft.count == self._count else RetryTable(draft.pages, draft.firsts, draft.count, draft.postponed)
+        )
 
     def moved(self, after_ms: int, move: Callable[[int], int]) -> RetryTable:
         """Return a table with ``move`` applied to the times after ``after_ms``, or this table if there are none."""
@@ -241,18 +281,19 @@ class RetryTable(Mapping[int, Try]):
             if max(page.times) > after_ms:
                 times = array("q", [move(one) if one > after_ms else one for one in page.times])
                 pages[number] = page._replace(times=times)
-        return RetryTable(pages, self._firsts, self._count)
+        return RetryTable(pages, self._firsts, self._count, self.postponed)
 
 
 class _Draft:
     """The next version of a table. It copies a page before it first changes it."""
 
-    __slots__ = ("_copied", "count", "firsts", "pages")
+    __slots__ = ("_copied", "count", "firsts", "pages", "postponed")
 
-    def __init__(self, pages: Sequence[_Page], firsts: Sequence[int], count: int) -> None:
+    def __init__(self, pages: Sequence[_Page], firsts: Sequence[int], count: int, postponed: int) -> None:
         self.pages = list(pages)
         self.firsts = list(firsts)
         self.count = count
+        self.postponed = postponed
         self._copied: set[int] = set()  # ids of the pages that no table refers to
 
     def put(self, first: int, end: int, tried: Try) -> None:
@@ -260,12 +301,14 @@ class _Draft:
         if pages and first < pages[-1].ends[-1]:
             self.remove(first, end)
         if not pages:
-            pages.append(_Page(array("q"), array("q"), array("q"), array("q"), {}))
+            pages.append(_Page(array("q"), array("q"), array("q"), array("q"), {}, {}))
             firsts.append(first)
         number = max(bisect_right(firsts, first) - 1, 0)
         page = self._writable(number)
         page.insert(bisect_left(page.firsts, first), first, end, tried)
         self.count += end - first
+        if not tried.holder and tried.postponed:
+            self.postponed += end - first
         firsts[number] = page.firsts[0]
         if len(page.firsts) >= 2 * PAGE_ENTRIES:
             self._split(number)
@@ -276,6 +319,8 @@ class _Draft:
         for number in reversed(range(lowest, bisect_left(firsts, end))):
             low, high = bisect_right(pages[number].ends, first), bisect_left(pages[number].firsts, end)
             if low < high:
+                if self.postponed:
+                    self.postponed -= pages[number].count_postponed(low, high, first, end)
                 self.count -= self._writable(number).cut(low, high, first, end)
                 self._rebalance(number)
 

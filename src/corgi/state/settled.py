@@ -31,7 +31,7 @@ from corgi.base.offset_ranges import Range, contains, difference, ranges_of, uni
 from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
 from corgi.base.records import encode_batch
 from corgi.base.retry_tracebacks import RetryTracebacks
-from corgi.base.settlements import Cause
+from corgi.base.settlements import Cause, Verdict
 from corgi.state.commands import Natural
 from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
 from corgi.state.index import PartitionLog
@@ -54,6 +54,7 @@ LEVEL_2_WORKERS_MAX = 1_000
 SETS_MAX = 10_000  # consumer groups of one partition
 SUSPECT = 0  # the deadline of a message whose worker died
 NO_WAIT = 1  # that of any other message that may be delivered at once
+UNNAMED_POSTPONEMENT = 1  # for clients of release 0.5.0, which send no ID
 RANGES_MAX = 10_000  # in one settlement
 NOTHING: Mapping[Any, Any] = MappingProxyType({})
 LEVEL_4_FIELDS = 15  # of a settlement; the later ones are written only if they are used
@@ -178,6 +179,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         cancelled_over: Offsets whose cancelled session leases have ended (level 6).
         keeps_leases: The timed leases of the messages in ``done`` last, as they do in a cancellation (level 6).
         tracebacks: The tracebacks of the failed attempts in ``tries``, for lists of jobs (level 6).
+        postponements: (offset, ``Try.postponement``) of the entries in ``tries`` with the verdict POSTPONE (level 6).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -204,6 +206,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cancelled_over: tuple[Natural, ...] = ()
     keeps_leases: bool = False
     tracebacks: RetryTracebacks = ()
+    postponements: tuple[tuple[Natural, Natural], ...] = ()
 
     @property
     def has_deadlines(self) -> bool:
@@ -625,11 +628,13 @@ def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level:
     holder = settlement.holder if level >= levels.FENCED_WRITES else 0
     limit = tries_max(level) * (LOCKS_FACTOR if holder else 1)  # so that failing messages do not prevent deliveries
     runs = _open_runs(settled, [(at, at + 1, when, count) for at, when, count in settlement.tries], 0, end)
+    if (settlement.verdicts or table.postponed) and level >= levels.SETTLEMENT_FIELDS:
+        runs = _with_postponements(runs, table, settlement)
     runs += _open_runs(settled, lease_runs(settlement), holder, end)
     unused = [
         (first, stop)
         for first, stop, tried in runs
-        if not (tried.attempts or tried.suspect or _is_postponed(tried, level))
+        if not (tried.attempts or tried.suspect or tried.postponement or _is_postponed(tried, level))
     ]
     if unused and level >= levels.FENCED_WRITES:
         table, runs = table.without(unused), _runs_without(runs, union(unused, ()))
@@ -640,6 +645,21 @@ def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level:
             raise CorgiError("overloaded", f"{limit} messages of the partition are already waiting for a retry")
         runs = _runs_without(runs, ranges_of(omitted))
     return table.with_runs(runs) if runs else table
+
+
+def _with_postponements(runs: Iterable[RunFields], table: RetryTable, settlement: Settlement) -> list[RunFields]:
+    """Mark the postponed ones among the runs of single messages. A mark lasts until the next attempt is counted."""
+    ids = dict(settlement.postponements)
+    verdicts = dict(settlement.verdicts)
+    marked: list[RunFields] = []
+    for offset, end, tried in runs:
+        postponement = 0
+        if verdicts.get(offset) == Verdict.POSTPONE:
+            postponement = ids.get(offset) or UNNAMED_POSTPONEMENT
+        elif (before := table.get(offset)) is not None and before.attempts == tried.attempts:
+            postponement = before.postponement
+        marked.append((offset, end, tried._replace(postponement=postponement)))
+    return marked
 
 
 def _is_postponed(tried: Try, level: Level) -> bool:

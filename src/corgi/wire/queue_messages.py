@@ -136,6 +136,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         mode: A ``Mode``; it needs ``cause``. With receipts, the request names the ``holder``, and ``attempts`` has an
             entry for each message.
         retry_tracebacks: The tracebacks of messages in ``again``. They are stored from feature level 6 on.
+        postponement_ids: (offset, a number above 1 that identifies this postponement) of messages in ``postponed``.
     """
 
     TYPE: ClassVar[int] = 35
@@ -164,6 +165,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
     tracebacks: tuple[tuple[Offset, str], ...] = ()
     mode: int = Mode.SESSION
     retry_tracebacks: RetryTracebacks = ()
+    postponement_ids: tuple[tuple[Offset, int], ...] = ()
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
@@ -185,6 +187,9 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("tracebacks", len(self.tracebacks), 0, len(self.dead))
         if self.cause is not None and (self.mode or self.dead or self.extended or self.attempts_max):
             self._check_mode()
+        for offset, id_ in self.postponement_ids:
+            check_range("a postponed offset", offset, 0, I64 - 1)
+            check_range("the ID of a postponement", id_, 2, I64 - 1)
         if self.retry_tracebacks:
             traced = sum([len(offsets) for _, offsets in self.retry_tracebacks])
             check_range("retries with tracebacks", traced, 0, len(self.again))
@@ -382,7 +387,8 @@ class CountQueues(WireRequest, frozen=True, array_like=True, gc=False):
 class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``delayed`` counts the topic's timers in the partition's Paxos group, which other partitions may share.
 
-    ``unsettled`` has half-open ranges of offsets, and ``more`` says that others follow.
+    ``unsettled`` has half-open ranges of offsets, and ``more`` says that others follow. ``postponed`` is a part
+    of ``retrying``.
     """
 
     TYPE: ClassVar[int] = 185
@@ -395,6 +401,7 @@ class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     controls: Controls | None = None
     unsettled: tuple[tuple[int, int], ...] = ()
     more: bool = False
+    postponed: int = 0
 
 
 class PurgeQueues(WireRequest, frozen=True, array_like=True, gc=False):

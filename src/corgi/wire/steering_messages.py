@@ -41,6 +41,7 @@ class JobInfo(WireMessage, frozen=True, array_like=True, gc=False):
         worker: The consumer that holds it.
         running_ms: How long it has run, or -1 if that is unknown.
         settled: It was cancelled or purged, and its consumer still holds it.
+        postponed: Its handler has postponed it since its last failure.
     """
 
     offset: Offset
@@ -49,6 +50,7 @@ class JobInfo(WireMessage, frozen=True, array_like=True, gc=False):
     worker: str = ""
     running_ms: int = -1
     settled: bool = False
+    postponed: bool = False
 
 
 class ListJobsReply(WireMessage, frozen=True, array_like=True, gc=False):

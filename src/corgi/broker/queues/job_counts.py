@@ -29,11 +29,12 @@ NO_GROUP = ""  # stands for the future consumer group of a topic that has none y
 
 
 class Unsettled(NamedTuple):
-    """A consumer group's unsettled messages in one partition."""
+    """A consumer group's unsettled messages in one partition. ``postponed`` is a part of ``retrying``."""
 
     ready: int
     running: int
     retrying: int
+    postponed: int
 
 
 @dataclass(slots=True)
@@ -42,12 +43,16 @@ class Jobs:
 
     Attributes:
         by_state: The counts that this node knows. For a plain topic without a share group, that is only "dead".
+        postponed: The retrying jobs that their handlers have postponed.
+        workers: The largest number of workers that are attached to one of the partitions.
         oldest_s: The age of the oldest unsettled message, or 0.
         paused: Whether the whole consumer group is paused.
         dead_letter_queue: Whether the topic is the redrive topic of another one.
     """
 
     by_state: Counter[str] = field(default_factory=Counter)
+    postponed: int = 0
+    workers: int = 0
     oldest_s: float = 0.0
     paused: bool = False
     dead_letter_queue: bool = False
@@ -62,9 +67,10 @@ def count_unsettled(log: PartitionLog, settled: Settled, work: GroupConsumers | 
     )
     running = [offset for offset in leased if offset >= log.start and not settled.has(offset)]
     waiting = settled.count_open(log.start, log.end) - len(running)
-    failed = len(settled.tries) - sum(offset in settled.tries for offset in leased)
-    retrying = min(failed, waiting)
-    return Unsettled(waiting - retrying, len(running), retrying)
+    redelivered = [tried for tried in map(settled.tries.get, leased) if tried is not None] if settled.tries else []
+    retrying = min(len(settled.tries) - len(redelivered), waiting)
+    postponed = min(settled.tries.postponed - sum(tried.postponed for tried in redelivered), retrying)
+    return Unsettled(waiting - retrying, len(running), retrying, postponed)
 
 
 def count_delayed(group: PaxosGroup, topic: TopicId) -> int:
@@ -152,7 +158,11 @@ class JobCensus:
         settled, part = _settled(group, log, name), self._led.partitions.get((log.topic, log.partition))
         work = None if part is None or part.ended else part.works.get(name)
         jobs = self.jobs[topic.name, name]
-        jobs.by_state.update(count_unsettled(log, settled, work, self._host.elapsed_ms(group.id))._asdict(), dead=0)
+        counts = count_unsettled(log, settled, work, self._host.elapsed_ms(group.id))
+        jobs.by_state.update(ready=counts.ready, running=counts.running, retrying=counts.retrying, dead=0)
+        jobs.postponed += counts.postponed
+        if work is not None:
+            jobs.workers = max(jobs.workers, len(work.workers))
         jobs.paused |= settled.controls.paused
         first = settled.next_open(log.start)
         if first < log.end and log.find(first) < log.count and (published_ms := log.timestamp_near(first)) >= 0:

@@ -145,7 +145,7 @@ class Lister:
         return found, removed
 
     def _info(self, name: int, length: int, offsets: list[int]) -> QueueInfo:
-        not_before_ms, attempts, _ = self._settled.tries.get(offsets[0]) or Try(0, 0)
+        not_before_ms, attempts, *_ = self._settled.tries.get(offsets[0]) or Try(0, 0)
         if not_before_ms > NO_WAIT:
             not_before_ms = self._date_of(not_before_ms)
         worker = self._worker_of(name)

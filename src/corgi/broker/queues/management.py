@@ -60,7 +60,18 @@ class Management(Service):
                 controls = msgspec.structs.replace(controls, paused_keys=())
             ranges = settled.open_ranges(max(message.list_from, log.start), log.end if message.list_from >= 0 else 0)
             listed = tuple(islice(ranges, LISTED_RANGES_MAX))
-            return q.CountQueuesReply(OK, "", *unsettled, delayed, controls, listed, any(ranges))
+            return q.CountQueuesReply(
+                OK,
+                "",
+                unsettled.ready,
+                unsettled.running,
+                unsettled.retrying,
+                delayed,
+                controls,
+                listed,
+                any(ranges),
+                unsettled.postponed,
+            )
 
     @handles(
         q.ControlQueues,

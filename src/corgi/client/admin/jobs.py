@@ -53,6 +53,7 @@ class Job(msgspec.Struct, frozen=True):
         cancelled: It was cancelled or purged, and is still running.
         error: The error of its last failed attempt, or "" if it has none or the history no longer has it.
         traceback: The traceback of that attempt, or "". It is stored from feature level 6 on.
+        postponed: Its handler has postponed it, and it has not failed since.
     """
 
     id: str
@@ -65,6 +66,7 @@ class Job(msgspec.Struct, frozen=True):
     cancelled: bool = False
     error: str = ""
     traceback: str = ""
+    postponed: bool = False
 
 
 class Cancellation(msgspec.Struct, frozen=True):
@@ -222,7 +224,7 @@ class Jobs:
                 job = Job(
                     f"{route.name}/{partition}@{info.offset}", state,
                     message or Message(route.name, partition, info.offset), info.attempts, info.due_ms, info.worker,
-                    None if info.running_ms < 0 else info.running_ms, info.settled,
+                    None if info.running_ms < 0 else info.running_ms, info.settled, postponed=info.postponed,
                 )  # fmt: skip
                 jobs.append(job)
         return jobs

@@ -31,11 +31,12 @@ class QueueStats(msgspec.Struct, frozen=True):
     Attributes:
         ready: Messages that wait for their first attempt, also behind others of their key, a pause or a limit.
         running: Messages in flight, including those that workers have prefetched.
-        retrying: Messages that wait for redelivery after a failure, or after the death of their consumer.
+        retrying: Messages that wait for redelivery after a failure, a postponement or the death of their consumer.
         delayed: The topic's pending timers.
         dead: Dead letters that have not been retried, replayed or dropped. With a `redrive_topic`, all unsettled
             messages of that topic, or 0 if the user may not see it.
         paused: Whether the whole group is paused.
+        postponed: The retrying messages that their handlers have postponed. The others are failing.
     """
 
     ready: int
@@ -44,6 +45,12 @@ class QueueStats(msgspec.Struct, frozen=True):
     delayed: int
     dead: int
     paused: bool
+    postponed: int = 0
+
+    @property
+    def failing(self) -> int:
+        """The retrying messages whose last attempt has failed."""
+        return self.retrying - self.postponed
 
 
 class QueueLimits(TypedDict, total=False):
@@ -126,6 +133,7 @@ class GroupQueues:
             sum(counts[partition].delayed for partition in self._one_per_paxos_group),
             0,
             any(one.controls is not None and one.controls.paused for one in counts),
+            sum(one.postponed for one in counts),
         )
 
     async def controls(self) -> QueueControls:

@@ -35,6 +35,7 @@ class Job(msgspec.Struct):
         message: Its message. That of a delayed job has the offset -1.
         error: The error of its last failed attempt, or empty.
         traceback: The traceback of that attempt, or empty.
+        postponed: Its handler has postponed it, and it has not failed since.
     """
 
     id: str
@@ -47,6 +48,7 @@ class Job(msgspec.Struct):
     message: StoredMessage
     error: str
     traceback: str
+    postponed: bool
 
 
 class Expedited(msgspec.Struct):
@@ -71,7 +73,7 @@ async def list_jobs(
     jobs = [
         Job(
             one.id, one.state, one.attempts, one.due_ms, one.worker, one.running_ms, one.cancelled,
-            to_json(one.message, StoredMessage), one.error, one.traceback,
+            to_json(one.message, StoredMessage), one.error, one.traceback, one.postponed,
         )
         for one in page.items
     ]  # fmt: skip

@@ -2,7 +2,8 @@
 
 Clients resend a request whose outcome is unknown. An acknowledgement is idempotent by itself. A retry names the attempt
 that failed, and counts only if that is the next one in the retry table. A postponement counts nothing, and is ignored
-while its message waits. A request to reopen messages claims its token like a deduplication ID.
+while its message waits, or if the retry table has its ID. A request to reopen messages claims its token like a
+deduplication ID.
 
 Invariant: an invalid entry never prevents the other entries of its request from being applied, unless the request
 carries results, which are stored with all of its entries or not at all.
@@ -278,6 +279,7 @@ class Settling(Service):
             cause=message.cause or Cause.CONSUMER,
             verdicts=_postponements(message) if message.postponed else (),
             tracebacks=_tracebacks(message) if message.retry_tracebacks else (),
+            postponements=message.postponement_ids,
         )
 
         worker = _acknowledging(part, client, message)
@@ -444,10 +446,11 @@ def _new_attempts(message: SettleMessages, settled: Settled, now_ms: int) -> tup
     if not message.again:
         return message, []
     attempts, postponed = dict(message.attempts), frozenset(message.postponed)
+    postponement_ids = dict(message.postponement_ids)
 
     def is_repeated(offset: Offset) -> bool:
         tried = settled.tries.get(offset) or Try(0, 0)
-        if offset in postponed and tried.not_before_ms > now_ms:
+        if offset in postponed and (tried.not_before_ms > now_ms or tried.postponement == postponement_ids.get(offset)):
             return True
         if offset in attempts:
             return attempts[offset] != tried.attempts + 1 and not settled.has(offset)

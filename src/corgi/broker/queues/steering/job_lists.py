@@ -69,7 +69,10 @@ class JobLists(Service):
             started_ms = taker.started.get(offset) if isinstance(taker, Worker) else None
         due_ms = self._host.wall_ms() + wait_ms if wait_ms > 0 else 0
         running_ms = -1 if started_ms is None else consumers.steady_ms() - started_ms
-        return JobInfo(offset, attempts, due_ms, consumers.holder_of(offset), running_ms, settled.has(offset))
+        postponed = tried is not _UNTRIED and tried.postponed
+        return JobInfo(
+            offset, attempts, due_ms, consumers.holder_of(offset), running_ms, settled.has(offset), postponed
+        )
 
 
 def _candidates(consumers: GroupConsumers, state: str, first: int) -> Iterator[int]:

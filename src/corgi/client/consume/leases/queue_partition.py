@@ -12,6 +12,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
+from hashlib import blake2b
 from typing import Any, NamedTuple, Protocol, cast
 
 from corgi.base import legacy_settlements
@@ -48,12 +49,12 @@ Watcher = Callable[[CorgiError | None], None]
 
 
 class _Retry(NamedTuple):
-    """A failure that the leader has not confirmed yet."""
+    """A failure that the leader has not confirmed yet. ``postponement`` is the ID of one that costs no attempt."""
 
     attempt: int
     delay_ms: int
     reason: str
-    postponed: bool = False
+    postponement: int = 0
     traceback: str = ""
 
 
@@ -105,6 +106,7 @@ class QueuePartition(HeldMessages):
         self._release_watchers: list[Watcher] = []
         self._starting = threading.Lock()  # orders a start in another thread and the withdrawal of its message
         self._revocations = 0
+        self._postponements = 0
         self._shell = shell
         self._events = events
         self._acks: dict[int, None] = {}
@@ -311,8 +313,9 @@ class QueuePartition(HeldMessages):
 
     def retry(self, message: Any, delay_s: float, reason: str, *, postponed: bool = False) -> None:
         """Return a leased message, and the rest of its queue, with the next request. ``postponed`` costs no attempt."""
+        postponement = self._next_postponement() if postponed else 0
         self._retries[message.offset] = _Retry(
-            message.attempt, int(delay_s * 1000), reason[:REASON_MAX], postponed, traceback_in(reason)
+            message.attempt, int(delay_s * 1000), reason[:REASON_MAX], postponement, traceback_in(reason)
         )
         self.forget(message.with_followers())
         self._failed_queues[message.lane] = message.offset
@@ -367,6 +370,12 @@ class QueuePartition(HeldMessages):
         self._events.left(self, (offset,))
         return leased
 
+    def _next_postponement(self) -> int:
+        """Return an ID by which the leader recognises a postponement that is sent again."""
+        self._postponements += 1
+        digest = blake2b(f"{self.work.spec.worker}/{self._postponements}".encode(), digest_size=7).digest()
+        return 2 + int.from_bytes(digest)
+
     def _worker_name(self) -> str:
         return self._shell.process_name[:NAME_CHARS_MAX]
 
@@ -415,7 +424,8 @@ class QueuePartition(HeldMessages):
             reasons=tuple([(offset, retry.reason) for offset, retry in retries.items()]),
             attempts=tuple([(offset, retry.attempt) for offset, retry in retries.items()]), resets=self.work.resets,
             patient=not (self.watchers or self.open),
-            postponed=tuple([offset for offset, retry in retries.items() if retry.postponed]), cause=Cause.CONSUMER,
+            postponed=tuple([offset for offset, retry in retries.items() if retry.postponement]),
+            cause=Cause.CONSUMER, postponement_ids=_postponements_of(retries) if retries else (),
             retry_tracebacks=_tracebacks_of(retries) if retries else (),
         )  # fmt: skip
         request = legacy_settlements.encode_request(request, self._shell.core.routing.level, NAME_CHARS_MAX)
@@ -525,6 +535,10 @@ def is_passing(error: CorgiError) -> bool:
 
 def _tracebacks_of(retries: dict[Offset, _Retry]) -> RetryTracebacks:
     return group_tracebacks([(offset, retry.traceback) for offset, retry in retries.items()])
+
+
+def _postponements_of(retries: dict[Offset, _Retry]) -> tuple[tuple[Offset, int], ...]:
+    return tuple([(offset, retry.postponement) for offset, retry in retries.items() if retry.postponement])
 
 
 def _error_in(answer: WireMessage) -> CorgiError | None:

@@ -100,7 +100,7 @@ async def control(visit: Visit) -> Result:
 async def _stats(topic: str, group: str, mq: Corgi) -> dict[str, object]:
     """Return the fields of ``QueueStats``. "dead" is None if the caller may not count the dead letters."""
     stats, dead_known = await checked_stats(mq.queues, topic, group)
-    return asdict(stats) | {"dead": stats.dead if dead_known else None}
+    return asdict(stats) | {"failing": stats.failing, "dead": stats.dead if dead_known else None}
 
 
 async def _oldest(topic: str, group: str, mq: Corgi) -> list[QueueDescription]:
