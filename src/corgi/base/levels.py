@@ -89,6 +89,7 @@ SETTLEMENT_FIELDS = Level(6)  # a settlement states its cause and verdicts, and 
 ACCEPTED_SIZES = Level(6)  # a delayed or scheduled message is published even if its topic's limit was lowered since
 PURGED_LEASES = Level(6)  # a purge settles the jobs with timed leases, and the leases last
 RESERVED_CLAIMS = Level(6)  # operators' requests are recognised although the table of deduplication IDs is full
+LETTER_CLAIMS = Level(6)  # a dead letter that is stored apart from its settlement claims a deduplication ID
 FREED_IDS = Level(6)  # a deduplication ID can be freed before its window ends
 SPLIT_TIMERS = Level(6)  # a timer with several messages is split into one timer for each
 TRANSACTION_EPOCHS = Level(6)  # a Kafka producer may begin a new epoch with each transaction

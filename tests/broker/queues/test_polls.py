@@ -408,12 +408,12 @@ class TwoGroups(QueueCluster):
 
 
 def test_a_move_to_another_paxos_group_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, submit = TwoGroups(), DeadLetters._submit
+    world = TwoGroups()
     world.publish(b"a", b"b")
     for holder in "ab":
         poll(world, holder, ms=0)
     with monkeypatch.context() as patch:  # the leader stores a copy, and dies before it settles the message
-        patch.setattr(DeadLetters, "_submit", lambda *given: len(given[2]) > 1 and submit(*given))
+        patch.setattr(DeadLetters, "_settle", lambda *_: None)
         assert poll(world, "c") == []
         assert (world.left(), length_of(world, "failed")) == ([0, 1], 1)
     world.kill(world.leader())

@@ -16,6 +16,7 @@ from corgi.broker.queues.heartbeat_barriers import PROMPT_PER_TICK
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import CLOSED_GRACE_S, WorkerSessions
+from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.settlement.receipts import Receipts
 from corgi.broker.queues.settlement.settling import Settling
@@ -71,8 +72,9 @@ class Host:
         self.leading = LedPartitions(self, router, delivering, indexes, QueueFiles(self, indexes, delivering))
         revocations = Revocations(self)
         self.queues = WorkerSessions(self, self.leading, revocations)
-        receipts = Receipts(self, Leasing(self, self.leading, SimpleNamespace()))  # these tests write no dead letters
-        self.settling = Settling(self, router, self.leading, receipts, revocations, self.queues.heard)
+        letters = DeadLetters(self, None, None)  # these tests write none
+        receipts = Receipts(self, Leasing(self, self.leading, letters))
+        self.settling = Settling(self, router, self.leading, receipts, letters, revocations, self.queues.heard)
 
     def later(self, call: Any) -> None:
         call()

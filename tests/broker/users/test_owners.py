@@ -1,6 +1,7 @@
 """Recorded ownership in an in-memory cluster: dead-letter topics, schedules, certificates and sessions."""
 
 import re
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -137,7 +138,10 @@ def test_every_way_of_writing_a_letter_is_marked_or_denied() -> None:
         message, payload = world.reader.guard.authorize(1, request, memoryview(BATCH))
         assert getattr(message, field) == ((dead, 0, len(payload)),)
         assert [one.headers for one in decode_batch(payload)] == [((UNVERIFIED, b""),)]
-    for kind in (PublishLater, PublishOnce, ChangeSchedule, t.Prepare):
+    message, payload = world.reader.guard.authorize(1, PublishOnce(bytes(12), dead, 0, size, b"id"), memoryview(BATCH))
+    assert (message.length, decode_batch(payload)[0].headers) == (len(payload), ((UNVERIFIED, b""),))
+    assert world.reader.code(PublishOnce(bytes(12), dead, 0, size, b"id", delay_ms=0), BATCH) == DENIED
+    for kind in (PublishLater, ChangeSchedule, t.Prepare):
         required: dict[str, Any] = {one.name: 0 for one in msgspec.structs.fields(kind) if one.required}
         assert world.reader.code(kind(**required | {"topic": dead}), BATCH) == DENIED
     assert world.reader.code(m.Produce(2, 1_000, batches), BATCH[:-1] + b"?") == "corrupt-batch"
@@ -150,7 +154,7 @@ def test_every_way_of_writing_a_letter_is_marked_or_denied() -> None:
 def test_marking_keeps_the_producer_the_size_limit_and_wrapped_letters(codec: str) -> None:
     fields = [(None, BATCH, [(WRAPPED, b"0")], 7)] * 50
     batch = bytes(restamped(encode_batch(fields, codec=codec), 5, 1, 9, transactional=True))
-    topic: Any = type("Topic", (), {"config": {"max_batch_bytes": str(len(encode_batch(fields)))}})
+    topic: Any = SimpleNamespace(settings=SimpleNamespace(max_batch_bytes=len(encode_batch(fields))))
     result = letters.marked(letters.marked(batch, topic), topic)
     assert len(result) <= len(encode_batch(fields))
     assert (parse_header(result)[-4:], parse_header(result).attributes & 0x10) == ((5, 1, 9, 50), 0x10)

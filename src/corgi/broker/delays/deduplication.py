@@ -46,7 +46,7 @@ class Deduplication(Service):
 
     @handles(
         PublishOnce,
-        permission=on_topic(Operation.WRITE),
+        permission=rules.may_publish_once,
         feature=Feature(levels.DATA_RECORDS, "deduplication"),
         messaging=True,
     )

@@ -8,7 +8,8 @@ from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.ids import TopicId
 from corgi.broker.access.check import Check, Narrowed
 from corgi.broker.access.entries import Entry, NameOf, detail
-from corgi.wire.dedup_messages import FreeDedupId
+from corgi.broker.access.letters import marked
+from corgi.wire.dedup_messages import FreeDedupId, PublishOnce
 from corgi.wire.delay_messages import CancelTimer, ListTimers
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules, ListSchedulesReply
 from corgi.wire.steering_messages import FireTimers
@@ -30,6 +31,16 @@ def may_list(check: Check, message: ListTimers | ListSchedules, _: memoryview) -
         return None
     topics = [topic for topic in check.topics.by_id if check.sees(topic, Operation.READ) or publishes(topic)]
     return Narrowed(replace(message, topics=tuple(topics)))
+
+
+def may_publish_once(check: Check, message: PublishOnce, payload: memoryview) -> Narrowed | None:
+    """Require Write. A consumer may store its dead letters this way, which are then marked, but may not delay any."""
+    if max(message.due_ms, message.delay_ms) >= 0:
+        check.topic_id(Operation.WRITE, message.topic)
+    elif check.appends(message.topic):
+        batch = marked(payload, check.topics.by_id[message.topic])
+        return Narrowed(replace(message, length=len(batch)), memoryview(batch))
+    return None
 
 
 def visible_schedules(check: Check, reply: ListSchedulesReply) -> ListSchedulesReply:

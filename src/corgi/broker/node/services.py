@@ -225,7 +225,9 @@ class Services:
         self.queues = WorkerSessions(node, self.led_partitions, self.revocations)
         self.leasing = Leasing(node, self.led_partitions, letters)
         receipts = Receipts(node, self.leasing)
-        self.settling = Settling(node, self.router, self.led_partitions, receipts, self.revocations, self.queues.heard)
+        self.settling = Settling(
+            node, self.router, self.led_partitions, receipts, letters, self.revocations, self.queues.heard
+        )
         self.polls = Polls(node, self.led_partitions, self.leasing)
         self.time_lookups = TimeLookups(node, self.delivering.values)
         self.shares = Shares(

@@ -4,6 +4,9 @@ Letters are never deleted. A bookkeeping consumer group, ``GROUP.replay``, commi
 resolved. An operation covers only the letters that exist when it starts, so a message that fails again during the
 operation is listed again afterwards.
 
+A letter that cannot be published in the transaction that resolves it has a deduplication ID, and so has each retry.
+An operation that is interrupted before its commit can therefore be repeated for a day.
+
 A commit holds a limited number of offset ranges. When a selection alternates with other letters too often to be
 recorded, the transaction also moves those other letters to the end of their partition, where they stay unresolved.
 
@@ -15,6 +18,7 @@ The letters of a topic with a ``redrive_topic`` are stored there; see ``redriven
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -30,7 +34,7 @@ from corgi.base.records import RecordFields, encode_batch
 from corgi.base.topic_settings import ParsedSettings
 from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
-from corgi.client.admin.queues import Queues
+from corgi.client.admin.queues import reopen_once
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import between, group_name, topic_name
@@ -351,7 +355,8 @@ class DeadLetters:
             if atomic and not _omitted(letter) and letters.fits(fields, route.batch_bytes_max):
                 tx.publish(self._topic, original.value, key=original.key, headers=headers, partition=partition)
             elif (batch := _smallest_batch(fields, route.batch_bytes_max)) is not None:
-                await publish_batch(self._shell, route.topic, partition, int(route.groups[partition]), batch)
+                home = int(route.groups[partition])
+                await publish_batch(self._shell, route.topic, partition, home, batch, _token_of(dead, letter))
             else:
                 failed.append(letter)
         return failed
@@ -362,23 +367,26 @@ class DeadLetters:
         starts = await self._topics.offsets(self._topic, "earliest")
         found = await self._originals(chunk) if recreated else {}
         failed: list[DeadLetter] = []
-        by_partition: dict[int, list[DeadLetter]] = {}
+        stored: list[DeadLetter] = []
         for letter in chunk:
             partition, offset = _number(letter, letters.PARTITION), _number(letter, letters.OFFSET)
-            stored = partition in starts and offset >= starts[partition]
-            if stored and (not recreated or letter.offset in found):
-                by_partition.setdefault(partition, []).append(letter)
+            if partition in starts and offset >= starts[partition] and (not recreated or letter.offset in found):
+                stored.append(letter)
             else:
                 failed.append(letter)
-        for partition, some in by_partition.items():
-            if not await self._reopened(partition, some):
-                failed += [letter for letter in some if not await self._reopened(partition, [letter])]
+        reopened = await asyncio.gather(*[self._reopened(dead, letter) for letter in stored], return_exceptions=True)
+        for letter, outcome in zip(stored, reopened, strict=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+            if not outcome:
+                failed.append(letter)
         return failed
 
-    async def _reopened(self, partition: int, some: Sequence[DeadLetter]) -> bool:
-        offsets = [_number(letter, letters.OFFSET) for letter in some]
+    async def _reopened(self, dead: TopicRoute, letter: DeadLetter) -> bool:
+        partition = _number(letter, letters.PARTITION)
+        offset = _number(letter, letters.OFFSET)
         try:
-            await Queues(self._shell).reopen(self._topic, partition, offsets, group=self._group)
+            await reopen_once(self._shell, self._topic, partition, offset, self._group, _token_of(dead, letter))
         except CorgiError as error:
             if error.code != "offset-out-of-range":
                 raise
@@ -408,6 +416,11 @@ async def _page_of(redriven: RedrivenLetters, after: Sequence[int], limit: int) 
                 items.append(letter)
                 size += letters.size_of(_fields(letter))
     return Page(items, None)
+
+
+def _token_of(dead: TopicRoute, letter: DeadLetter) -> bytes:
+    """Return what identifies the replay or retry of a letter, in every process."""
+    return letters.copy_id(f"{dead.name}/{dead.topic}", letter.partition, letter.offset, letter.timestamp).encode()
 
 
 def _omitted(letter: DeadLetter) -> bool:

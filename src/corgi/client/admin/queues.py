@@ -471,6 +471,17 @@ async def checked_stats(queues: Queues, topic: str, group: str) -> tuple[QueueSt
     return await (await queues._of(topic, group)).checked_stats()
 
 
+async def reopen_once(shell: Shell, topic: str, partition: int, offset: int, group: str, token: bytes) -> None:
+    """Like `mq.queues.reopen` for one message. Later calls with this token do nothing, for a day."""
+    queues = Queues(shell)
+    route = await queues._route(topic)
+    by = shell.process_name[:NAME_CHARS_MAX]
+    request = SettleMessages(
+        route.topic, partition, group, (), reopened=(Offset(offset),), worker=by, token=token, cause=Cause.CONSUMER
+    )
+    await queues._settle(route, request)
+
+
 async def purge_with_leases(queues: Queues, topic: str, group: str) -> int:
     """Like `mq.queues.purge_all`, but also purge the messages with timed leases. Pass `mq.queues`."""
     return await (await queues._of(topic, group)).purge(delayed=True, leased=True)

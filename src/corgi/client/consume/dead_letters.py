@@ -2,7 +2,8 @@
 
 Both topics are created on first use, colocated with their input, so that storing the copy and acknowledging the
 original is one atomic command. The topic may also exist already, with any settings. If the two writes cannot be atomic
-there, the copy is published first: a crash in between leaves two copies, never none.
+there, the copy is published first. A dead letter then has a deduplication ID, so a crash in between does not repeat it.
+A retry record has none, because it must be written again after the consumer group was reset.
 
 The record format is in ``corgi.base.dead_letters``.
 """
@@ -10,13 +11,16 @@ The record format is in ``corgi.base.dead_letters``.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 from corgi.base import dead_letters as letters
+from corgi.base import levels
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
-from corgi.base.letter_topics import route_letter
+from corgi.base.letter_topics import route_letter, unresolved
 from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.base.offset_ranges import contains
 from corgi.base.records import RecordFields, iter_batch
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.delivered import Delivered, Result, result_in, stored_value
@@ -27,6 +31,8 @@ from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
+from corgi.wire.dedup_messages import TOKEN_BYTES, PublishOnce, PublishOnceReply
+from corgi.wire.group_messages import Cursors, CursorsReply
 from corgi.wire.messages import Fetch, FetchReply, Produce, ProduceReply
 
 PUBLISH_TIMEOUT_MS = 10_000
@@ -75,8 +81,11 @@ class DeadLetterWriter:
             route = await route_of(self._shell, topic)
         return result_in(route, *route_letter(fields, message.partition, route.partitions, route.info.settings))
 
-    async def publish(self, message: Delivered[Any], topic: str, result: Result) -> None:
-        """Store a placed record in a batch of its own. Raises CorgiError."""
+    async def publish(self, message: Delivered[Any], topic: str, result: Result, *, settles: bool = True) -> None:
+        """Store a placed record in a batch of its own. Raises CorgiError.
+
+        ``settles``: the message is acknowledged next, so an unresolved dead letter of it need not be repeated.
+        """
         if letters.fits(result.fields):
             batch = letters.encode_letter(result.fields)
         else:
@@ -85,7 +94,28 @@ class DeadLetterWriter:
             batch = letters.encode_letter(result.fields, letters.letter_bytes_max(message.topic, size), stored)
         if len(batch) > result.batch_bytes_max:
             await self._topics.alter(topic, max_batch_bytes=letters.limit_for(len(batch)))
-        await publish_batch(self._shell, result.topic, result.partition, result.group, batch)
+        publish = partial(publish_batch, self._shell, result.topic, result.partition, result.group, batch)
+        if self._shell.core.routing.level < levels.LETTER_CLAIMS:  # older nodes refuse a consumer's ID
+            await publish(None)
+        elif not settles or topic != letters.dead_topic(self._origin(message).topic, self._group):
+            await publish(b"")
+        else:
+            source = await route_of(self._shell, message.topic)
+            name = f"letter/{source.topic}/{message.partition}/{message.offset}"
+            earlier = await publish(name.encode())
+            while earlier is not None and not await self._is_unresolved(result, earlier):  # the group was reset
+                earlier = await publish(f"{name}/{earlier}".encode())
+
+    async def _is_unresolved(self, result: Result, offset: int) -> bool:
+        """Return whether a letter is known to be listed."""
+        request = Cursors(letters.bookkeeper(self._group), ((result.topic, result.partition, 0),))
+        try:
+            [cursor] = (await ask_for(self._shell, request, CursorsReply)).cursors
+        except CorgiError as error:
+            if error.code != "permission-denied":
+                raise
+            return False
+        return contains(unresolved(cursor.start, cursor.end, cursor.offset, cursor.ranges), offset)
 
     def _origin(self, message: Delivered[Any]) -> letters.Origin:
         """Return where the message was first published. A record of the retry topic names that in its headers."""
@@ -137,10 +167,27 @@ class DeadLetterWriter:
         return None if position is None else letters.StoredRecord(batch, position)
 
 
-async def publish_batch(shell: Shell, topic: TopicId, partition: int, paxos_group: int, batch: bytes) -> None:
-    """Store an encoded batch on a majority, at least once. Raises CorgiError."""
+async def publish_batch(
+    shell: Shell, topic: TopicId, partition: int, paxos_group: int, batch: bytes, dedup_id: bytes | None
+) -> int | None:
+    """Store an encoded batch on a majority. Return the offset of an earlier one with this ID, if there is one.
+
+    An empty ID only protects the call against its own retries. With None, below feature level 3, or while the table of
+    IDs is full, the batch is stored at least once. Raises CorgiError.
+    """
+    if dedup_id is not None and shell.core.routing.level >= levels.DATA_RECORDS:
+        token = bytes.fromhex(shell.token() + shell.token())[:TOKEN_BYTES]
+        once = PublishOnce(token, topic, partition, len(batch), dedup_id, letters.COPY_WINDOW_MS if dedup_id else 0)
+        try:
+            reply = await ask_for(shell, once, PublishOnceReply, group=paxos_group, payload=(batch,))
+        except CorgiError as error:
+            if error.code != "too-many-dedup-ids":
+                raise
+        else:
+            return reply.offset if reply.duplicate else None
     request = Produce(ACKS["quorum"], PUBLISH_TIMEOUT_MS, ((topic, partition, len(batch)),))
     await ask_for(shell, request, ProduceReply, group=paxos_group, payload=(batch,))
+    return None
 
 
 def restore_retry(message: Delivered[Any], now_s: float) -> float:

@@ -152,7 +152,8 @@ class FailureHandler:
         async def write() -> None:
             topic, fields = self._writer.dead_letter(message, reason)
             try:
-                await self._writer.publish(message, topic, await self._writer.place(message, topic, fields))
+                result = await self._writer.place(message, topic, fields)
+                await self._writer.publish(message, topic, result, settles=False)
             except CorgiError as error:
                 self._writer.invalidate()
                 logger.warning("%s could not be copied to %s: %s", location(message), topic, error)

@@ -2,8 +2,9 @@
 
 If the dead-letter partition is in the source's Paxos group, one command stores the copies and settles the messages, so
 each is dead-lettered exactly once. The broker creates the topic that way. If it is in another Paxos group (an operator
-created it, or the source was recreated), the copies are stored first, and a failure in between repeats them. A copy for
-a ``redrive_topic`` claims a deduplication ID, so it is stored only once there too.
+created it, or the source was recreated), the copies are stored first. Each claims a deduplication ID, so a leader that
+repeats the work after a failure in between stores none twice. Reopening a message frees its ID, because it may fail
+again. Below feature level 6, only the copies for a ``redrive_topic`` have IDs.
 
 Invariant: a stored message is never settled here unless its dead letter is stored.
 """
@@ -30,6 +31,7 @@ from corgi.base.settlements import Cause
 from corgi.broker.queues.partition import Partition
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.waits import write
 from corgi.delivery.ports import ReadValue
 from corgi.state import dedup
 from corgi.state.commands import guard_producer_at
@@ -47,6 +49,7 @@ COMMAND_BYTES = MIB  # a command is closed once its letters reach this size
 SUBMIT_S = 5.0
 TOPIC_CHANGE_MS = 5_000
 DUPLICATE = BY_CODE["duplicate"].number
+CLAIMS_FULL = BY_CODE["too-many-dedup-ids"].number
 
 _ATOMIC = [guard_producer_at(0, 0)]
 _Append = tuple[TopicId, int, Buffer]
@@ -64,6 +67,14 @@ class _Letter(NamedTuple):
     offset: Offset
     fields: RecordFields | None = None
     stored: d.StoredRecord | None = None
+
+
+class _Copy(NamedTuple):
+    """One command with letters for another Paxos group than their source's."""
+
+    group: GroupId
+    appends: list[_Append]
+    claim_id: bytes | None
 
 
 class _Job:
@@ -91,8 +102,7 @@ class _Job:
         self.keep_deleted = keep_deleted
         self.by = by
         self.target = target
-        # A command can claim only one ID.
-        self.claims = target is not None and any(target.group_of(one) != part.group for one in range(target.partitions))
+        self.is_ordered = target is not None and bool(_other_groups(target, part))  # its copies are stored one by one
         self.unread = deque(sorted(offsets))
         self.letters: deque[_Letter] = deque()
         self.letter_bytes = 0
@@ -106,7 +116,7 @@ class _Job:
         """Remove and return the letters of the next command. Deleted messages do not share one with copies."""
         taken: list[_Letter] = []
         size = 0
-        while self.letters and len(taken) < (1 if self.claims else COMMAND_LETTERS_MAX) and size < COMMAND_BYTES:
+        while self.letters and len(taken) < (1 if self.is_ordered else COMMAND_LETTERS_MAX) and size < COMMAND_BYTES:
             if taken and (taken[0].fields is None) != (self.letters[0].fields is None):
                 break
             taken.append(self.letters.popleft())
@@ -196,6 +206,22 @@ class DeadLetters:
         target = self.redrive_topic(part, group)
         self._continue(_Job(part, group, offsets, tries, done, reasons, tracebacks, by, keep_deleted, target))
 
+    async def free_ids(self, part: Partition, group: str, offsets: Iterable[Offset]) -> None:
+        """Let these messages have new dead letters. Call it before they are reopened. Raises CorgiError."""
+        topics = self._host.meta.topics
+        source = topics.by_id.get(part.log.topic)
+        if source is None or self._host.meta.level < levels.FREED_IDS:
+            return
+        topic = self.redrive_topic(part, group) or topics.get(d.dead_topic(source.name, group))
+        if topic is None:
+            return
+        key = SettledKey(group, part.log.topic, part.log.partition)
+        keys = tuple([self._claim_id(part, key, offset, topic) for offset in offsets])
+        body = encode_data([], records=[data_record(dedup.Freed(keys))])
+        for other in _other_groups(topic, part) if keys else ():
+            self._host.require_level(self._host.groups[other].level, levels.FREED_IDS, "reopening a message")
+            await write(self._host, other, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=Unfenced.REQUEST)
+
     def redrive_topic(self, part: Partition, group: str) -> Topic | None:
         """Return the topic that takes the place of the consumer group's dead-letter topic, if it is set and exists."""
         return self._host.meta.topics.get(part.log.settings.redrive_of(group)[0])
@@ -237,33 +263,42 @@ class DeadLetters:
         if not letters:
             self._written(job)
             return
-        appends = self._encode(job, source, topic, letters)
-        if not self._topics.accepts(topic, max([len(batch) for _, _, batch in appends], default=0)):
+        claims = self._claims_ids(job, topic)
+        home: list[_Append] = []
+        copies: list[_Copy] = []
+        size_max = 0
+        for some in [[letter] for letter in letters] if claims else [letters]:  # a command can claim only one ID
+            by_group: dict[GroupId, list[_Append]] = {}
+            for append in self._encode(job, source, topic, some):
+                by_group.setdefault(topic.group_of(append[1]), []).append(append)
+                size_max = max(size_max, len(append[2]))
+            home += by_group.pop(job.part.group, [])
+            claim_id = self._claim_id(job.part, job.key, some[0].offset, topic) if claims else None
+            copies += [_Copy(group, appends, claim_id) for group, appends in by_group.items()]
+        if not self._topics.accepts(topic, size_max):
             job.done(UNSETTLED)
             return
-        by_group: dict[GroupId, list[_Append]] = {}
-        for append in appends:
-            by_group.setdefault(topic.group_of(append[1]), []).append(append)
         offsets = [one.offset for one in letters]
         if letters[0].fields is None:  # without a reason, so that their traces claim no dead letter
             settlement = Settlement(ranges_of(offsets), once=True, cause=Cause.RETENTION)
         else:
             why = tuple([(offset, job.reasons[offset][:REASON_MAX]) for offset in offsets])
             settlement = Settlement(ranges_of(offsets), once=True, by=job.by, why=why)
-        home = job.part.group
         batch = encode_settlement(job.key, settlement, self._host.wall_ms(), self._host.meta.level)
-        record = (CHECKPOINTS, int(home), batch)
-        last = home, [*by_group.pop(home, []), record]
-        self._submit(job, deque([*by_group.items(), last]), [self._claim(job, offsets[0])] if job.claims else [])
+        home.append((CHECKPOINTS, int(job.part.group), batch))
+        self._store(job, copies, home)
 
-    def _claim(self, job: _Job, offset: Offset) -> tuple[int, bytes]:
-        group = self._host.groups[job.part.group]
-        settled = group.machine.settled.find(job.key) if group.held else None
-        name = (
-            f"redrive/{job.key.topic}/{job.key.partition}/{offset}/{settled.resets if settled else 0}/{job.key.group}"
-        )
-        id_ = blake2b(name.encode(), digest_size=dedup.ID_BYTES).digest()
-        return data_record(dedup.Claim(id_, id_[: dedup.TOKEN_BYTES], d.COPY_WINDOW_MS))
+    def _claims_ids(self, job: _Job, topic: Topic) -> bool:
+        if job.target is None and self._host.meta.level < levels.LETTER_CLAIMS:
+            return False
+        return bool(_other_groups(topic, job.part))
+
+    def _claim_id(self, part: Partition, key: SettledKey, offset: Offset, topic: Topic) -> bytes:
+        group = self._host.groups[part.group]
+        settled = group.machine.settled.find(key) if group.held else None
+        kind = "redrive" if topic.name == part.log.settings.redrive_of(key.group)[0] else f"dead/{topic.topic}"
+        name = f"{kind}/{key.topic}/{key.partition}/{offset}/{settled.resets if settled else 0}/{key.group}"
+        return blake2b(name.encode(), digest_size=dedup.ID_BYTES).digest()
 
     def _encode(self, job: _Job, source: Topic, topic: Topic, letters: Sequence[_Letter]) -> list[_Append]:
         source_bytes = max([len(one.stored.batch) for one in letters if one.stored is not None], default=0)
@@ -284,29 +319,51 @@ class DeadLetters:
             appends += [(topic.topic, partition, batch) for batch in batches]
         return appends
 
-    def _submit(
-        self, job: _Job, commands: deque[tuple[GroupId, list[_Append]]], claims: list[tuple[int, bytes]]
-    ) -> None:
-        """Submit the commands one after the other. The last one holds the settlement."""
+    def _store(self, job: _Job, copies: Sequence[_Copy], home: list[_Append]) -> None:
+        """Submit the copies for other Paxos groups together. Once all are stored, submit the settlement."""
+        errors: list[int] = []
 
-        def applied(outcome: Outcome) -> None:
-            if outcome.error not in (
-                OK,
-                DUPLICATE,
-            ):  # too large: the partition has not applied the topic's new limit yet
-                job.done(UNSETTLED if outcome.error == RECORD_TOO_LARGE else outcome.error)
-            elif commands:
-                self._submit(job, commands, claims)
+        def copied(copy: _Copy, outcome: Outcome) -> None:
+            if outcome.error == CLAIMS_FULL and copy.claim_id is not None and job.target is None:
+                submit(copy._replace(claim_id=None))  # a possible duplicate is better than a blocked key
+                return
+            errors.append(OK if outcome.error == DUPLICATE else outcome.error)
+            if len(errors) < len(copies):
+                return
+            if any(errors):
+                _fail(job, next(filter(None, errors)))
             else:
-                self._written(job)
+                self._settle(job, home)
+
+        def submit(copy: _Copy) -> None:
+            records = []
+            if copy.claim_id is not None:
+                token = self._host.random.getrandbits(8 * dedup.TOKEN_BYTES).to_bytes(dedup.TOKEN_BYTES, "big")
+                records.append(data_record(dedup.Claim(copy.claim_id, token, d.COPY_WINDOW_MS)))
+            body = encode_data(copy.appends, _ATOMIC, records)
+            done = partial(copied, copy)
+            self._host.submit(copy.group, CommandKind.DATA, body, done, timeout_s=SUBMIT_S, fence=Unfenced.COPY)
 
         if job.part.ended:  # the next leader would store the same letters
             job.done(NOT_LEADER)
+        elif not copies:
+            self._settle(job, home)
+        else:
+            for copy in copies:
+                submit(copy)
+
+    def _settle(self, job: _Job, appends: list[_Append]) -> None:
+        def applied(outcome: Outcome) -> None:
+            if outcome.error:
+                _fail(job, outcome.error)
+            else:
+                self._written(job)
+
+        if job.part.ended:
+            job.done(NOT_LEADER)
             return
-        group, appends = commands.popleft()
-        fence = Unfenced.COPY if commands else job.part.ballot
-        body = encode_data(appends, _ATOMIC, claims if commands else ())
-        self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=SUBMIT_S, fence=fence)
+        body = encode_data(appends, _ATOMIC)
+        self._host.submit(job.part.group, CommandKind.DATA, body, applied, timeout_s=SUBMIT_S, fence=job.part.ballot)
 
     def _written(self, job: _Job) -> None:
         if job.unread or job.letters:
@@ -326,6 +383,16 @@ def portion(log: PartitionLog, offsets: Collection[Offset]) -> int:
             size += entry.length // entry.records
         count += 1
     return count
+
+
+def _other_groups(topic: Topic, part: Partition) -> list[GroupId]:
+    """Return the Paxos groups that can get a partition's letters (``route_letter``), except its own."""
+    partitions = range(topic.partitions) if topic.settings.queues else [part.log.partition % topic.partitions]
+    return sorted({topic.group_of(partition) for partition in partitions} - {part.group})
+
+
+def _fail(job: _Job, error: int) -> None:
+    job.done(UNSETTLED if error == RECORD_TOO_LARGE else error)  # the partition has not applied its new limit yet
 
 
 def _size(letter: _Letter) -> int:

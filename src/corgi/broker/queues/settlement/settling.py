@@ -21,6 +21,7 @@ import msgspec
 from corgi.base import legacy_settlements, levels
 from corgi.base.batch import check_batch
 from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.dead_letters import COPY_WINDOW_MS
 from corgi.base.errors import BY_CODE, BY_NUMBER, CHECKPOINT_MOVED, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
@@ -33,6 +34,7 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
+from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.queues.settlement.purged_leases import purge_leased
 from corgi.broker.queues.settlement.receipts import Receipts, lacks_history
 from corgi.broker.queues.settlement.settlements import settlement_batch
@@ -92,6 +94,7 @@ class Settling(Service):
         router: PartitionRouter,
         led: LedPartitions,
         receipts: Receipts,
+        letters: DeadLetters,
         revocations: Revocations,
         heard: Callable[[ClientSession], None],
     ) -> None:
@@ -99,6 +102,7 @@ class Settling(Service):
         self._router = router
         self._led = led
         self._receipts = receipts
+        self._letters = letters
         self._revocations = revocations
         self._heard = heard
         self._warn_at = 0.0
@@ -143,7 +147,8 @@ class Settling(Service):
             elif message.cause == Cause.PURGE:
                 self._purge(self._led.consumers_of(part, message.group), message, reply)
             else:
-                self._settle(part, client, message, self._results(part, message, payload), reply)
+                write = self._reopen if message.reopened else self._settle
+                write(part, client, message, self._results(part, message, payload), reply)
 
         def confirmed(error: int) -> None:
             if error:
@@ -228,6 +233,25 @@ class Settling(Service):
         work.require_reports()
         work.dispatch.withheld.begin_settling(message.done)
         self._host.driver.start(error_number_of(take_back())).when_done(revoked)
+
+    def _reopen(
+        self, part: Partition, client: ClientSession, message: SettleMessages, appends: Appends, reply: Reply
+    ) -> None:
+        """Free the deduplication IDs of the messages' dead letters, and then apply the request."""
+
+        def freed(outcome: Future[int]) -> None:
+            if error := outcome.result():
+                reply(error)
+            else:
+                write = partial(self._settle, client=client, message=message, appends=appends, reply=reply)
+                self._led.with_partition(message.topic, message.partition, write, reply)
+
+        claim = _claim_of(message)
+        if claim is not None and self._host.groups[part.group].machine.dedup_ids.find(claim.id) is not None:
+            reply(OK)
+            return
+        freeing = self._letters.free_ids(part, message.group, message.reopened)
+        self._host.driver.start(error_number_of(freeing)).when_done(freed)
 
     def _results(self, part: Partition, message: SettleMessages, payload: memoryview) -> Appends:
         appends: Appends = []
@@ -477,7 +501,7 @@ def _claim_of(message: SettleMessages) -> Claim | None:
     if not (message.token and message.reopened):
         return None
     id_ = blake2b(b"reopen/" + message.token, digest_size=dedup.ID_BYTES).digest()
-    return Claim(id_, id_[: dedup.TOKEN_BYTES], window_ms=0)
+    return Claim(id_, id_[: dedup.TOKEN_BYTES], window_ms=COPY_WINDOW_MS)
 
 
 def _accepts_claims(machine: Machine) -> bool:
