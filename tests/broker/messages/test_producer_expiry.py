@@ -116,3 +116,22 @@ def test_old_producer_keeps_order_in_a_new_partition() -> None:
     assert client.call(*produce_of(2, (other, 0, batches[1]))).results[0][0] == errors.UNSETTLED
     assert node.log(other, 0).end == 0
     assert [client.call(*produce_of(2, (other, 0, batch))).results[0][0] for batch in batches] == [0, 0]
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_producer_is_remembered_while_a_node_with_a_spool_may_be_down(
+    returns: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forgetting, "SPOOL_IDLE_FACTOR", 3)
+    node, _ = a_node()
+    topic = node.create("spooled", 1, config={"availability": "available"})
+    monkeypatch.setattr(node, "peer_status", lambda: [(2, False, DAY_S, 0.0)])
+    assert send(node, topic, 0) == 0
+    days(node, 2)
+    assert OLD in node.log(topic, 0).producers
+    if returns:
+        monkeypatch.setattr(node, "peer_status", lambda: [(2, True, 0.0, 0.0)])
+        days(node, 0.02)
+        assert OLD in node.log(topic, 0).producers, "its spool is being drained"
+    days(node, 0.1 if returns else 1.1)
+    assert node.log(topic, 0).producers == {}

@@ -15,6 +15,9 @@ Idleness is measured in elapsed time. Below that feature level, a retry could be
 
 So nothing is proposed there until the date has run steadily for longer than any retry lasts.
 
+A node that is down may have spooled batches that are stored already, which only their producer's state reveals. While
+any node is down, and for a while afterwards, a group with an "available" topic therefore keeps that state much longer.
+
 Invariant: this node has at most one such command per group in flight, and it expires a bounded number of producers.
 """
 
@@ -37,6 +40,8 @@ from corgi.state.outcomes import Outcome
 LEVEL = Level(2)
 SCANS_PER_IDLE = 1_000  # scans per idle period: one every 86 seconds by default
 EVEN_PART = 0.01  # the fraction of the idle period for which the date must run steadily: about 15 minutes
+SPOOL_IDLE_FACTOR = 30  # idle periods for which producers are kept while a spool may be waiting
+DRAIN_PART = 1 / 24  # the fraction of the idle period in which a node that has returned drains its spool
 FORGOTTEN_MAX = 1_000  # per command
 MORE_S = 1.0  # delay before the next command if more are left
 SUBMIT_TIMEOUT_S = 5.0
@@ -52,6 +57,7 @@ class ProducerExpiry(Service):
         self._host = host
         self._busy: set[GroupId] = set()
         self._check_at = 0.0
+        self._drained_at = host.clock.now() + host.options.producer_idle_s * DRAIN_PART  # this node has just returned
 
     def advance(self, now: float) -> None:
         """Start a stepwise scan for idle producers."""
@@ -59,6 +65,8 @@ class ProducerExpiry(Service):
             return
         idle_s = self._host.options.producer_idle_s
         self._check_at = now + idle_s / SCANS_PER_IDLE
+        if not all(connected for _, connected, _, _ in self._host.peer_status()):
+            self._drained_at = now + idle_s * DRAIN_PART
         steady = self._host.timekeeper.steady_s() >= idle_s * EVEN_PART
         for group in self._host.groups:
             level = LEVEL if steady else levels.ELAPSED_TIME
@@ -70,10 +78,20 @@ class ProducerExpiry(Service):
     def discard(self) -> None:
         self._busy.clear()
 
+    def _idle_s(self, group: PaxosGroup) -> float:
+        """Return the time after which the group's idle producers expire."""
+        idle_s = self._host.options.producer_idle_s
+        if self._host.clock.now() >= self._drained_at:
+            return idle_s
+        machine = group.machine
+        if any(machine.partitions[topic, held[0]].settings.is_available for topic, held in machine.held.items()):
+            return idle_s * SPOOL_IDLE_FACTOR
+        return idle_s
+
     def _scan(self, group: PaxosGroup) -> Iterator[None]:
         """Propose to expire the idle producers with the lowest ids: at most FORGOTTEN_MAX, counted per partition."""
         now_ms, machine = self._host.elapsed_ms(group.id), group.machine
-        idle_since_ms = now_ms - int(self._host.options.producer_idle_s * 1000)
+        idle_since_ms = now_ms - int(self._idle_s(group) * 1000)
         silent: list[int] = []
 
         def collect(log: PartitionLog) -> int:
