@@ -3,6 +3,8 @@
 ``corgi.integration`` has deprecated aliases for some of these names, which must therefore keep working.
 """
 
+from corgi.client.admin.job_search import RETRY_OF
+from corgi.client.admin.jobs import job_by_id, jobs_of_task, retries_of
 from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.queues import checked_stats, count_messages
 from corgi.client.admin.topics import history_of
@@ -10,6 +12,7 @@ from corgi.client.arguments import as_datetime, between, seconds_in
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
+from corgi.client.consume.received import finish_running, keep_running
 from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
@@ -19,6 +22,7 @@ from corgi.wire.queue_bounds import HOT_MAX
 __all__ = [
     "DECODER_LOCK",
     "HOT_MAX",
+    "RETRY_OF",
     "LeaseTerms",
     "Lender",
     "QueueClients",
@@ -30,9 +34,14 @@ __all__ = [
     "checked_stats",
     "consumer_groups",
     "count_messages",
+    "finish_running",
     "history_of",
+    "job_by_id",
+    "jobs_of_task",
+    "keep_running",
     "open_lender",
     "receive_leases",
+    "retries_of",
     "seconds_in",
     "session_milliseconds",
     "settler_of",

@@ -363,6 +363,18 @@ def test_retrying_jobs_are_listed_with_their_failures(corgi: Shell) -> None:
     assert "in test_retrying_jobs" in corgi.json(*command)["jobs"][0]["traceback"]
 
 
+def test_job_commands_take_a_task_id(corgi: Shell) -> None:
+    corgi("topic", "create", "tasks", "--queues")
+    with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
+        mq.publish("tasks", b"body", key="ada", headers={"id": b"id-1", "task": b"mail"}, delay="1h")
+    assert "mail[id-1]" in corgi("job", "list", "tasks", "-g", "g", "--task-id", "id-1")[1]
+    corgi("job", "run-now", "id-1", "--topic", "tasks", "-g", "g")
+    [job] = corgi.json("job", "list", "tasks", "-g", "g", "--state", "ready", "--task-name", "mail")["jobs"]
+    assert job["task_id"] == "id-1"
+    assert not corgi.json("job", "cancel", "id-1", "--topic", "tasks", "-g", "g")["started"]
+    assert "no unfinished task id-1" in corgi("job", "list", "tasks", "-g", "g", "--task-id", "id-1")[2]
+
+
 def test_queue_top_shows_the_busiest_queues(corgi: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.queues.top.WINDOW_S", 3600.0)
     corgi("topic", "create", "inbox", "--queues")

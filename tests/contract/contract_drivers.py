@@ -8,7 +8,7 @@ takes the options ``key``, ``priority`` and ``expires_s``, unless the driver is 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from apps.contract_terms import SLOTS
 
@@ -28,6 +28,7 @@ class Driver:
         drops_acks: Whether its client drops acknowledgements when the leader changes, so that a task is repeated.
         quick: Whether ``make integration`` includes it.
         exempt: The scenarios that its protocol cannot express, each with the reason.
+        application: The module of its application, if that is not ``contract_PREFIX``.
     """
 
     name: str
@@ -40,6 +41,7 @@ class Driver:
     drops_acks: bool = False
     quick: bool = True
     exempt: Mapping[str, str] = field(default_factory=dict)
+    application: str = ""
 
 
 _CELERY = f"celery -A contract_celery worker -c {SLOTS} -Q {{queue}} -n {{queue}}-{{worker}} --without-mingle -P"
@@ -75,3 +77,14 @@ DRIVERS = (
     Driver("dramatiq", "dramatiq", f"dramatiq contract_dramatiq --processes 1 --threads {SLOTS}", exempt=_NO_EXPIRY),
     Driver("taskiq", "taskiq", f"{_TASKIQ} --max-async-tasks {SLOTS} --max-prefetch {SLOTS}", exempt=_NO_EXPIRY),
 )  # fmt: skip
+
+
+def _with_defaults(name: str) -> Driver:
+    """Return the driver of an adapter for the matrix of controls. Its application also has ``identity(sent)``."""
+    driver = next(driver for driver in DRIVERS if driver.name == name)
+    application = f"control_{driver.prefix}"
+    command = driver.command.replace(f"contract_{driver.prefix}", application)
+    return replace(driver, command=command, application=application)
+
+
+CONTROL_DRIVERS = tuple(map(_with_defaults, ("prefork", "django", "dramatiq", "taskiq")))

@@ -67,7 +67,7 @@ class Fleet:
         words = [
             word
             for driver, (_, theirs) in zip(drivers, channels, strict=True)
-            for word in (str(theirs.fileno()), f"contract_{driver.prefix}")
+            for word in (str(theirs.fileno()), driver.application or f"contract_{driver.prefix}")
         ]
         descriptors = [theirs.fileno() for _, theirs in channels]
         self._spawn("contract_publisher", *words, env=self.environment, pass_fds=descriptors, stdin=subprocess.PIPE)
@@ -225,10 +225,10 @@ class Team:
                 "cleanup_groups": "sqs",
                 "exist_ok": True,
             }
-            dead = await mq.topics.create(f"{self._topic}-dead", **settings)
-            await mq.topics.create(self._topic, redrive_topic=dead.name, redrive_attempts=ATTEMPTS, **settings)
+            dead = await mq.topics.create(f"{self.topic}-dead", **settings)
+            await mq.topics.create(self.topic, redrive_topic=dead.name, redrive_attempts=ATTEMPTS, **settings)
 
-        self._fleet.ask(create_sqs_queue if self._sqs else lambda mq: jobs.ensure_queue(mq, self._topic))
+        self._fleet.ask(create_sqs_queue if self._sqs else lambda mq: jobs.ensure_queue(mq, self.topic))
 
     # Workers
 
@@ -279,6 +279,11 @@ class Team:
         assert "error" not in reply, reply["error"]
         return "done" if reply["outcome"] == self._full(name) else reply["outcome"]
 
+    def identity(self, name: str) -> tuple[str, str]:
+        """Return the task's ID and name in its framework."""
+        task_id, task_name = self._request("identity", name)["identity"]
+        return task_id, task_name
+
     def release(self, *names: str) -> None:
         """Let held tasks finish."""
         for name in names:
@@ -291,11 +296,11 @@ class Team:
         return self._count("finish", None)
 
     def stats(self) -> corgi.QueueStats:
-        return self._fleet.ask(lambda mq: mq.queues.stats(self._topic, group=self._group))
+        return self._fleet.ask(lambda mq: mq.queues.stats(self.topic, group=self._group))
 
     def control(self, method: str, **options: Any) -> Any:
         """Call a method of ``mq.queues`` for the queue, as an operator would."""
-        return self._fleet.ask(lambda mq: getattr(mq.queues, method)(self._topic, group=self._group, **options))
+        return self._fleet.ask(lambda mq: getattr(mq.queues, method)(self.topic, group=self._group, **options))
 
     def discard(self, *names: str) -> dict[str, Collection[int]]:
         """Expect no result of these tasks. Return the numbers of starts that they may have."""
@@ -306,7 +311,7 @@ class Team:
         """Return the tasks that have used an attempt, of the ``count`` that wait. This reserves and returns them."""
 
         async def reserve(mq: corgi.Corgi) -> list[corgi.Received[bytes]]:
-            async with mq.receiver(self._topic, group=self._group, prefetch=count, reserve=True) as receiver:
+            async with mq.receiver(self.topic, group=self._group, prefetch=count, reserve=True) as receiver:
                 return [(await receiver.receive())[0] for _ in range(count)]
 
         bodies = [message.value for message in self._fleet.ask(reserve) if message.attempt > 1]
@@ -340,7 +345,7 @@ class Team:
     def _next_queue(self) -> None:
         self._queues += 1
         self._queue = f"{self.driver.name}{self._queues}"
-        self._topic = f"sqs-{self._queue}" if self._sqs else f"{self.driver.prefix}.{self._queue}"
+        self.topic = f"sqs-{self._queue}" if self._sqs else f"{self.driver.prefix}.{self._queue}"
         self._folder = self._fleet.folder / self._queue
         self._folder.mkdir()
         (self._folder / "journal").touch()

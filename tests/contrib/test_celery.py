@@ -56,6 +56,18 @@ def outcome(servers: str, topic: str, task_id: str, kind: str) -> str:
     raise AssertionError("the events ended")
 
 
+def test_cancelled_task_ends_its_chain_and_its_chord(app: Celery, servers: str) -> None:
+    add, echo = app.tasks["add"], app.tasks["echo"]
+    chained = (add.s(1, 1).set(countdown=3_600, task_id="chain-head") | add.s(1)).delay()
+    header = [add.s(1, 1), add.s(2, 2).set(countdown=3_600, task_id="chord-part")]
+    body = chord(header)(echo.s())
+    with corgi.connect_sync(servers) as mq:
+        for task_id in ("chain-head", "chord-part"):
+            mq.jobs.cancel(task_id, group=jobs.GROUP, topic="shared.celery")
+    eventually_sync(lambda: chained.state == "REVOKED" and body.state == "FAILURE")
+    assert "cancelled" in str(body.result)
+
+
 def test_chains_groups_and_chords(app: Celery) -> None:
     add, echo, fail = (app.tasks[name] for name in ("add", "echo", "fail"))
     assert (add.s(1, 2) | add.s(3)).delay().get(PATIENCE_S) == 6

@@ -96,6 +96,21 @@ def dramatiq_worker(broker):
         worker.stop(timeout=PATIENCE_MS)
 
 
+def test_dramatiq_fails_a_purged_pipeline_and_an_unknown_actor(servers):
+    import dramatiq
+    from dramatiq.results import ResultFailure
+
+    actor = dramatiq_actor(abs, servers, "ended")
+    pipeline = dramatiq.pipeline([actor.message(-1), actor.message()], broker=actor.broker).run()
+    actor.broker.flush(actor.queue_name)
+    unknown = actor.broker.enqueue(actor.message().copy(actor_name="unknown"))
+    backend = actor.broker.middleware[-1].backend
+    with dramatiq_worker(actor.broker):
+        for message, error in ((pipeline.messages[-1], "TaskEndedError: purged"), (unknown, "ActorNotFound")):
+            with pytest.raises(ResultFailure, match=error):
+                backend.get_result(message, block=True, timeout=PATIENCE_MS)
+
+
 def dramatiq_actor(function, url, prefix, crashes=5, **options):
     import dramatiq
     from dramatiq.middleware import Retries
@@ -221,12 +236,13 @@ async def test_taskiq_results_retries_and_dead_letters(capsys):
     application, client = (runpy.run_path(str(EXAMPLES / "taskiq_app.py")) for _ in range(2))
     async with taskiq_worker(application["broker"]):
         result = await taskiq_result(await client["divide"].kiq(1, 0))
-        await client["broker"].register_task(lambda: None, "unknown").kiq()
+        unknown = await taskiq_result(await client["broker"].register_task(lambda: None, "unknown").kiq())
         await client["main"]()
         events, letters = await asyncio.to_thread(failures, "taskiq.default", 3)
     assert (type(result.error), capsys.readouterr().out) == (ZeroDivisionError, "2.0\n")
-    assert (events[0], events[2], len(letters)) == (("dead", DIVISION), ("failed", DIVISION), 2)
-    assert "does not know this task" in events[1][1]
+    assert "does not know this task" in str(unknown.error)
+    assert sorted(events) == [("dead", f"LookupError: {unknown.error}"), ("dead", DIVISION), ("failed", DIVISION)]
+    assert len(letters) == 2
 
 
 async def test_taskiq_fails_an_exhausted_task(servers):

@@ -73,6 +73,25 @@ async def test_jobs_are_listed_and_steered_over_http() -> None:
         assert (await site.http.get("/v1/topics/mail/jobs?group=g&state=dead")).status_code == 400
 
 
+async def test_tasks_are_found_by_id_and_name() -> None:
+    async with embedded_site() as site:
+        await site.mq.topics.create("tasks", queues=True, keyless=True)
+        for task_id, name in ((b"id-1", b"mail"), (b"id-2", b"report")):
+            await site.mq.publish("tasks", b"body", headers={"id": task_id, "task": name}, delay="1h")
+        for query in ("task_id=id-2", "state=delayed&task_name=report"):
+            [job] = (await site.http.get(f"/v1/topics/tasks/jobs?group=g&{query}")).json()["items"]
+            assert (job["task_id"], job["task_name"], job["state"]) == ("id-2", "report", "delayed")
+        for query in ("task=id-2", "state=delayed&task=report"):
+            page = (await site.http.get(f"/queues/jobs?topic=tasks&group=g&{query}")).text
+            assert job["id"] in page
+            assert "id-1" not in page
+        assert (await site.http.get("/v1/topics/tasks/jobs?group=g")).status_code == 400
+        assert (await site.http.post("/v1/jobs/run-now?group=g&topic=tasks&job=report")).is_success
+        assert (await site.http.post("/v1/jobs/cancel?group=g&topic=tasks&job=id-1")).is_success
+        stats = await site.mq.queues.stats("tasks", group="g")
+        assert (stats.ready, stats.delayed) == (1, 0)
+
+
 async def test_steering_is_audited() -> None:
     async with (
         Broker(groups=1, admin_password="admin-secret") as broker,

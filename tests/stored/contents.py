@@ -283,6 +283,16 @@ async def write_level_6(mq, prefix):
     await _write_split_timer(mq, prefix)
     await mq.publish(f"{prefix}-split", b"freed", key="key", dedup_id="freed", dedup_for="30d")
     assert await mq.topics.free_dedup_id(f"{prefix}-split", "freed", key="key")
+    await _write_end_notice(mq, prefix)
+
+
+async def _write_end_notice(mq, prefix):
+    ended = await mq.topics.create(f"{prefix}-ended", queues=True, keyless=True)
+    await mq.topics.create(
+        f"{prefix}-tasks", queues=True, cleanup="settled", cleanup_groups=GROUP, ended_topic=ended.name
+    )
+    await mq.publish(f"{prefix}-tasks", b"task", key="key")
+    await mq.queues.purge_all(f"{prefix}-tasks", group=GROUP)
 
 
 async def _write_split_timer(mq, prefix):
@@ -384,6 +394,8 @@ async def check_level_6(mq, prefix):
     await _check_handover(mq, prefix)
     await _check_settlements(mq, prefix)
     assert not await mq.topics.free_dedup_id(f"{prefix}-split", "freed", key="key")
+    assert (await mq.topics.describe(f"{prefix}-tasks")).config["ended_topic"] == f"{prefix}-ended"
+    assert [notice.header("corgi-ended") async for notice in mq.replay(f"{prefix}-ended")] == [b"purged"]
     delayed = await mq.jobs.list(f"{prefix}-split", group=GROUP, state="delayed")
     assert [job.message.value for job in delayed.items] == [b"first", b"second"]
     assert await values_by_key(mq, f"{prefix}-tiered") == {"": BLOCKS}

@@ -85,6 +85,7 @@ STANDBY_OWN_GROUPS = Level(6)  # a standby stores the settlements of consumer gr
 HANDOVERS = Level(6)  # topics can be frozen, a promotion is recorded, and a mirror deletes offsets
 SHARED_ROUNDS = Level(6)  # Accepts and votes share frames, and a spare follower gets values once they are chosen
 OBJECT_BLOCKS = Level(6)  # an object begins with a table of its blocks, which are read on their own
+END_NOTICES = Level(6)  # a topic can have an ended_topic
 SETTLEMENT_FIELDS = Level(6)  # a settlement states its cause and verdicts, and the log records cancelled session leases
 ACCEPTED_SIZES = Level(6)  # a delayed or scheduled message is published even if its topic's limit was lowered since
 PURGED_LEASES = Level(6)  # a purge settles the jobs with timed leases, and the leases last

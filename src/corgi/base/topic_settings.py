@@ -202,6 +202,9 @@ class ParsedSettings:
     redrive_attempts: int = _setting(
         0, Number(1), "After how many receives a message moves there.",
         level=levels.POLLS, feature="labels and redrives, which SQS queues need")
+    ended_topic: str = _setting(
+        "", TopicName(), "The topic that gets a notice of each job that is cancelled, is purged or expires.",
+        level=levels.END_NOTICES)
     availability: str = _setting(
         "consistent", OneOf("consistent", "available"),
         '"consistent", or "available" to accept messages without a quorum.', level=levels.SPOOLS)

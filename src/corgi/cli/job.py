@@ -30,6 +30,8 @@ corgi job list mail --group senders --state running
 
 corgi job cancel mail/0@17 --group senders
 
+corgi job cancel TASK_ID --topic celery.celery --group workers
+
 corgi job run-now mail --all --group senders""",
     help_format="plaintext",
 )
@@ -43,6 +45,8 @@ def list_(
     *,
     group: GroupOption,
     state: Literal["ready", "running", "retrying", "delayed"] = "running",
+    task_id: str | None = None,
+    task_name: str | None = None,
     limit: LimitOption = 20,
     after: str | None = None,
     tracebacks: Annotated[bool, Parameter(negative=())] = False,
@@ -55,7 +59,7 @@ def list_(
 
     JSON: {"next", "jobs": [{"id", "state", "attempts", "due_ms", "worker",
     "running_ms", "cancelled", "error", "traceback", "postponed",
-    "message"}]}
+    "task_id", "task_name", "message"}]}
 
     Parameters
     ----------
@@ -65,6 +69,10 @@ def list_(
         The consumer group.
     state
         Which jobs to list.
+    task_id
+        Only the jobs of the Celery, Django, Dramatiq or Taskiq task with this ID, in any state.
+    task_name
+        Only the jobs whose task has this name.
     limit
         How many to show, 1,000 at most.
     after
@@ -72,28 +80,41 @@ def list_(
     tracebacks
         Print the traceback of each job's last failure below the table.
     """
+    listed_state = state if task_id is None else None
 
     async def work() -> Page[Job]:
         async with connected_for_group(cluster, group) as mq:
-            return await mq.jobs.list(topic, group=group, state=state, after=after, limit=limit)
+            return await mq.jobs.list(
+                topic, group=group, state=listed_state, after=after, limit=limit, task_id=task_id, task_name=task_name
+            )
 
     page = run(work())
     if output == "json":
         print_json({"next": page.next, "jobs": [_document(job) for job in page.items]})
         return Exit.OK
     if page.items:
-        timing = "running for" if state == "running" else "due"
+        timing = "running for" if all(job.state == "running" for job in page.items) else "due"
         print_table(("job", "key", ">failures", timing, "worker", "value"), [_row(job) for job in page.items])
         _print_failures(page.items, tracebacks=tracebacks)
     if page.next is not None:
         say(f"there may be more; continue with --after {page.next}")
+    elif not page.items and (task_id or task_name):
+        say(f"{topic} has no {listed_state or 'unfinished'} task {one_line(task_id or task_name or '')}")
     elif not page.items:
         say(f"no {'further ' if after else ''}jobs of {topic} are {state}")
     return Exit.OK
 
 
 @app.command(help_epilogue="")
-def cancel(job: str, /, *, group: GroupOption, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def cancel(
+    job: str,
+    /,
+    *,
+    group: GroupOption,
+    topic: str | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
     """Cancel a delayed, waiting or running job.
 
     Example: corgi job cancel mail/0@17 --group senders
@@ -106,11 +127,13 @@ def cancel(job: str, /, *, group: GroupOption, cluster: ClusterOption = None, ou
         The job's ID, as shown by corgi job list.
     group
         The consumer group. A delayed job is cancelled for all groups.
+    topic
+        With this, JOB is the ID of a framework's task in that topic, or a name that only one task has.
     """
 
     async def work() -> Cancellation:
         async with connected_for_group(cluster, group) as mq:
-            return await mq.jobs.cancel(job, group=group)
+            return await mq.jobs.cancel(job, group=group, topic=topic)
 
     result = run(work())
     if output == "json":
@@ -128,6 +151,7 @@ def run_now(
     /,
     *,
     group: GroupOption,
+    topic: str | None = None,
     all_: Annotated[bool, Parameter(name="--all", negative=())] = False,
     state: Literal["retrying", "delayed"] | None = None,
     cluster: ClusterOption = None,
@@ -145,6 +169,8 @@ def run_now(
         The job's ID, as shown by corgi job list. With --all, the topic.
     group
         The consumer group. A delayed job is published for all groups.
+    topic
+        With this, JOB is the ID of a framework's task in that topic, or a name that only one task has.
     all_
         Run all jobs of the topic that are delayed or wait for a retry.
     state
@@ -152,12 +178,14 @@ def run_now(
     """
     if state is not None and not all_:
         raise CorgiError("invalid-argument", "--state requires --all")
+    if topic is not None and all_:
+        raise CorgiError("invalid-argument", "--all takes the topic as its argument, and no --topic")
 
     async def work() -> int:
         async with connected_for_group(cluster, group) as mq:
             if all_:
                 return await mq.jobs.run_all_now(job, group=group, state=state)
-            await mq.jobs.run_now(job, group=group)
+            await mq.jobs.run_now(job, group=group, topic=topic)
             return 1
 
     count = run(work())
@@ -180,6 +208,8 @@ def _document(job: Job) -> dict[str, Any]:
         "error",
         "traceback",
         "postponed",
+        "task_id",
+        "task_name",
     )
     return {name: getattr(job, name) for name in fields} | {"message": json.loads(as_json(job.message))}
 
@@ -193,7 +223,12 @@ def _row(job: Job) -> tuple[str, str, int, str, str, str]:
             datetime.fromtimestamp(job.due_ms / 1000).astimezone().isoformat(" ", "seconds") if job.due_ms else "now"
         )
         timing += ", postponed" if job.postponed else ""
-    return job.id, _shown(job.message.key), job.attempts, timing, one_line(job.worker), _shown(job.message.value)
+    return job.id, _shown(job.message.key), job.attempts, timing, one_line(job.worker), _content(job)
+
+
+def _content(job: Job) -> str:
+    """Return a task's name and ID as Celery logs them, or else the start of the value."""
+    return one_line(f"{job.task_name}[{job.task_id}]") if job.task_name else _shown(job.message.value)
 
 
 def _print_failures(jobs: list[Job], *, tracebacks: bool) -> None:

@@ -7,15 +7,16 @@ import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar, cast
 
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
-from dramatiq.errors import BrokerError, ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
+from dramatiq.errors import ActorNotFound, BrokerError, ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
 from dramatiq.middleware import SkipMessage
+from dramatiq.results import Results
 from dramatiq.results.backend import DEFAULT_TIMEOUT, Missing
-from dramatiq.results.errors import ResultTimeout
+from dramatiq.results.errors import ResultFailure, ResultMissing, ResultTimeout
 
 from corgi import Corgi, CorgiError, Received
 from corgi.contrib.jobs import (
@@ -25,10 +26,11 @@ from corgi.contrib.jobs import (
     check_prefix,
     client_for,
     creating,
-    ensure_queue,
+    ensure_task_queue,
     is_transient,
     queue_topic,
 )
+from corgi.contrib.jobs.endings import Ending, EndingsThread
 from corgi.contrib.jobs.workers import (
     CRASHES_DEFAULT,
     TIMEOUTS,
@@ -119,8 +121,9 @@ class CorgiBroker(Broker):
         if key not in self._consumers:
             with _translated():
                 source = BlockingSource(self._client(), [topic], prefetch, self._crashes)
+                endings = EndingsThread(self._client(), lambda: [topic], partial(_record_ending, self))
             forget = partial(self._consumers.pop, key, None)
-            self._consumers[key] = _Consumer(self, source, queue_name, timeout / 1000, forget)
+            self._consumers[key] = _Consumer(self, source, endings, queue_name, timeout / 1000, forget)
         return self._consumers[key]
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
@@ -144,7 +147,7 @@ class CorgiBroker(Broker):
         topic = self._topic(queue_name)
         _call(
             self._client,
-            lambda mq: creating(lambda: mq.queues.purge_all(topic, group=GROUP), lambda: ensure_queue(mq, topic)),
+            lambda mq: creating(lambda: mq.queues.purge_all(topic, group=GROUP), lambda: ensure_task_queue(mq, topic)),
         )
 
     def flush_all(self) -> None:
@@ -158,7 +161,7 @@ class CorgiBroker(Broker):
         while empty < 2:  # a message that moves from one count to another can be missed once
             stats = _call(
                 self._client,
-                lambda mq: creating(lambda: mq.queues.stats(topic, group=GROUP), lambda: ensure_queue(mq, topic)),
+                lambda mq: creating(lambda: mq.queues.stats(topic, group=GROUP), lambda: ensure_task_queue(mq, topic)),
             )
             empty = 0 if stats.ready + stats.running + stats.retrying + stats.delayed else empty + 1
             if not empty:
@@ -189,9 +192,16 @@ class _Delivery(MessageProxy):
 
 class _Consumer(Consumer):
     def __init__(
-        self, broker: Broker, source: BlockingSource, queue_name: str, timeout_s: float, on_close: Callable[[], object]
+        self,
+        broker: Broker,
+        source: BlockingSource,
+        endings: EndingsThread,
+        queue_name: str,
+        timeout_s: float,
+        on_close: Callable[[], object],
     ) -> None:
         self.source = source
+        self._endings = endings
         self._broker = broker
         self._queue_name = queue_name
         self._timeout_s = timeout_s
@@ -232,6 +242,9 @@ class _Consumer(Consumer):
         self.source.settle(message.received.ack)
 
     def nack(self, message: MessageProxy) -> None:
+        if message.actor_name not in self._broker.actors:  # the Results middleware would store nothing
+            with suppress(CorgiError):
+                _store_failure(self._broker, message, ActorNotFound(message.actor_name))
         reason = private.exception_of(message) or "the message was marked as failed"
         self.source.settle(partial(message.received.reject, reason))
 
@@ -241,6 +254,7 @@ class _Consumer(Consumer):
 
     def close(self) -> None:
         self._on_close()
+        self._endings.stop()
         self.source.close()
 
 
@@ -271,6 +285,37 @@ class CorgiBackend(private.Backend):
     def _put_result(self, key: str, result: Any, ttl_ms: int) -> None:
         value = self.encoder.encode(result)
         _call(self._client, lambda mq: self._results.put(mq, key, value, expires_s=ttl_ms / 1000))
+
+
+def _record_ending(broker: Broker, ending: Ending) -> None:
+    """Fail the results of a message that will not run, and of the rest of its pipeline."""
+    try:
+        message: Message[Any] = Message.decode(ending.notice.value or b"")
+    except DecodeError:
+        return
+    if not _store_failure(broker, message, ending.error):
+        return
+    while (target := message.options.get("pipe_target")) is not None:
+        message = Message(**target)
+        _store_failure(broker, message, ending.error)
+
+
+def _store_failure(broker: Broker, message: Any, error: Exception) -> bool:
+    """Store an error as a message's result, unless it has one. Return False if it has succeeded."""
+    actor = broker.actors.get(message.actor_name)
+    options = ({"store_results": True} if actor is None else actor.options) | message.options
+    for results in broker.middleware:
+        if not isinstance(results, Results) or not options.get("store_results", results.store_results):
+            continue
+        try:
+            results.backend.get_result(message)
+        except ResultMissing:
+            results.backend.store_exception(message, error, options.get("result_ttl", results.result_ttl))
+        except ResultFailure:
+            continue
+        else:
+            return False
+    return True
 
 
 def _withdrawn(arguments: tuple[object, ...]) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar
 
@@ -27,6 +28,8 @@ from taskiq.serializers import JSONSerializer
 
 from corgi import Corgi, CorgiError, Received
 from corgi.contrib.jobs import Connection, ResultStore, check_prefix, queue_topic
+from corgi.contrib.jobs.endings import Ending, Endings
+from corgi.contrib.jobs.lifecycle import finish_running, keep_running, start
 from corgi.contrib.jobs.workers import (
     CRASHES_DEFAULT,
     HEADER_CHARACTERS_MAX,
@@ -37,7 +40,6 @@ from corgi.contrib.jobs.workers import (
     lost_workers,
     publish_task,
     request,
-    start,
     task_headers,
 )
 from corgi.contrib.private import taskiq as private
@@ -45,6 +47,8 @@ from corgi.contrib.private import taskiq as private
 logger = logging.getLogger("corgi.taskiq")
 T = TypeVar("T")
 NOT_RUN = "the worker does not know this task, or cannot parse the message"
+
+_has_run: ContextVar[bool] = ContextVar("corgi_has_run", default=False)  # for the task of this asyncio task
 
 
 class CorgiListenError(FrameworkError, ListenError):
@@ -94,6 +98,7 @@ class CorgiBroker(AsyncBroker):
         self._prefetch = prefetch
         self._crashes = crashes
         self._source: TaskSource | None = None
+        self._endings: asyncio.Task[None] | None = None
         self._deliveries = _Deliveries()
         self.add_middlewares(self._deliveries)
 
@@ -117,12 +122,15 @@ class CorgiBroker(AsyncBroker):
             self._connection, self._topics, self._prefetch, self._crashes
         )
         source.resume()
+        if self._endings is None:
+            endings = Endings(self._connection, lambda: self._topics)
+            self._endings = asyncio.create_task(endings.serve(self._record_ending))
         try:
             while True:
                 for received in await source.receive(1, None):
                     task_id = (received.header("id") or b"").decode(errors="replace")
                     if received.exhausted:
-                        await asyncio.create_task(self._give_up(task_id, received))
+                        await asyncio.create_task(self._give_up(task_id, received, lost_workers(received)))
                     elif task_id:
                         self._deliveries.waiting.setdefault(task_id, []).append(received)
                         yield AckableMessage(data=received.value or b"", ack=partial(self._ack, task_id, received))
@@ -135,6 +143,10 @@ class CorgiBroker(AsyncBroker):
 
     async def shutdown(self) -> None:
         """Return unfinished tasks without counting an attempt, and disconnect."""
+        if self._endings is not None:
+            self._endings.cancel()
+            await asyncio.wait((self._endings,))
+            self._endings = None
         await super().shutdown()
         source, self._source = self._source, None
         self._deliveries.waiting.clear()
@@ -142,21 +154,32 @@ class CorgiBroker(AsyncBroker):
             await source.close()
         await self._connection.close()
 
-    async def _give_up(self, task_id: str, received: Received[bytes]) -> None:
-        """Fail a task that has used up its attempts."""
+    async def _give_up(self, task_id: str, received: Received[bytes], error: Exception) -> None:
+        """Fail and dead-letter a task that cannot run."""
         current_task.set(received)
-        error = lost_workers(received)
         try:
             if task_id:
-                failed: TaskiqResult[Any] = TaskiqResult(is_err=True, return_value=None, execution_time=0, error=error)
-                await self.result_backend.set_result(task_id, failed)
+                await self._store_failure(task_id, error)
         except Exception:  # of any result backend; Taskiq also only logs this
             logger.exception("the result of task %s cannot be stored", task_id)
         _ = received.reject(error)
 
-    def _ack(self, task_id: str, received: Received[bytes]) -> None:
+    async def _record_ending(self, ending: Ending) -> None:
+        if ending.task_id and not await self.result_backend.is_result_ready(ending.task_id):
+            await self._store_failure(ending.task_id, ending.error)
+
+    async def _store_failure(self, task_id: str, error: Exception) -> None:
+        failed: TaskiqResult[Any] = TaskiqResult(is_err=True, return_value=None, execution_time=0, error=error)
+        await self.result_backend.set_result(task_id, failed)
+
+    async def _ack(self, task_id: str, received: Received[bytes]) -> None:
         """Taskiq also acknowledges a task that it does not know. That one is dead-lettered instead."""
-        _ = received.reject(NOT_RUN) if self._deliveries.take(task_id, received) else received.ack()
+        if self._deliveries.take(task_id, received):
+            await self._give_up(task_id, received, LookupError(NOT_RUN))
+            return
+        if current_task.get() is received and not _has_run.get():  # the task's ack_type is "when_received"
+            keep_running(received)
+        _ = received.ack()
 
 
 class _Deliveries(TaskiqMiddleware):
@@ -189,16 +212,18 @@ class _Deliveries(TaskiqMiddleware):
                 raise asyncio.CancelledError
         current_task.set(received)
         if received is not None and (task := asyncio.current_task()) is not None:
-            task.add_done_callback(partial(_retry_if_abandoned, received))
+            task.add_done_callback(partial(_finished, received))
         return message
 
     def on_error(self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException) -> None:
         """This middleware is the first, so it runs last: a retry middleware has replaced ``result.error`` by now."""
         received = current_task.get()
         if received is not None and not isinstance(exception, NoResultError):
-            _ = received.record_failure(exception, dead_letter=not isinstance(result.error, NoResultError))
+            is_dead = not (isinstance(result.error, NoResultError) or received.cancelled)
+            _ = received.record_failure(exception, dead_letter=is_dead)
 
     def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
+        _has_run.set(True)
         self._leave_pool(asyncio.current_task())
 
     async def _wait_for_thread(self, message: TaskiqMessage) -> None:
@@ -219,8 +244,9 @@ class _Deliveries(TaskiqMiddleware):
             self._threads.release()
 
 
-def _retry_if_abandoned(received: Received[bytes], task: asyncio.Task[Any]) -> None:
+def _finished(received: Received[bytes], task: asyncio.Task[Any]) -> None:
     """If a middleware raises, Taskiq never acknowledges the message, which a live worker would then hold for ever."""
+    finish_running(received)
     if not received.settled and not task.cancelled() and (error := task.exception()) is not None:
         logger.error("a middleware has failed, so the task will be delivered again", exc_info=error)
         _ = received.retry(reason=error)

@@ -105,6 +105,8 @@ def _check_settled_cleanup(settings: ParsedSettings) -> None:
         raise CorgiError("invalid-argument", text)
     if not settled and settings.cleanup_groups:
         raise CorgiError("invalid-argument", "cleanup_groups needs cleanup=settled; set both, or remove both")
+    if not settled and settings.ended_topic:
+        raise CorgiError("invalid-argument", "ended_topic needs cleanup=settled; set both, or remove both")
 
 
 def check_fixed(name: str, before: ParsedSettings, after: ParsedSettings) -> None:

@@ -28,6 +28,8 @@ from corgi.wire.queue_bounds import (
 )
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_batches, check_partition, check_range
 
+Continuing = tuple[Offset, int, bool]  # a job's offset, the ms since its start, and whether it was cancelled
+
 
 class Work(WireRequest, frozen=True, array_like=True, gc=False):
     """Attaches a worker to a partition for a consumer group, until StopWork.
@@ -49,6 +51,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
         sleeps: It may stop renewing its lease while it holds nothing (see ``StillWorking.asleep``).
         withdrawn: Whether ``held`` has only messages that have started, as ``WorkEnded.revoked`` demands. Releases
             before 0.5.0 omit it, and their messages cannot be revoked.
+        continuing: All jobs that it has acknowledged and still runs.
     """
 
     TYPE: ClassVar[int] = 34
@@ -68,6 +71,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
     named: tuple[tuple[Offset, bytes | None, int], ...] = ()
     sleeps: bool = False
     withdrawn: bool | None = None
+    continuing: tuple[Continuing, ...] = ()
 
     def check(self) -> None:
         check_range("number", self.number, 0, U32)
@@ -78,6 +82,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
         _check_key(self.queue)
         check_range("room", self.room, 0, ROOM_MAX)
         check_range("messages held", len(self.held), 0, ROOM_MAX)
+        check_range("continuing jobs", len(self.continuing), 0, ROOM_MAX)
         check_range("messages named", len(self.named), 0, ROOM_MAX)
         for _, key, _ in self.named:
             _check_key(key)
@@ -250,6 +255,7 @@ class StillWorking(WireRequest, frozen=True, array_like=True, gc=False):
         asleep: Workers that hold nothing. They stay attached, but their leases are not renewed.
         dated: The client subtracts ``StillWorkingReply.led_before_ms``, so a recent proof of leadership is enough.
         ages: (number, offset, ms since its start) of messages in ``started`` that were reported before.
+        continuing: (number, jobs) of the workers whose ``Work.continuing`` has changed.
     """
 
     TYPE: ClassVar[int] = 37
@@ -260,10 +266,12 @@ class StillWorking(WireRequest, frozen=True, array_like=True, gc=False):
     asleep: tuple[int, ...] = ()
     dated: bool = False
     ages: tuple[tuple[int, Offset, int], ...] = ()
+    continuing: tuple[tuple[int, tuple[Continuing, ...]], ...] = ()
 
     def check(self) -> None:
         _check_numbers(self)
         check_range("numbers", len(self.whole) + len(self.asleep), 0, NUMBERS_MAX)
+        check_range("continuing jobs", sum([1 + len(jobs) for _, jobs in self.continuing]), 0, 2 * ROOM_MAX)
         check_range("ages", len(self.ages), 0, ROOM_MAX)
         check_range("messages begun", len(self.begun), 0, NUMBERS_MAX)
         check_range("messages started", sum([1 + len(offsets) for _, offsets in self.started]), 0, 2 * ROOM_MAX)

@@ -173,6 +173,7 @@ def test_limits_survive_a_snapshot() -> None:
         node.wall_ms,
         None,
         set,
+        node.services.end_notices,
     )
     assert fresh.next_deadline() is None
     fresh.leader_changed(node.groups[GROUP])

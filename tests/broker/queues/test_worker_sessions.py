@@ -22,6 +22,7 @@ from corgi.broker.queues.settlement.receipts import Receipts
 from corgi.broker.queues.settlement.settling import Settling
 from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.service.driver import CoroutineDriver
+from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
 from corgi.delivery.turns import Turn
@@ -74,7 +75,8 @@ class Host:
         self.queues = WorkerSessions(self, self.leading, revocations)
         letters = DeadLetters(self, None, None)  # these tests write none
         receipts = Receipts(self, Leasing(self, self.leading, letters))
-        self.settling = Settling(self, router, self.leading, receipts, letters, revocations, self.queues.heard)
+        notices = EndNotices(self, lambda *_: None)
+        self.settling = Settling(self, router, self.leading, receipts, letters, revocations, self.queues.heard, notices)
 
     def later(self, call: Any) -> None:
         call()

@@ -25,7 +25,7 @@ def serve(descriptor: int, application: ModuleType) -> None:
                 if action == "send":
                     sent[queue, name], reply = application.send(queue, name, **options), {}
                 else:
-                    reply = {"outcome": application.outcome(sent[queue, name])}
+                    reply = {action: getattr(application, action)(sent[queue, name])}
             except Exception as error:  # noqa: BLE001 - the scenario judges it
                 reply = {"error": traceback.format_exc(), "own": isinstance(error, application.ERRORS)}
             channel.send(json.dumps([number, reply]).encode())

@@ -6,6 +6,8 @@ A task's name ends with its behaviour:
 - ``…-blocking`` does the same, but never yields to its event loop or to other greenlets.
 - ``…-poison`` kills its process.
 - Any other task returns at once.
+
+A task with ``flaky`` in its name raises at the end of its first run.
 """
 
 import asyncio
@@ -18,12 +20,20 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from contract_terms import POLL_S, SLOTS
+from contract_terms import HOUR_S, POLL_S, SLOTS
 
 URL = os.environ["CONTRACT_URL"]
 QUEUE = os.environ.get("CONTRACT_QUEUE", "")  # only workers have the others
 FOLDER = Path(os.environ.get("CONTRACT_FOLDER", ""))
 WORKER = os.environ.get("CONTRACT_WORKER")
+
+
+class FlakyError(Exception):
+    """The task should be retried after ``backoff_s``."""
+
+
+def backoff_s(name: str) -> int:
+    return 0 if name.endswith("held") else HOUR_S
 
 
 def perform(name: str) -> str:
@@ -61,6 +71,10 @@ def _begin(name: str) -> None:
 
 
 def _finish(name: str) -> str:
+    failed = FOLDER / f"{name}.failed"
+    if "flaky" in name and not failed.exists():
+        failed.touch()
+        raise FlakyError(name)
     _log("finish", name)
     return name
 

@@ -19,17 +19,17 @@ task = broker.register_task(perform_async, "perform")
 
 def send(queue: str, name: str, key: str | None = None, priority: int = 0) -> AsyncTaskiqTask:
     labels = {"queue_name": queue, "priority": priority} | ({} if key is None else {"corgi_key": key})
-    return _wait(task.kicker().with_labels(**labels).kiq(name))
+    return wait(task.kicker().with_labels(**labels).kiq(name))
 
 
 def outcome(sent: AsyncTaskiqTask) -> str | None:
-    if not _wait(sent.is_ready()):
+    if not wait(sent.is_ready()):
         return None
-    result = _wait(sent.get_result())
+    result = wait(sent.get_result())
     return "failed" if result.is_err else result.return_value
 
 
-def _wait(coroutine):
+def wait(coroutine):
     return asyncio.run_coroutine_threadsafe(coroutine, _loop()).result()
 
 

@@ -9,6 +9,7 @@ LONG_S = 300
 SLOTS = 2  # tasks that a worker runs at once
 ATTEMPTS = 2
 SESSION_S = 10  # the default session timeout, which the applications do not change
+HOUR_S = 3_600  # a delay that no scenario waits for
 POLL_S = 0.1
 PACKET_BYTES = 100_000  # of a request to the publisher, or its reply
 TIMEOUTS = dict.fromkeys(("connect_timeout", "request_timeout", "publish_timeout"), LONG_S) if QUICK else {}

@@ -13,6 +13,7 @@ import msgspec
 from corgi.auth.access import Operation
 from corgi.base import levels, mirrors
 from corgi.base.command import CommandKind, encode_append, encode_data
+from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
 from corgi.base.levels import Level
@@ -25,6 +26,7 @@ from corgi.broker.delays import rules
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
 from corgi.broker.service.dates import required
+from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -63,10 +65,16 @@ class DelayRequests(Service):
     """Sets, cancels and lists timers."""
 
     def __init__(
-        self, host: ServiceHost, router: PartitionRouter, queries: Queries, rising_to: Callable[[], Level]
+        self,
+        host: ServiceHost,
+        router: PartitionRouter,
+        queries: Queries,
+        rising_to: Callable[[], Level],
+        notices: EndNotices,
     ) -> None:
         """``rising_to`` returns the feature level to which the cluster is being raised."""
         self._host = host
+        self._notices = notices
         self._rising_to = rising_to
         self._router = router
         self._queries = queries
@@ -135,6 +143,7 @@ class DelayRequests(Service):
             timer = await self._queries.query_one(TIMER, group, message.id, wait_s)
             if timer is not None and timer.topic not in (None, message.topic):
                 raise CorgiError("timer-over")
+        await self._notices.write_for_timers(group, message.topic, [message.id], CANCELLED)
         written: Future[None] = Future()
         self._write(group, encode_ended([message.id], self._host.wall_ms(), cancelled=True), wait_s, written.finish)
         try:
@@ -165,6 +174,7 @@ class DelayRequests(Service):
             offset = timer.offset
         if message.find:
             return d.CancelTimerReply(OK, "", offset)
+        await self._notices.write_for_timers(group, message.topic, [message.id], CANCELLED)
         outcome = await self._end_named(message, group, offset, claim=True)
         if outcome.error == _CLAIMS_FULL:
             outcome = await self._end_named(message, group, offset, claim=False)

@@ -75,6 +75,7 @@ from corgi.broker.service.answers import Answers, QueryKind
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.delivering import DeliveryService
+from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import LOG_TIME, NewProducers
 from corgi.broker.service.peer_handlers import PeerReceiver
@@ -207,6 +208,7 @@ class Services:
         self.led_partitions = LedPartitions(node, self.router, self.delivering, self.key_indexes, self.queue_files)
         lookup = Lookup(node, node.values.read)
         letters = DeadLetters(node, node.values.read, self.administration)
+        self.end_notices = EndNotices(node, node.values.read)
         boundaries = Boundaries(node, node.values.read)
         self.limits = Limits(
             node,
@@ -216,6 +218,7 @@ class Services:
             node.timekeeper.settled_ms,
             boundaries,
             lambda: node.disk_space.restricted,
+            self.end_notices,
         )
         self.retention = Retention(node, node.timekeeper.settled_ms, boundaries, self.limits.hold)
         self.expiry = Expiry(node, self.led_partitions, letters)
@@ -226,7 +229,14 @@ class Services:
         self.leasing = Leasing(node, self.led_partitions, letters)
         receipts = Receipts(node, self.leasing)
         self.settling = Settling(
-            node, self.router, self.led_partitions, receipts, letters, self.revocations, self.queues.heard
+            node,
+            self.router,
+            self.led_partitions,
+            receipts,
+            letters,
+            self.revocations,
+            self.queues.heard,
+            self.end_notices,
         )
         self.polls = Polls(node, self.led_partitions, self.leasing)
         self.time_lookups = TimeLookups(node, self.delivering.values)
@@ -325,16 +335,16 @@ class Services:
             self.polls,
             Inspection(node, self.led_partitions, self.key_indexes),
             self.revocations,
-            Management(node, self.led_partitions, self.revocations),
+            Management(node, self.led_partitions, self.revocations, self.end_notices),
             JobLists(node, self.led_partitions),
-            Cancellations(node, self.led_partitions, self.revocations),
+            Cancellations(node, self.led_partitions, self.revocations, self.end_notices),
             Backoffs(node, self.led_partitions),
             OvertakenGroups(node, self.router, self.led_partitions),
             self.limits,
             self.hot_queues,
             self.shares,
             self.share_groups,
-            DelayRequests(node, self.router, self.queries, lambda: node.membership.levels.noted),
+            DelayRequests(node, self.router, self.queries, lambda: node.membership.levels.noted, self.end_notices),
             self.release,
             self.splitter,
             EarlyRelease(node, self.router, self.delivering),

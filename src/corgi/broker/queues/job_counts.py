@@ -17,6 +17,7 @@ from corgi.base.letter_topics import LetterTopic, letter_topics, unresolved
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.workers import continuing_jobs
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.standby import is_primary_group
 from corgi.state.cursors import CursorKey
@@ -70,7 +71,8 @@ def count_unsettled(log: PartitionLog, settled: Settled, work: GroupConsumers | 
     redelivered = [tried for tried in map(settled.tries.get, leased) if tried is not None] if settled.tries else []
     retrying = min(len(settled.tries) - len(redelivered), waiting)
     postponed = min(settled.tries.postponed - sum(tried.postponed for tried in redelivered), retrying)
-    return Unsettled(waiting - retrying, len(running), retrying, postponed)
+    continuing = () if work is None else continuing_jobs(work).keys() - set(running)
+    return Unsettled(waiting - retrying, len(running) + len(continuing), retrying, postponed)
 
 
 def count_delayed(group: PaxosGroup, topic: TopicId) -> int:

@@ -13,6 +13,7 @@ from itertools import islice
 import msgspec
 
 from corgi.base import levels
+from corgi.base.end_notices import PURGED
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
 from corgi.base.ports import ClientSession
@@ -29,6 +30,7 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.settlement.purged_leases import purge_leased
 from corgi.broker.queues.timer_purge import purge_timers
+from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.settled import Settled, Settlement
@@ -41,7 +43,8 @@ LISTED_RANGES_MAX = 1_000  # of one reply
 class Management(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations, notices: EndNotices) -> None:
+        self._notices = notices
         self._host = host
         self._led = led
         self._revocations = revocations
@@ -108,7 +111,7 @@ class Management(Service):
             if message.timers and part.log.mirror is not None:  # they are the primary's
                 return q.PurgeQueuesReply(OK, before=message.before)
             if message.timers:
-                cancelled, more = await purge_timers(self._host, part, message.before)
+                cancelled, more = await purge_timers(self._host, self._notices, part, message.before)
                 return q.PurgeQueuesReply(OK, "", cancelled, message.before, more)
             consumers = self._led.consumers_of(part, message.group)
             consumers.require_reports()
@@ -138,7 +141,10 @@ class Management(Service):
         if not ranges:
             dispatch.rechecks.purged()
             return q.PurgeQueuesReply(OK, before=before)
+        _, last_end = ranges[-1]
+        ranges = await self._notices.write_portion(part.group, part.log, consumers.name, ranges, settled, PURGED)
         _, end = ranges[-1]
+        more = more or end < last_end
         running = [offset for offset in staying if part.log.start <= offset < end and not settled.has(offset)]
         count = settled.count_open(part.log.start, end) - len(running)
         settlement = Settlement(tuple(ranges), by=message.by, cause=Cause.PURGE)

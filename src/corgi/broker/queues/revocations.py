@@ -39,7 +39,9 @@ class _Revocation(NamedTuple):
     def concerns(self, worker: Worker) -> bool:
         if self.offsets is None:
             return bool(worker.out)
-        return not worker.out.keys().isdisjoint(self.offsets)
+        if not worker.out.keys().isdisjoint(self.offsets):
+            return True
+        return any(offset in self.offsets for offset in worker.cancelled.intersection(worker.continuing))
 
 
 class Revocations(Service):

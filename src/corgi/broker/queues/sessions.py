@@ -111,6 +111,7 @@ class WorkerSessions(Service):
         )  # fmt: skip
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)
+        worker.note_continuing(message.continuing)
         if message.named:
             names = {at: None if key is None else index.name_of(key, priority) for at, key, priority in message.named}
             work.dispatch.handover.named(worker, names)
@@ -447,6 +448,9 @@ def _take_reports(workers: Mapping[int, Worker], message: q.StillWorking) -> Non
     for worker in filter(None, map(workers.get, message.whole)):
         if worker.at.absent.pop(worker.attachment.session, None) is not None:
             worker.at.schedule()
+    for number, jobs in message.continuing:
+        if number in workers:
+            workers[number].note_continuing(jobs)
     for number, offset, age_ms in message.ages:
         if number in workers:
             workers[number].note_started((offset,), max(age_ms, 0))

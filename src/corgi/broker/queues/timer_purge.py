@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from corgi.base.command import CommandKind, encode_data
+from corgi.base.end_notices import PURGED
 from corgi.base.errors import UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, Offset
 from corgi.base.origin_headers import is_named
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
+from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import stepwise, submit
 from corgi.state.commands import guard_timers_at
@@ -26,7 +28,7 @@ class _Timer(NamedTuple):
     offset: Offset
 
 
-async def purge_timers(host: ServiceHost, part: Partition, before: int) -> tuple[int, bool]:
+async def purge_timers(host: ServiceHost, notices: EndNotices, part: Partition, before: int) -> tuple[int, bool]:
     """Cancel the timers below the offset ``before`` in `__delay`. Return their number, and whether any are left.
 
     Call it within ``LedPartitions.leading``.
@@ -43,6 +45,7 @@ async def purge_timers(host: ServiceHost, part: Partition, before: int) -> tuple
         batch = [timer for timer in timers[first : first + CANCELLED_TOGETHER] if timer.id in pending]
         if not batch:
             continue
+        await notices.write_for_timers(part.group, part.log.topic, [timer.id for timer in batch], PURGED)
         if await _cancel(host, part, batch):
             cancelled += len(batch)
         else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from corgi.base.errors import BY_CODE, NOT_LEADER
 from corgi.base.ids import Offset
@@ -19,7 +19,7 @@ from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn
 from corgi.state.settled import Settled
 from corgi.wire.queue_bounds import ROOM_MAX, SLEEP_SESSIONS_MAX
-from corgi.wire.queue_messages import Taken, WorkEnded
+from corgi.wire.queue_messages import Continuing, Taken, WorkEnded
 
 TAKEN_MAX = 500  # messages that a worker takes at once
 FIRST = 64  # a reader's initial credit; it grows by one for each message that the reader settles
@@ -54,6 +54,7 @@ class Worker:
         acknowledging: Those whose acknowledgement is being written. They do not count against its credit.
         started: When the messages that it has reported starting did so, on the steady clock. Some may no longer be in
             flight.
+        continuing: When the jobs started that it has acknowledged and still runs, on the steady clock.
         cancelled: The messages that were cancelled while it held them; see ``to_cancel``.
         ready: Its session is in the log, and this node was confirmed as the leader.
         named_at: When it became ready or was last named in a heartbeat.
@@ -61,8 +62,8 @@ class Worker:
     """
 
     __slots__ = (
-        "_given", "_size", "_taken", "_waiting", "acknowledging", "at", "attachment", "cancelled", "client", "ended",
-        "name", "named_at", "out", "queue", "queued", "ready", "scope", "started", "woken_at",
+        "_given", "_size", "_taken", "_waiting", "acknowledging", "at", "attachment", "cancelled", "client",
+        "continuing", "ended", "name", "named_at", "out", "queue", "queued", "ready", "scope", "started", "woken_at",
     )  # fmt: skip
 
     def __init__(self, at: GroupConsumers, name: str, queue: int | None, attachment: Attachment) -> None:
@@ -75,6 +76,7 @@ class Worker:
         self.out: dict[Offset, Flight] = {}
         self.acknowledging: frozenset[Offset] = frozenset()
         self.started: dict[Offset, int] = {}
+        self.continuing: dict[Offset, int] = {}
         self.cancelled: set[Offset] = set()
         self.ready = False
         self.named_at = self.woken_at = 0.0
@@ -121,12 +123,19 @@ class Worker:
         if len(self.started) > (ROOM_MAX if self.at.dispatch.blocked else 2 * len(self.out)):  # claims are not in out
             self.started = {offset: ms for offset, ms in self.started.items() if offset in self.out}
 
+    def note_continuing(self, jobs: Sequence[Continuing]) -> None:
+        """Replace the jobs that it runs after their acknowledgement."""
+        now_ms = self.at.steady_ms()
+        self.continuing = {offset: now_ms - max(age_ms, 0) for offset, age_ms, _ in jobs}
+        self.cancelled.update([offset for offset, _, cancelled in jobs if cancelled])
+
     def to_cancel(self) -> tuple[Offset, ...]:
         """Return the cancelled messages that it has not released yet."""
         settled = self.at.dispatch.settled
         if settled.cancelled:
             self.cancelled.update(self.cancelled_in(settled))
-        self.cancelled = {offset for offset in self.cancelled if offset in self.out and settled.has(offset)}
+        held = {offset for offset in self.cancelled if offset in self.out and settled.has(offset)}
+        self.cancelled = held.union(self.cancelled.intersection(self.continuing))
         return tuple(sorted(self.cancelled))
 
     def cancelled_in(self, settled: Settled) -> list[Offset]:
@@ -259,3 +268,14 @@ class Worker:
             unordered = self.at.dispatch.in_flight.unordered_keys_of(sent)
             taken = Taken(self.attachment.number, tuple(picked.lengths), attempts, orphans, (), unordered)
             self.client.push(taken, picked.buffers)
+
+
+def continuing_jobs(consumers: GroupConsumers) -> dict[Offset, Worker]:
+    """Return the jobs that run although they are acknowledged, with their workers."""
+    workers = cast("Iterable[Worker]", consumers.workers.values())
+    return {offset: worker for worker in workers for offset in worker.continuing}
+
+
+def continuing_worker(consumers: GroupConsumers, offset: Offset) -> Worker | None:
+    """Return the worker that runs a job although it is acknowledged."""
+    return continuing_jobs(consumers).get(offset)

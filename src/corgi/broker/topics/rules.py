@@ -97,8 +97,10 @@ def audit_delete_records(request: m.DeleteRecords, name_of: NameOf) -> Entry:
 
 
 def _check_redrive(check: Check, message: m.CreateTopic | m.AlterTopic) -> None:
-    """The broker writes to a ``redrive_topic`` on behalf of the user who has set it."""
+    """The broker writes to a ``redrive_topic`` and an ``ended_topic`` on behalf of the user who has set it."""
     if target := message.config.get("redrive_topic"):
+        check.topic(Operation.WRITE, target)
+    if target := message.config.get("ended_topic"):
         check.topic(Operation.WRITE, target)
 
 

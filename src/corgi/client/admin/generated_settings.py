@@ -27,6 +27,7 @@ class TopicSettings(TypedDict, total=False):
         queue_dead_letters: Whether messages that exceed those limits go to the dead-letter topic.
         redrive_topic: The dead-letter queue of an SQS queue, as its `RedrivePolicy` sets it.
         redrive_attempts: After how many receives a message moves there.
+        ended_topic: The topic that gets a notice of each job that is cancelled, is purged or expires.
         availability: "consistent", or "available" to accept messages without a quorum.
         durability: "fsync" or "memory". Fixed at creation.
         delete_retention_ms: How long compaction keeps a tombstone.
@@ -55,6 +56,7 @@ class TopicSettings(TypedDict, total=False):
     queue_dead_letters: bool | str | None
     redrive_topic: str | None
     redrive_attempts: int | str | None
+    ended_topic: str | None
     availability: str | None
     durability: str | None
     delete_retention_ms: int | str | None

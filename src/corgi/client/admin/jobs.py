@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import builtins
 import re
-from collections.abc import Sequence
-from typing import Literal, get_args
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from typing import Literal, TypeVar, cast, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -14,6 +17,7 @@ from msgspec.structs import replace
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.client.admin.job_failures import last_failures
+from corgi.client.admin.job_search import EVER, RETRY_OF, TASK_ID, TASK_NAME, check_task, ids_with_header, task_header
 from corgi.client.arguments import between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
@@ -28,12 +32,14 @@ from corgi.wire import steering_messages as s
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.queue_bounds import FOUND_MAX
 
+T = TypeVar("T")
 JobState = Literal["ready", "running", "retrying", "delayed"]
 WaitingState = Literal["retrying", "delayed"]
 
 CONTINUATIONS_MAX = 10  # of one page, within partitions; each examines a bounded number of jobs
 FETCH_BYTES = 65_536
 TIMERS_AT_ONCE = 8  # whose messages are read
+CHASES_MAX = 5  # searches for a task whose job ends or is published before it can be steered
 STEER_S = 30.0  # a new leader first waits for the workers, and so does each handshake
 
 _STORED_JOB = re.compile(r"([^/]+)/([0-9]{1,9})@([0-9]{1,18})")
@@ -68,6 +74,16 @@ class Job(msgspec.Struct, frozen=True):
     traceback: str = ""
     postponed: bool = False
 
+    @property
+    def task_id(self) -> str:
+        """The ID that Celery, Django, Dramatiq or Taskiq has given the task, or "". Its retries have the same."""
+        return task_header(self.message, TASK_ID)
+
+    @property
+    def task_name(self) -> str:
+        """The task's name in its framework, or ""."""
+        return task_header(self.message, TASK_NAME)
+
 
 class Cancellation(msgspec.Struct, frozen=True):
     """The result of `mq.jobs.cancel`.
@@ -88,7 +104,15 @@ class Jobs:
         self._shell = shell
 
     async def list(
-        self, topic: str, *, group: str, state: JobState, after: str | None = None, limit: int = 100
+        self,
+        topic: str,
+        *,
+        group: str,
+        state: JobState | None = None,
+        after: str | None = None,
+        limit: int = 100,
+        task_id: str | None = None,
+        task_name: str | None = None,
     ) -> Page[Job]:
         """Return a page of the jobs in one state, by partition and offset. Delayed jobs are sorted by due time.
 
@@ -97,15 +121,33 @@ class Jobs:
         Args:
             topic: The topic.
             group: The consumer group.
-            state: "ready", "running", "retrying" or "delayed". A prefetched job is not running yet.
+            state: "ready", "running", "retrying" or "delayed". A prefetched job is not running yet. Only
+                `task_id` needs no state.
             after: The `next` of the previous page.
             limit: The maximum number of jobs, up to 1,000.
+            task_id: Only the jobs of the task with this ID. The nodes search the topic, and the result is one page.
+            task_name: Only those jobs of the page whose task has this name.
         """
-        _check_state(state, get_args(JobState))
         between(limit, "limit", 1, FOUND_MAX)
+        if state is not None or task_id is None:
+            _check_state(state, get_args(JobState))
+        if task_name is not None:
+            check_task(task_name, "task_name")
+        if task_id is None:
+            page = await self._page(topic, group, cast("JobState", state), after, limit)
+        else:
+            check_task(task_id, "task_id")
+            jobs = await self._of_task(topic, group, task_id)
+            page = Page([job for job in jobs if state in (None, job.state)][:limit], None)
+        if task_name is None:
+            return page
+        return Page([job for job in page.items if job.task_name == task_name], page.next)
+
+    async def _page(self, topic: str, group: str, state: JobState, after: str | None, limit: int) -> Page[Job]:
         route, group = await self._route(topic), group_name(group)
         if state == "delayed":
-            return await self._delayed(topic, after, limit)
+            page = await self._delayed(topic, after, limit)
+            return replace(page, items=await self._with_failures(route, group, page.items))
         partition, first = (0, 0) if after is None else numbers_in(after, 2)
         found: builtins.list[tuple[int, s.JobInfo]] = []
         continuations = 0
@@ -118,7 +160,7 @@ class Jobs:
         following = cursor_of(partition, first) if partition < route.partitions else None
         return Page(await self._with_failures(route, group, await self._with_messages(route, state, found)), following)
 
-    async def cancel(self, id: str, *, group: str) -> Cancellation:
+    async def cancel(self, id: str, *, group: str, topic: str | None = None) -> Cancellation:
         """Cancel a job, so that it is not delivered again.
 
         A running coroutine is cancelled, and a thread sees `message.cancelled`. The next job of its key starts when
@@ -127,11 +169,15 @@ class Jobs:
         Args:
             id: The job's ID, `topic/partition@offset`, or the ID of a timer.
             group: The consumer group. A delayed job is cancelled for all groups.
+            topic: With this, `id` is the ID of a framework's task in that topic, or a name that only one task has.
 
         Raises:
             CorgiError: "job-over" if the job is already settled, "timer-over" if a delayed job has been published, or
                 "unsupported-version" below feature level 5.
         """
+        if topic is not None:
+            results = await self._steer_task(topic, group, id, partial(self.cancel, group=group))
+            return max(results, key=lambda result: (result.running, result.started))
         route, partition, place = await self._locate(id)
         if isinstance(place, bytes):
             await cancel_timer(self._shell, id, audited=True)
@@ -142,16 +188,20 @@ class Jobs:
         reply = await ask_for(self._shell, request, s.CancelJobReply, group=home, timeout_s=STEER_S)
         return Cancellation(reply.started, reply.running)
 
-    async def run_now(self, id: str, *, group: str) -> None:
+    async def run_now(self, id: str, *, group: str, topic: str | None = None) -> None:
         """End a job's delay or backoff. It keeps its attempts, and still waits for its key, pauses and limits.
 
         Args:
             id: The job's ID. Nothing happens to a job that is ready or running.
             group: The consumer group. A delayed job is published for all groups.
+            topic: As for `cancel`.
 
         Raises:
             CorgiError: As for `cancel`.
         """
+        if topic is not None:
+            await self._steer_task(topic, group, id, partial(self.run_now, group=group))
+            return
         route, partition, place = await self._locate(id)
         if isinstance(place, bytes):
             await self._fire(route, partition, place)
@@ -189,6 +239,42 @@ class Jobs:
         if state != "delayed":
             count += sum(await asyncio.gather(*[self._expedite(route, one, group) for one in range(route.partitions)]))
         return count
+
+    async def _steer_task(
+        self, topic: str, group: str, task: str, steer: Callable[[str], Awaitable[T]]
+    ) -> builtins.list[T]:
+        """Steer the jobs of a task. If all have ended meanwhile, search again, because it may have been retried."""
+        check_task(task, "a task's ID or name")
+        for _ in range(CHASES_MAX):
+            jobs = await self._of_task(topic, group, task) or await self._only_task(topic, group, task)
+            results = []
+            for job in jobs:
+                try:
+                    results.append(await steer(job.id))
+                except CorgiError as error:
+                    if error.code not in ("job-over", "timer-over"):
+                        raise
+            if results:
+                return results
+            if all(job.cancelled for job in jobs):
+                break
+        text = f"{topic} has no unfinished task {task!r}"
+        raise CorgiError("job-over", text, hint=f"see: corgi trace {topic} --header id=TASK_ID")
+
+    async def _only_task(self, topic: str, group: str, name: str) -> builtins.list[Job]:
+        """Return the jobs of the only task with a name. Raises "invalid-argument" if there may be several."""
+        pages = [await self._page(topic, group, state, None, FOUND_MAX) for state in get_args(JobState)]
+        jobs = [job for page in pages for job in page.items if job.task_name == name]
+        if jobs and (len({job.task_id for job in jobs}) > 1 or any(page.next for page in pages)):
+            hint = f"use the task's ID; see: corgi job list {topic} --group {group} --state {jobs[0].state}"
+            raise CorgiError("invalid-argument", f"{topic} may have several tasks named {name!r}", hint=hint)
+        return jobs
+
+    async def _of_task(self, topic: str, group: str, task_id: str) -> builtins.list[Job]:
+        route = await self._route(topic)
+        request = s.ListJobs(route.topic, 0, group_name(group), "ready", limit=1)  # it checks the right to the group
+        await ask_for(self._shell, request, s.ListJobsReply, group=int(route.groups[0]))
+        return await self._with_failures(route, group, await jobs_of_task(self, topic, group, task_id))
 
     async def _expedite(self, route: TopicRoute, partition: int, group: str) -> int:
         count, first, home = 0, Offset(0), int(route.groups[partition])
@@ -232,9 +318,12 @@ class Jobs:
     async def _with_failures(self, route: TopicRoute, group: str, jobs: Sequence[Job]) -> builtins.list[Job]:
         failed = [(job.message.partition, job.message.offset) for job in jobs if job.attempts]
         failures = await last_failures(self._shell, route, group, failed)
+        retried = {job.id: position for job in jobs if (position := _retried_position(job)) is not None}
+        with suppress(CorgiError):  # any publisher can set that header
+            failures |= await last_failures(self._shell, route, group, [*set(retried.values())])
         described = []
         for job in jobs:
-            event = failures.get((job.message.partition, job.message.offset))
+            event = failures.get(retried.get(job.id, (job.message.partition, job.message.offset)))
             described.append(job if event is None else replace(job, error=event.text, traceback=event.traceback))
         return described
 
@@ -276,6 +365,63 @@ class Jobs:
 
     def _by(self) -> str:
         return self._shell.process_name[:NAME_CHARS_MAX]
+
+
+async def job_by_id(
+    jobs: Jobs, id_: str, group: str, states: Sequence[JobState] = ("ready", "running", "retrying", "running")
+) -> Job | None:
+    """Return a job unless it has ended. Raises "timer-over" for a delayed job that was just published.
+
+    A stored job is looked for in `states`, whose default order also finds one that changes its state meanwhile.
+    """
+    route, partition, place = await jobs._locate(id_)
+    if isinstance(place, bytes):
+        for trace in await Traces(jobs._shell).find(route.name, timer=id_, limit=1):
+            event = trace.events[-1]
+            if event.kind == "released":
+                raise CorgiError("timer-over", f"the job {id_} has been published")
+            if event.kind == "scheduled":
+                return Job(id_, "delayed", trace.message, due_ms=event.again)
+        return None
+    for state in states:
+        request = s.ListJobs(route.topic, partition, group, state, place, 1)
+        reply = await ask_for(jobs._shell, request, s.ListJobsReply, group=int(route.groups[partition]))
+        if reply.jobs and reply.jobs[0].offset == place:
+            return next(iter(await jobs._with_messages(route, state, [(partition, reply.jobs[0])])), None)
+    return None
+
+
+async def jobs_of_task(jobs: Jobs, topic: str, group: str, task_id: str, since: datetime = EVER) -> list[Job]:
+    """Return the unfinished jobs of a framework's task."""
+    unfinished = []
+    for id_ in await ids_with_header(jobs._shell, topic, TASK_ID, task_id, since):
+        try:
+            job = await job_by_id(jobs, id_, group)
+        except CorgiError as error:
+            if error.code != "timer-over":
+                raise
+            return await jobs_of_task(jobs, topic, group, task_id, since)  # it is a message now
+        if job is not None:
+            unfinished.append(job)
+    return unfinished
+
+
+async def retries_of(jobs: Jobs, id_: str, group: str, since: datetime) -> list[Job]:
+    """Return the unfinished jobs that a framework has published as the retry of a stored job, or of its retries."""
+    topic = id_.partition("/")[0]
+    unfinished = []
+    for retry_id in await ids_with_header(jobs._shell, topic, RETRY_OF, id_, since):
+        job = await job_by_id(jobs, retry_id, group)
+        unfinished += await retries_of(jobs, retry_id, group, since) if job is None else [job]
+    return unfinished
+
+
+def _retried_position(job: Job) -> tuple[int, int] | None:
+    """Return the partition and offset of the job that a framework retries with this one, until this one fails too."""
+    retried = _STORED_JOB.fullmatch(task_header(job.message, RETRY_OF))
+    if retried is None or retried[1] != job.message.topic or job.attempts:
+        return None
+    return int(retried[2]), int(retried[3])
 
 
 def _check_state(state: object, allowed: Sequence[str]) -> None:

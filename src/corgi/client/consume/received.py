@@ -124,7 +124,7 @@ class Received(Message[V], Generic[V]):
     @property
     def cancelled(self) -> bool:
         """Whether an operator has cancelled the job. Its key waits until the message is settled or released."""
-        return self._lease is not None and bool(self._lease.message.cancelled)
+        return self._lease is not None and bool(self._lease.cancelled)
 
     @property
     def receipt(self) -> str:
@@ -239,3 +239,13 @@ class Received(Message[V], Generic[V]):
         if self._lease is None:
             raise not_delivered(self)
         return self._lease
+
+
+def keep_running(message: Received[Any]) -> None:
+    """Report a job as running until `finish_running`, even once it is acknowledged. Any thread may call this."""
+    message._held().keep_running()
+
+
+def finish_running(message: Received[Any]) -> None:
+    """Reverse `keep_running`, if that was called. Any thread may call this."""
+    message._held().finish()

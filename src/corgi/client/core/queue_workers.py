@@ -27,6 +27,7 @@ from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.limits import HEADER_BYTES_MAX
 from corgi.client.core.attachment_states import Event, State, next_state
 from corgi.client.core.backoff import Backoff
+from corgi.client.core.continuations import Continuations
 from corgi.client.core.isolation import Isolation
 from corgi.client.core.links import Answer, Chance, Clock, Link
 from corgi.client.core.options import ClientOptions
@@ -151,6 +152,7 @@ class Attachment:
         history: The history of the cluster in which it receives its messages, once it has attached.
         has_started: Messages may have started that the leader has not heard of. Any thread may set this.
         started_at: When each start was first reported, for the next leader. Entries may be stale.
+        continuations: The jobs that it has acknowledged and still runs.
         kept: Another thread has taken it over, because the event loop was blocked; see ``QueueWorkers.reclaim``.
         unanswered: Its attach and stop requests without a reply.
         may_sleep: Its leader allows it to sleep.
@@ -158,9 +160,9 @@ class Attachment:
     """
 
     __slots__ = (
-        "backoff", "confirmed_at", "early", "has_started", "held_s", "history", "kept", "known_as", "listener",
-        "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec", "started_at", "state",
-        "term", "unanswered", "unnamed", "worker_set",
+        "backoff", "confirmed_at", "continuations", "early", "has_started", "held_s", "history", "kept", "known_as",
+        "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec", "started_at",
+        "state", "term", "unanswered", "unnamed", "worker_set",
     )  # fmt: skip
 
     def __init__(
@@ -182,6 +184,7 @@ class Attachment:
         self.resets = UNKNOWN_RESETS
         self.history = ""
         self.has_started = False
+        self.continuations = Continuations()
         self.kept = False
         self.revoked = False
         self.may_sleep = False
@@ -300,9 +303,13 @@ class QueueWorkers:
         link = self._routing.links.get(work.node)
         if link is not None:  # otherwise all are reported after the next attach
             work.has_started = False
-            if offsets := tuple(work.listener.started(unreported=True))[:ROOM_MAX]:
-                ages = _note_starts(work, offsets, self._clock.now(), again=again)
-                link.request(StillWorking((), (), (), ((work.number, offsets),), ages=ages), (), _nothing)
+            now = self._clock.now()
+            offsets = tuple(work.listener.started(unreported=True))[:ROOM_MAX]
+            continuing = ((work.number, work.continuations.report(now)),) if work.continuations.changed else ()
+            if offsets or continuing:
+                ages = _note_starts(work, offsets, now, again=again)
+                started = ((work.number, offsets),)
+                link.request(StillWorking((), (), (), started, ages=ages, continuing=continuing), (), _nothing)
                 self._wake()
 
     def holds(self, work: Attachment) -> bool:
@@ -356,6 +363,7 @@ class QueueWorkers:
             work.unnamed = message.unnamed
             self._reattach(work)
             if message.cancelled:
+                work.continuations.cancel(message.cancelled)
                 work.listener.cancel(message.cancelled)
         else:
             self._drop(work)
@@ -388,7 +396,9 @@ class QueueWorkers:
         """Expire leases, report starts and send the heartbeats that are due."""
         self.advanced_at = now
         if now >= self._check_at:
-            for work in [one for one in self._all if one.has_started or not one.trusted_at(now)]:
+            for work in [
+                one for one in self._all if one.has_started or one.continuations.active or not one.trusted_at(now)
+            ]:
                 if self.holds(work) and work.state is not State.ASLEEP:
                     self.report_starts(work)
             self._check_at = max(now + LEASE_CHECK_S, min(map(_needs_check_at, self._all), default=now))
@@ -455,7 +465,7 @@ class QueueWorkers:
             number, spec.topic, spec.partition, spec.group, spec.worker, max(spec.room, self._room_min), spec.queue,
             tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
             unordered=True, delegated=spec.delegated, named=_names(work) if work.unnamed else (), sleeps=spec.sleeps,
-            withdrawn=work.revoked,
+            withdrawn=work.revoked, continuing=work.continuations.report(self._clock.now()),
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:
@@ -511,6 +521,7 @@ class QueueWorkers:
             if message.held:
                 self.report_starts(work, again=True)
             if answer.cancelled:
+                work.continuations.cancel(answer.cancelled)
                 work.listener.cancel(answer.cancelled)
 
         work.unanswered += 1
@@ -646,14 +657,14 @@ def _needs_lease(work: Attachment) -> bool:
     """Return whether a worker must stay awake, or wake up."""
     if work.state is State.BUSY or work.kept or not work.may_sleep:
         return True
-    return bool(work.early or work.listener.held())
+    return bool(work.early or work.listener.held() or work.continuations.active)
 
 
 def _needs_check_at(work: Attachment) -> float:
     """Return the time until which a worker has no start to report and no lease that could be in danger."""
     if work.state is State.ASLEEP:
         return inf
-    if not work.may_sleep or work.listener.held():
+    if not work.may_sleep or work.listener.held() or work.continuations.active:
         return -inf
     return work.confirmed_at + LATE_SHARE * work.spec.session_ms / 1000
 

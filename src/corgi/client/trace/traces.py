@@ -61,6 +61,13 @@ class Traces:
             traces += sorted(timers, key=lambda trace: trace.events[0].timestamp)[-limit:]
         return traces
 
+    async def timers(self, topic: str, *, header: tuple[str, bytes], since: datetime) -> list[MessageTrace]:
+        """Return the traces of each partition's newest pending and cancelled timers that match."""
+        route = await route_of(self._shell, topic_name(topic))
+        requests = self._requests(route, None, header, since, None)
+        found = await bounded(self._timers(route, replace(one, limit=FOUND_MAX, timers=True)) for one in requests)
+        return [trace for traces in found for trace in traces]
+
     async def page(
         self,
         topic: str,

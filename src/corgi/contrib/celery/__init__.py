@@ -22,10 +22,15 @@ __all__ = ["CorgiBackend", "Transport"]
 
 
 def _prepare_worker(sender: Any, **_: object) -> None:
-    from corgi.contrib.celery import prefetched, worker  # they import Celery's worker, which publishers do not need
+    from corgi.contrib.celery import (  # they import Celery's worker, which publishers do not need
+        endings,
+        prefetched,
+        worker,
+    )
 
     worker.install()
     sender.app.steps["consumer"].add(prefetched.Leases)
+    sender.app.steps["consumer"].add(endings.EndedTasks)
     worker.keep_reconnecting(sender.app)
     CorgiBackend.in_worker = True
 

@@ -18,6 +18,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from celery import current_task
+
 from corgi import Corgi, CorgiError
 from corgi.contrib import jobs
 from corgi.contrib.celery import bodies, records
@@ -28,12 +30,15 @@ from corgi.contrib.celery.revocations import Revocations, revoked_by
 from corgi.contrib.celery.routes import BINDING, EXCHANGE, LISTENED, Key, Routes, is_reply_name
 from corgi.contrib.celery.scratch import ABANDONED_S
 from corgi.contrib.celery.settings import Cluster
+from corgi.contrib.jobs import lifecycle
+from corgi.contrib.jobs.names import ended_topic
 from corgi.integration import Header
 
 logger = logging.getLogger("corgi.celery")
 T = TypeVar("T")
 KEY_HEADER = "corgi_key"  # a task header, so that retries keep it
 DEDUP_OPTION = "corgi_dedup_id"  # an option of apply_async, which retries do not repeat
+JOB_FIELD = "corgi_job"  # in the delivery_info of a task: the ID of its job
 TRANSIENT = 1  # AMQP's delivery mode
 AMQP_PRIORITY_MAX = 255
 ROUTES_AGE_S = 1.0  # how old the routing table may be for a transient message
@@ -100,7 +105,7 @@ class Broker:
 
     async def create_queue(self, mq: Corgi, queue: str, ttl_ms: int | None = None) -> None:
         settings = {"partitions": self.cluster.options.partitions, "queue_age_ms": ttl_ms or None}
-        await jobs.ensure_queue(mq, self.cluster.queue(queue), **settings)
+        await jobs.ensure_task_queue(mq, self.cluster.queue(queue), **settings)
 
     async def create_replies(self, mq: Corgi) -> None:
         await jobs.ensure_queue(
@@ -126,11 +131,12 @@ class Broker:
 
     async def delete_queue(self, mq: Corgi, queue: str) -> None:
         await self.unbind(mq, lambda _, bound, __: bound == queue)
-        try:
-            await mq.topics.delete(self.cluster.queue(queue))
-        except CorgiError as error:
-            if error.code != "unknown-topic":
-                raise
+        for topic in (self.cluster.queue(queue), ended_topic(self.cluster.queue(queue))):
+            try:
+                await mq.topics.delete(topic)
+            except CorgiError as error:
+                if error.code != "unknown-topic":
+                    raise
 
     async def exchange_kind(self, mq: Corgi, exchange: str) -> str | None:
         if self.routes.kind(exchange) is None:
@@ -180,6 +186,8 @@ class Broker:
         timeout_s = timeout_s or self.cluster.publish_timeout_s
         options = _options(message)
         revoked = revoked_by(message) if exchange.endswith(".pidbox") and not routing_key else []
+        if retried_job := _retried_job(message):
+            headers += lifecycle.retry_headers(retried_job).items()
         publication = self.publications.resume(message)
         publication.wait_s = patience_s(timeout_s)
 
@@ -189,6 +197,8 @@ class Broker:
                     mq = await self.connected(publication.wait_s)
                     if self.history != history:
                         raise CorgiError("cluster-replaced", hint="publish again, which repeats the declarations")
+                    if retried_job and await _is_cancelled(mq, retried_job):
+                        return
                     if exchange and (not _is_transient(message) or self.routes.age_s >= ROUTES_AGE_S):
                         await self.routes.refresh(mq)
                     if revoked:
@@ -267,6 +277,24 @@ class Broker:
                 if not self._dropping:
                     logger.warning("events are being dropped: %s", error)
                 self._dropping = True
+
+
+def _retried_job(message: Envelope) -> str:
+    """Return the ID of the running job if this is its retry, and otherwise ""."""
+    if not message.headers.get("retries"):
+        return ""
+    if not current_task or current_task.request.id != message.headers.get("id"):
+        return ""
+    return str((current_task.request.delivery_info or {}).get(JOB_FIELD, ""))
+
+
+async def _is_cancelled(mq: Corgi, job: str) -> bool:
+    """A task in a pool's process has to ask. If it cannot, its end notice cancels the retry later."""
+    try:
+        return await lifecycle.is_cancelled(mq, job)
+    except CorgiError as error:
+        logger.debug("cannot check whether the job %s was cancelled: %s", job, error)
+        return False
 
 
 def _is_transient(message: Envelope) -> bool:

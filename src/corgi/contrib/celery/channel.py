@@ -242,12 +242,12 @@ class Channel(StdChannel):  # type: ignore[misc]
             self._call(lambda mq: self._owner.broker.unbind(mq, lambda *key: key == (exchange, queue, routing_key)))
 
     def queue_purge(self, queue: str, **_: Any) -> int:
-        if not self._has_topic(queue):
+        if not self.has_topic(queue):
             return 0
         return self._call(lambda mq: self._owner.broker.purge(mq, queue))
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
-        if not self._has_topic(queue):
+        if not self.has_topic(queue):
             self.after_reply_message_received(queue)
         elif not (if_empty and self.queue_declare(queue, passive=True).message_count):
             self._owner.temporary.pop(queue, None)
@@ -308,7 +308,7 @@ class Channel(StdChannel):  # type: ignore[misc]
     ) -> str:
         broker, tag = self._use_sources(), consumer_tag or str(uuid.uuid4())
         source: Source
-        if self._has_topic(queue):
+        if self.has_topic(queue):
             self._call(lambda mq: broker.create_queue(mq, queue))
             source = self._queues = self._queues or Queues(broker, self._prefetch)
         elif (key := self._reply_key(queue)) is not None:
@@ -340,7 +340,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         broker = self._use_sources()
         self._flush()
         source: Source
-        if self._has_topic(queue):
+        if self.has_topic(queue):
             source = polled = self._polled = self._polled or Queues(broker, 1)
             arrival = self._call(lambda mq: polled.get(mq, queue))
         elif (key := self._reply_key(queue)) is not None:
@@ -536,7 +536,7 @@ class Channel(StdChannel):  # type: ignore[misc]
     def _is_temporary(self, queue: str) -> bool:
         return queue in self._owner.temporary or (is_reply_name(queue) and queue not in self._owner.broker.durable)
 
-    def _has_topic(self, queue: str) -> bool:
+    def has_topic(self, queue: str) -> bool:
         """Return whether a queue is a topic. That includes a temporary queue that workers may share."""
         return not self._is_temporary(queue) or not (self._owner.temporary.get(queue) or is_reply_name(queue))
 

@@ -28,9 +28,11 @@ from kombu.exceptions import KombuError
 from corgi import Corgi
 from corgi._internal import Reason, allows_attempt
 from corgi.contrib.celery import prefetched, records
+from corgi.contrib.celery.broker import JOB_FIELD
 from corgi.contrib.celery.channel import Message
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.transport import DRIVER, Transport
+from corgi.contrib.jobs import lifecycle
 from corgi.contrib.private import celery as private
 
 logger = logging.getLogger("corgi.celery")
@@ -62,6 +64,7 @@ def _task_received(sender: Any, request: Any, **_: Any) -> None:
     if not isinstance(message, Message) or message.arrival.lease is None:
         return
     message.starts_later = request.task.Strategy == DEFAULT_STRATEGY  # another one may never use the pool
+    request.delivery_info[JOB_FIELD] = lifecycle.job_id(message.arrival.lease)
     request.__class__ = _reporting(request.__class__)
     # Celery would wait for its event loop, which the solo pool blocks. The exception is after a reconnection, when
     # its own callbacks also restore the prefetch limit.
@@ -70,8 +73,9 @@ def _task_received(sender: Any, request: Any, **_: Any) -> None:
     if request.eta is not None:
         if message.arrival.revoked:
             state.revoked.add(request.id)
-        if request.eta.timestamp() <= time.time():
-            private.clear_eta(request)  # the worker would raise its prefetch limit by one for each such task
+        # The cluster has held the task until it was due, or until an operator ran it now.
+        if records.due_time(message.arrival.envelope) is not None or request.eta.timestamp() <= time.time():
+            private.clear_eta(request)
 
 
 @cache
@@ -99,9 +103,12 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
             prefetched.forget(request)
             # Both pools discard these exceptions silently.
             raise sys.modules["greenlet"].GreenletExit if request.corgi_green else TaskRevokedError(request.id)
+        if not request.task.acks_late:
+            lifecycle.keep_running(request.message.arrival.lease)
         return base.on_accepted(request, *arguments)
 
     def on_success(request: Any, outcome: Any, **options: Any) -> Any:
+        lifecycle.finish_running(request.message.arrival.lease)
         handled = base.on_success(request, outcome, **options)
         if not outcome[0]:
             request.message.discard_body()
@@ -118,11 +125,19 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
 
     methods: list[Callable[..., Any]] = [execute_using_pool, on_accepted, on_success, on_failure, on_timeout]
     methods += private.lost_process_hooks(base)
+    methods += private.termination_hooks(base, lambda request: lifecycle.finish_running(request.message.arrival.lease))
     return {method.__name__: method for method in methods if hasattr(base, method.__name__)}
 
 
 def _report(request: Any, error: BaseException, handle: Callable[[], Any], traceback: str = "") -> Any:
     """Let Celery handle a failure and store the result. Then settle the message as it decided, with the error."""
+    try:
+        return _handle_failure(request, error, handle, traceback)
+    finally:
+        lifecycle.finish_running(request.message.arrival.lease)
+
+
+def _handle_failure(request: Any, error: BaseException, handle: Callable[[], Any], traceback: str) -> Any:
     harmless = isinstance(error, Ignore | Terminated) or (isinstance(error, Reject) and error.requeue)
     if harmless or getattr(request, "corgi_reported", False):
         return handle()
@@ -158,7 +173,8 @@ def _settle(request: Any, error: BaseException, traceback: str, *, held: bool, r
     else:
         if held:
             channel.settle(message.ack_lease)
-        channel.settle(partial(lease.record_failure, reason, dead_letter=options.dead_letter_failures and not retried))
+        is_dead = options.dead_letter_failures and not retried and not lease.cancelled
+        channel.settle(partial(lease.record_failure, reason, dead_letter=is_dead))
         if retried:
             message.discard_body()  # the retry has a copy
 

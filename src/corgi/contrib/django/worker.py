@@ -22,6 +22,8 @@ from corgi.contrib.django.backend import CorgiBackend
 from corgi.contrib.django.framework import base, normalize_json, signals
 from corgi.contrib.django.records import Record, record_of, result_of, update
 from corgi.contrib.jobs import queue_topic
+from corgi.contrib.jobs.endings import Ending, EndingsThread
+from corgi.contrib.jobs.lifecycle import TaskEndedError
 from corgi.contrib.jobs.workers import BlockingSource, current_task, lost_workers
 from corgi.contrib.private import django as private
 
@@ -40,16 +42,18 @@ class Worker:
         self._threads = threads
         self._burst = burst
         self._error: CorgiError | None = None
-        topics = [queue_topic(backend.prefix, name) for name in queues]
-        self._source = BlockingSource(backend.client(), topics, threads, backend.settings["CRASHES"])
+        self._topics = [queue_topic(backend.prefix, name) for name in queues]
+        self._source = BlockingSource(backend.client(), self._topics, threads, backend.settings["CRASHES"])
 
     def run(self) -> None:
         """Return once the running tasks have finished. Raises CorgiError if the queues can no longer be read."""
         threads = [threading.Thread(target=self._work, name="corgi-worker", daemon=True) for _ in range(self._threads)]
+        endings = EndingsThread(self._backend.client(), lambda: self._topics, self._record_ending)
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
+        endings.stop()
         self._source.close()
         if self._error is not None:
             raise self._error
@@ -72,6 +76,26 @@ class Worker:
         except CorgiError as error:
             self._error = error
             self.stop()
+        finally:
+            connections.close_all()
+
+    def _record_ending(self, ending: Ending) -> None:
+        """Fail a task that will not run, unless it has finished. Django has no status for a cancelled task."""
+        record = self._backend.load(ending.task_id) if ending.task_id else None
+        if record is None or record["status"] in ("SUCCESSFUL", "FAILED"):
+            return
+        errors = [*record["errors"], _described(ending.error)]
+        record |= {"status": "FAILED", "errors": errors, "finished_at": timezone.now().isoformat()}
+        self._backend.save(record)
+        try:
+            result = result_of(record, self._backend.alias)
+        except Exception:  # importing runs application code
+            logger.exception("task %s cannot be loaded", ending.task_id)
+            return
+        try:
+            raise ending.error
+        except TaskEndedError:  # so that receivers see the exception
+            signals.task_finished.send_robust(type(self._backend), task_result=result)
         finally:
             connections.close_all()
 

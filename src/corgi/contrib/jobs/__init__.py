@@ -8,7 +8,7 @@ from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.jobs.names import GROUP, check_prefix, escape, queue_of, queue_topic, unescape
 from corgi.contrib.jobs.process_client import ProcessClient, client_for, close_clients
 from corgi.contrib.jobs.results import ResultStore, live_value
-from corgi.contrib.jobs.topics import PRIORITIES, creating, ensure_queue, ensure_topic
+from corgi.contrib.jobs.topics import PRIORITIES, creating, ensure_queue, ensure_task_queue, ensure_topic
 
 __all__ = [
     "GROUP",
@@ -21,6 +21,7 @@ __all__ = [
     "close_clients",
     "creating",
     "ensure_queue",
+    "ensure_task_queue",
     "ensure_topic",
     "escape",
     "is_transient",

@@ -6,12 +6,14 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, TopicDescription
-from corgi.contrib.jobs.names import GROUP
+from corgi.contrib.jobs.connection import is_transient
+from corgi.contrib.jobs.names import GROUP, ended_topic
 from corgi.integration import BATCH_BYTES_MAX
 
 T = TypeVar("T")
 PRIORITIES = 16  # the levels are 0 to 15; a higher one runs sooner
 TRACEABLE_MS = 3_600_000  # how long finished tasks stay stored: the default search range of `corgi trace`
+NOTICES_KEPT_MS = 30 * 86_400_000  # how long an end notice waits for a worker
 
 
 async def ensure_topic(mq: Corgi, topic: str, **settings: Any) -> TopicDescription:
@@ -35,6 +37,43 @@ async def ensure_queue(mq: Corgi, topic: str, **settings: Any) -> TopicDescripti
         "min_compaction_lag_ms": TRACEABLE_MS,
     }
     return await ensure_topic(mq, topic, **(defaults | settings))
+
+
+async def ensure_task_queue(mq: Corgi, topic: str, **settings: Any) -> TopicDescription:
+    """Like `ensure_queue`. A new queue also gets end notices, if the cluster and the user's rights allow that."""
+    try:
+        return await mq.topics.describe(topic)
+    except CorgiError as error:
+        if error.code != "unknown-topic":
+            raise
+    try:
+        queue = await ensure_queue(mq, topic, ended_topic=ended_topic(topic), **settings)
+        await _ensure_ended_topic(mq, ended_topic(topic))
+    except CorgiError as error:
+        if is_transient(error):
+            raise
+        return await ensure_queue(mq, topic, **settings)  # its workers log the reason
+    return queue
+
+
+async def ensure_notices(mq: Corgi, topic: str) -> str:
+    """Return the `ended_topic` of a queue. An older queue is given one, which needs the permission to alter it."""
+    name = (await mq.topics.describe(topic)).config.get("ended_topic")
+    if not name:
+        name = ended_topic(topic)
+        try:
+            await mq.topics.alter(topic, ended_topic=name)
+        except CorgiError as error:
+            if error.code != "permission-denied":
+                raise
+            hint = f"run: corgi topic alter {topic} --config ended_topic={name}"
+            raise CorgiError(error.code, f"the topic {topic} has no ended_topic", hint=hint) from None
+    await _ensure_ended_topic(mq, name)
+    return name
+
+
+async def _ensure_ended_topic(mq: Corgi, name: str) -> None:
+    await ensure_queue(mq, name, priorities=None, min_compaction_lag_ms=None, queue_age_ms=NOTICES_KEPT_MS)
 
 
 async def creating(use: Callable[[], Awaitable[T]], create: Callable[[], Awaitable[object]]) -> T:

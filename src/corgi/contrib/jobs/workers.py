@@ -17,12 +17,14 @@ from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, Received, Receiver
 from corgi.contrib.jobs.connection import Connection, is_transient
+from corgi.contrib.jobs.lifecycle import job_id, retry_headers, start
 from corgi.contrib.jobs.names import GROUP
 from corgi.contrib.jobs.process_client import ProcessClient
-from corgi.contrib.jobs.topics import creating, ensure_queue
+from corgi.contrib.jobs.topics import creating, ensure_task_queue
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
+Prepare = Callable[[Corgi, Sequence[str]], Awaitable[Sequence[str]]]
 CRASHES_DEFAULT = 5  # a task is dead-lettered after this many of its workers have died
 PREFETCH_MAX = 10_000
 HEADER_CHARACTERS_MAX = 500
@@ -72,11 +74,20 @@ async def publish_task(connection: Connection, topic: str, body: bytes, **option
 
     A running task's publish has no timeout. The SDK then resends it without duplicates, and `request` repeats only
     one that was never sent, or was sent to a cluster that no longer exists.
+
+    A message with the ID of the running task is its retry. That is dropped if the task was cancelled.
     """
+    running = current_task.get()
+    task_id = options.get("headers", {}).get("id")
+    if running is not None and task_id and running.header("id") == task_id:
+        if running.cancelled:
+            return
+        options["headers"] |= retry_headers(job_id(running))
     # The client's default timeout would not apply to a message that shares a batch with a running task's.
     options["timeout"] = connection.options.get("publish_timeout") if current_task.get() is None else UNLIMITED_S
     await request(
-        connection, lambda mq: creating(lambda: mq.publish(topic, body, **options), lambda: ensure_queue(mq, topic))
+        connection,
+        lambda mq: creating(lambda: mq.publish(topic, body, **options), lambda: ensure_task_queue(mq, topic)),
     )
 
 
@@ -96,13 +107,29 @@ def call(client: ProcessClient, action: Callable[[Corgi], Awaitable[T]]) -> T:
     return wait_for(client, lambda connection: request(connection, action))
 
 
+async def _create_queues(mq: Corgi, topics: Sequence[str]) -> Sequence[str]:
+    for topic in topics:
+        await ensure_task_queue(mq, topic)
+    return topics
+
+
 class TaskSource:
     """A receiver of tasks that waits for its cluster, and opens again if the cluster or a queue is replaced.
 
-    It also delivers exhausted messages, so that their results can be marked as failed.
+    It also delivers exhausted messages, so that their results can be marked as failed. `prepare` creates what
+    `topics` need, and returns the topics to read.
     """
 
-    def __init__(self, connection: Connection, topics: Sequence[str], prefetch: int, crashes: int) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        topics: Sequence[str],
+        prefetch: int,
+        crashes: int,
+        *,
+        prepare: Prepare = _create_queues,
+    ) -> None:
+        self._prepare = prepare
         self._connection = connection
         self._topics = topics
         self._prefetch = min(prefetch, PREFETCH_MAX)
@@ -168,26 +195,12 @@ class TaskSource:
         return opening.result()
 
     async def _open(self, mq: Corgi) -> Receiver[bytes]:
-        for topic in self._topics:
-            await ensure_queue(mq, topic)
+        topics = await self._prepare(mq, self._topics)
         self._receiver = mq.receiver(
-            self._topics, group=GROUP, prefetch=0 if self._draining else self._prefetch, attempts=self._crashes,
+            topics, group=GROUP, prefetch=0 if self._draining else self._prefetch, attempts=self._crashes,
             reserve=True, deliver_exhausted=True,
         )  # fmt: skip
         return await self._receiver.__aenter__()
-
-
-async def start(message: Received[bytes]) -> bool:
-    """Report that a task starts now. If this returns False, its lease has ended: neither run it nor settle it."""
-    try:
-        started = message.start()
-        if started.done:  # awaiting would let other tasks run first, and perhaps block the loop
-            started.result()
-        else:
-            await started
-    except CorgiError:
-        return False
-    return True
 
 
 class BlockingSource:

@@ -67,7 +67,7 @@ def check_worker(consumer: Any) -> None:
     from celery.worker.request import Request  # publishers do not need Celery's worker
 
     _require(consumer, "_maximum_prefetch_restored")
-    _require(Request, "_on_ack", "_eta", "_context")
+    _require(Request, "_on_ack", "_eta", "_context", "_announce_revoked", "_announce_cancelled")
     if celery.VERSION >= (5, 7):
         _require(Request, "_retry_worker_lost", "_success_was_stored")
 
@@ -106,3 +106,17 @@ def lost_process_hooks(base: Any) -> tuple[Callable[..., Any], ...]:
         return request.corgi_succeeded
 
     return _retry_worker_lost, _success_was_stored
+
+
+def termination_hooks(base: Any, ended: Callable[[Any], None]) -> tuple[Callable[..., Any], ...]:
+    """Return methods for a subclass of `Request` that call `ended` when Celery stops a task."""
+
+    def _announce_revoked(request: Any, *arguments: Any, **options: Any) -> Any:
+        ended(request)
+        return base._announce_revoked(request, *arguments, **options)
+
+    def _announce_cancelled(request: Any, *arguments: Any, **options: Any) -> Any:
+        ended(request)
+        return base._announce_cancelled(request, *arguments, **options)
+
+    return _announce_revoked, _announce_cancelled

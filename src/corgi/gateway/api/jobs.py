@@ -14,7 +14,15 @@ from corgi.gateway.messages import StoredMessage, to_json
 
 State = Literal["ready", "running", "retrying", "delayed"]
 JobId = Annotated[str, QueryParameter(description="The job's ID, such as `mail/0@17`.", max_length=1_000)]
-JobState = Annotated[State, QueryParameter(name="state", description="Which jobs to list.")]
+JobState = Annotated[
+    State | None, QueryParameter(name="state", description="Which jobs to list. Only `task_id` needs no state.")
+]
+TaskId = Annotated[str | None, QueryParameter(description="Only the jobs of a framework's task with this ID.")]
+TaskName = Annotated[str | None, QueryParameter(description="Only the jobs whose task has this name.")]
+TaskTopic = Annotated[
+    str | None,
+    QueryParameter(description="With this, `job` is a task's ID in that topic, or a name that only one task has."),
+]
 WaitingState = Annotated[
     Literal["retrying", "delayed"] | None,
     QueryParameter(name="state", description="Only the jobs in this state. By default, both."),
@@ -36,6 +44,8 @@ class Job(msgspec.Struct):
         error: The error of its last failed attempt, or empty.
         traceback: The traceback of that attempt, or empty.
         postponed: Its handler has postponed it, and it has not failed since.
+        task_id: The ID that a task framework has given it, or "".
+        task_name: The name of that task, or "".
     """
 
     id: str
@@ -49,6 +59,8 @@ class Job(msgspec.Struct):
     error: str
     traceback: str
     postponed: bool
+    task_id: str
+    task_name: str
 
 
 class Expedited(msgspec.Struct):
@@ -63,17 +75,26 @@ class Expedited(msgspec.Struct):
 
 @get("/topics/{topic:str}/jobs")
 async def list_jobs(
-    mq: Client, topic: TopicPath, group: Group, job_state: JobState, after: After = None, limit: Limit = 100
+    mq: Client,
+    topic: TopicPath,
+    group: Group,
+    job_state: JobState = None,
+    after: After = None,
+    limit: Limit = 100,
+    task_id: TaskId = None,
+    task_name: TaskName = None,
 ) -> Page[Job]:
     """List the jobs in one state
 
     A page examines a bounded number of jobs, so it may be short or empty although `next` is set.
     """
-    page = await mq.jobs.list(topic, group=group, state=job_state, after=after, limit=limit)
+    page = await mq.jobs.list(
+        topic, group=group, state=job_state, after=after, limit=limit, task_id=task_id, task_name=task_name
+    )
     jobs = [
         Job(
             one.id, one.state, one.attempts, one.due_ms, one.worker, one.running_ms, one.cancelled,
-            to_json(one.message, StoredMessage), one.error, one.traceback, one.postponed,
+            to_json(one.message, StoredMessage), one.error, one.traceback, one.postponed, one.task_id, one.task_name,
         )
         for one in page.items
     ]  # fmt: skip
@@ -81,18 +102,18 @@ async def list_jobs(
 
 
 @post("/jobs/cancel", status_code=200)
-async def cancel_job(mq: Client, job: JobId, group: Group) -> Cancellation:
+async def cancel_job(mq: Client, job: JobId, group: Group, topic: TaskTopic = None) -> Cancellation:
     """Cancel a delayed, waiting or running job
 
     The next job of its key starts when its handler has ended or its lease has lapsed.
     """
-    return await mq.jobs.cancel(job, group=group)
+    return await mq.jobs.cancel(job, group=group, topic=topic)
 
 
 @post("/jobs/run-now", status_code=204)
-async def run_job_now(mq: Client, job: JobId, group: Group) -> None:
+async def run_job_now(mq: Client, job: JobId, group: Group, topic: TaskTopic = None) -> None:
     """End a job's delay or backoff"""
-    await mq.jobs.run_now(job, group=group)
+    await mq.jobs.run_now(job, group=group, topic=topic)
 
 
 @post("/topics/{topic:str}/jobs/run-now", status_code=200)

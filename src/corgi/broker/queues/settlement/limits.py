@@ -15,7 +15,8 @@ from collections.abc import Callable, Collection, Container, Generator, Iterable
 from functools import partial
 from itertools import filterfalse, islice
 
-from corgi.base.errors import BY_CODE, BY_NUMBER
+from corgi.base.end_notices import EXPIRED as EXPIRED_NOTICE
+from corgi.base.errors import BY_CODE, BY_NUMBER, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.setting_values import UNLIMITED
 from corgi.base.settlements import Cause
@@ -27,9 +28,11 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.dead_letters import EXPIRED, DeadLetters, portion
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.boundaries import Boundaries
+from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
+from corgi.broker.service.waits import error_number_of
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, Settlement, ranges_of
 
@@ -50,15 +53,17 @@ class _Checks:
     Attributes:
         at: When the next count may begin.
         letters: Messages that wait to become dead letters.
+        notified: Those of them that have their end notices.
         counted: The partition's end and the limit at the last count, if that found no queue too long.
     """
 
-    __slots__ = ("at", "busy", "counted", "letters")
+    __slots__ = ("at", "busy", "counted", "letters", "notified")
 
     def __init__(self) -> None:
         self.at = 0.0
         self.busy = False
         self.letters: deque[Offset] = deque()
+        self.notified: set[Offset] = set()
         self.counted: tuple[Offset, int] | None = None
 
 
@@ -74,7 +79,9 @@ class Limits(Service):
         settled_ms: Callable[[], int],
         boundaries: Boundaries,
         disk_full: Callable[[], Container[GroupId]],
+        notices: EndNotices,
     ) -> None:
+        self._notices = notices
         self._host = host
         self._router = router
         self._led = led
@@ -314,9 +321,21 @@ class Limits(Service):
                 self._settle(work, ranges_of(some), len(some))
 
         by_retention = young <= some[0] < self._overdue.get(work.part.log, 0)
-        self._letters.bury(
-            work.part, work.name, some, dispatch.settled.tries, done, RETENTION if by_retention else EXPIRED
+        why = RETENTION if by_retention else EXPIRED
+        self._host.driver.spawn(self._notify_and_bury(work, checks, some, why, done))
+
+    async def _notify_and_bury(
+        self, work: GroupConsumers, checks: _Checks, offsets: list[Offset], why: bytes, done: Callable[[int], None]
+    ) -> None:
+        part = work.part
+        notices = self._notices.write_for_messages(
+            part.group, part.log, work.name, set(offsets) - checks.notified, EXPIRED_NOTICE
         )
+        if error := await error_number_of(notices):
+            done(error)
+        else:
+            checks.notified = set(offsets)
+            self._letters.bury(part, work.name, offsets, work.dispatch.settled.tries, done, why)
 
     def _check_soon(self) -> None:
         self._check_at = min(self._check_at, self._host.clock.now() + LETTERS_APART_S)
@@ -325,6 +344,29 @@ class Limits(Service):
     # -- settling -----------------------------------------------------------------------------------------------------
 
     def _settle(self, work: GroupConsumers, ranges: Iterable[tuple[int, int]], count: int) -> None:
+        if self._notices.are_wanted(work.part.log.topic, work.name):
+            self._host.driver.spawn(
+                self._notify_and_settle(work, [(Offset(first), Offset(end)) for first, end in ranges])
+            )
+        else:
+            self._write(work, ranges, count)
+
+    async def _notify_and_settle(self, work: GroupConsumers, ranges: list[tuple[Offset, Offset]]) -> None:
+        """Expire the first of these messages. A later check finds the others, and all of them after an error."""
+        part = work.part
+        checks = self._checks.get(work) or _Checks()
+        settled = work.dispatch.settled
+        checks.busy = True
+        try:
+            ranges = await self._notices.write_portion(part.group, part.log, work.name, ranges, settled, EXPIRED_NOTICE)
+        except CorgiError:
+            return
+        finally:
+            checks.busy = False
+        if self._checks.get(work) is checks:  # otherwise the partition has ended, or the group was reset
+            self._write(work, ranges, sum([settled.count_open(first, end) for first, end in ranges]))
+
+    def _write(self, work: GroupConsumers, ranges: Iterable[tuple[int, int]], count: int) -> None:
         settlement = Settlement(tuple(ranges), cause=Cause.LIMITS)
         self._led.write_settlement(work.part, work.name, settlement, partial(self._settled, work, count))
 

@@ -22,6 +22,7 @@ from corgi.base import legacy_settlements, levels
 from corgi.base.batch import check_batch
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.dead_letters import COPY_WINDOW_MS
+from corgi.base.end_notices import PURGED
 from corgi.base.errors import BY_CODE, BY_NUMBER, CHECKPOINT_MOVED, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
@@ -41,6 +42,7 @@ from corgi.broker.queues.settlement.settlements import settlement_batch
 from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
@@ -97,6 +99,7 @@ class Settling(Service):
         letters: DeadLetters,
         revocations: Revocations,
         heard: Callable[[ClientSession], None],
+        notices: EndNotices,
     ) -> None:
         self._host = host
         self._router = router
@@ -105,6 +108,7 @@ class Settling(Service):
         self._letters = letters
         self._revocations = revocations
         self._heard = heard
+        self._notices = notices
         self._warn_at = 0.0
 
     def gauges(self) -> dict[str, float]:
@@ -226,6 +230,19 @@ class Settling(Service):
             purge = msgspec.structs.replace(message, done=tuple([at for at in message.done if at not in stale]))
             if part.ended or not purge.done:
                 ended(NOT_LEADER if part.ended else OK)
+            else:
+                self._host.driver.spawn(settle(purge))
+
+        async def settle(purge: SettleMessages) -> None:
+            offsets = [offset for offset in purge.done if not work.dispatch.settled.has(offset)]
+            running = set(filter(work.dispatch.in_flight.taker_of, offsets))
+            notices = self._notices.write_for_messages(
+                part.group, part.log, work.name, offsets, PURGED, running=running
+            )
+            if error := await error_number_of(notices):
+                ended(error)
+            elif part.ended:
+                ended(NOT_LEADER)
             else:  # not for the client's connection, whose own worker keeps the queue until its handler ends
                 write = partial(self._settle, client=NoClient(), message=purge, appends=[], reply=ended)
                 self._led.with_partition(message.topic, message.partition, write, ended)

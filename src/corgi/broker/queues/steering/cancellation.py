@@ -9,6 +9,8 @@ The job stays in flight until its consumer releases it or its lease lapses, and 
 leader, a timed lease stays in the retry table (``state/settled``), and a session lease is recorded as cancelled
 (``cancelled_leases``).
 
+A job that continues after its acknowledgement is settled already, so only its worker is told.
+
 Invariant: a job that is reported as not running never starts afterwards.
 """
 
@@ -21,6 +23,7 @@ from typing import NamedTuple
 
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
+from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset
 from corgi.base.ports import ClientSession
@@ -34,7 +37,8 @@ from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.settlements import SUBMIT_S, settlement_batch
 from corgi.broker.queues.steering.cancelled_leases import record_lease
-from corgi.broker.queues.workers import Worker
+from corgi.broker.queues.workers import Worker, continuing_worker
+from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import write
@@ -61,7 +65,8 @@ _RUNNING = _Progress(started=True, running=True)
 class Cancellations(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations, notices: EndNotices) -> None:
+        self._notices = notices
         self._host = host
         self._led = led
         self._revocations = revocations
@@ -79,7 +84,7 @@ class Cancellations(Service):
             index_of(part)
             await self._led.barrier(part)
             progress = self._earlier_answer(part, message)
-            if progress is None and not part.log.start <= offset < part.log.end:
+            if progress is None and offset >= part.log.end:
                 raise job_over(offset)
             consumers = self._led.consumers_of(part, message.group)
             consumers.require_holders()
@@ -88,13 +93,32 @@ class Cancellations(Service):
             if progress is not None:
                 await self._stop_worker(consumers, offset)
                 return CancelJobReply(OK, "", *progress)
-            if consumers.dispatch.is_gone(offset):
-                raise job_over(offset)
+            if offset < part.log.start or consumers.dispatch.is_gone(offset):
+                return await self._cancel_continuing(consumers, offset)
             with self._withholding(consumers, offset):
                 progress = await self._revoke(consumers, offset)
-                await self._settle(consumers, message, progress)
+                await self._write_notice(consumers, offset, progress)
+                if not await self._settle(consumers, message, progress):
+                    return await self._cancel_continuing(consumers, offset)
                 await self._stop_worker(consumers, offset)
             return CancelJobReply(OK, "", *progress)
+
+    async def _cancel_continuing(self, consumers: GroupConsumers, offset: Offset) -> CancelJobReply:
+        """Cancel a job that is settled. Raises CorgiError "job-over" unless it still runs."""
+        worker = continuing_worker(consumers, offset)
+        if worker is None:
+            raise job_over(offset)
+        await self._write_notice(consumers, offset, _RUNNING)
+        worker.cancelled.add(offset)
+        await self._revocations.revoke(consumers, (offset,))
+        return CancelJobReply(OK, "", *_RUNNING)
+
+    async def _write_notice(self, consumers: GroupConsumers, offset: Offset, progress: _Progress) -> None:
+        part = consumers.part
+        running = [offset] if progress.running else []
+        await self._notices.write_for_messages(
+            part.group, part.log, consumers.name, [offset], CANCELLED, running=running
+        )
 
     def _earlier_answer(self, part: Partition, message: CancelJob) -> _Progress | None:
         """Return the recorded answer, if the client repeats its request."""
@@ -122,7 +146,8 @@ class Cancellations(Service):
         await self._revocations.revoke(consumers, (offset,))
         return _progress_of(consumers, offset)
 
-    async def _settle(self, consumers: GroupConsumers, message: CancelJob, progress: _Progress) -> None:
+    async def _settle(self, consumers: GroupConsumers, message: CancelJob, progress: _Progress) -> bool:
+        """Return False if its consumer has settled the job first."""
         part = consumers.part
         offset = message.offset
         settlement = Settlement(
@@ -143,9 +168,10 @@ class Cancellations(Service):
         try:
             await write(self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot)
         except CorgiError as error:
-            if error.code == "checkpoint-moved":  # its consumer has settled it first
-                raise job_over(offset) from None
+            if error.code == "checkpoint-moved":
+                return False
             raise
+        return True
 
     async def _stop_worker(self, consumers: GroupConsumers, offset: Offset) -> None:
         """Let the key of a settled job continue, or notify the worker that holds the job."""
@@ -155,6 +181,7 @@ class Cancellations(Service):
         if worker is None:
             dispatch.returns.done([offset], consumers.part.client)
             consumers.schedule()
+            worker = continuing_worker(consumers, offset)
         if not isinstance(worker, Worker):
             return
         worker.cancelled.add(offset)

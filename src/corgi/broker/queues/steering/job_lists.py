@@ -1,14 +1,17 @@
 """Listing a consumer group's jobs by state, in the order of their offsets.
 
-A job is running once its worker has reported the start, or while it has a timed lease. Otherwise it is retrying if the
-retry table has it, and else ready. A prefetched job is therefore ready or retrying, and names its worker.
+A job is running once its worker has reported the start, or while it has a timed lease. That includes a job which its
+worker runs after the acknowledgement. Otherwise it is retrying if the retry table has it, and else ready. A prefetched
+job is therefore ready or retrying, and names its worker.
 
 Invariant: a request examines at most EXAMINED_MAX jobs, whatever the backlog.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from heapq import merge
+from itertools import groupby
 
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
@@ -18,7 +21,7 @@ from corgi.broker.access.permissions import consumes
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.sessions import index_of
-from corgi.broker.queues.workers import Worker
+from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.settled import NO_WAIT, Try
@@ -47,11 +50,19 @@ class JobLists(Service):
     def _page(self, consumers: GroupConsumers, message: ListJobs) -> tuple[tuple[JobInfo, ...], Offset]:
         """Return the jobs, and the offset at which the next page starts."""
         jobs: list[JobInfo] = []
-        for examined, offset in enumerate(_candidates(consumers, message.state, message.first)):
+        continuing = continuing_jobs(consumers)
+        candidates: Iterable[int] = _candidates(consumers, message.state, message.first)
+        if continuing and message.state == "running":
+            acknowledged = sorted([offset for offset in continuing if offset >= message.first])
+            candidates = (offset for offset, _ in groupby(merge(candidates, acknowledged)))
+        for examined, offset in enumerate(map(Offset, candidates)):
             if examined >= EXAMINED_MAX or len(jobs) >= message.limit:
-                return tuple(jobs), Offset(offset)
-            if _state_of(consumers, Offset(offset)) == message.state:
-                jobs.append(self._describe(consumers, Offset(offset)))
+                return tuple(jobs), offset
+            if offset in continuing:
+                if message.state == "running":
+                    jobs.append(_describe_continuing(continuing[offset], offset))
+            elif _state_of(consumers, offset) == message.state:
+                jobs.append(self._describe(consumers, offset))
         return tuple(jobs), Offset(-1)
 
     def _describe(self, consumers: GroupConsumers, offset: Offset) -> JobInfo:
@@ -73,6 +84,11 @@ class JobLists(Service):
         return JobInfo(
             offset, attempts, due_ms, consumers.holder_of(offset), running_ms, settled.has(offset), postponed
         )
+
+
+def _describe_continuing(worker: Worker, offset: Offset) -> JobInfo:
+    running_ms = worker.at.steady_ms() - worker.continuing[offset]
+    return JobInfo(offset, worker=worker.name, running_ms=running_ms, settled=offset in worker.cancelled)
 
 
 def _candidates(consumers: GroupConsumers, state: str, first: int) -> Iterator[int]:

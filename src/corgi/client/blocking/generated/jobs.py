@@ -15,7 +15,17 @@ class Jobs:
         self._thread = thread
         self._jobs = jobs
 
-    def list(self, topic: str, *, group: str, state: JobState, after: str | None = None, limit: int = 100) -> Page[Job]:
+    def list(
+        self,
+        topic: str,
+        *,
+        group: str,
+        state: JobState | None = None,
+        after: str | None = None,
+        limit: int = 100,
+        task_id: str | None = None,
+        task_name: str | None = None,
+    ) -> Page[Job]:
         """Return a page of the jobs in one state, by partition and offset. Delayed jobs are sorted by due time.
 
         A page examines a bounded number of jobs, so it may be short or empty although `next` is set.
@@ -23,13 +33,20 @@ class Jobs:
         Args:
             topic: The topic.
             group: The consumer group.
-            state: "ready", "running", "retrying" or "delayed". A prefetched job is not running yet.
+            state: "ready", "running", "retrying" or "delayed". A prefetched job is not running yet. Only
+                `task_id` needs no state.
             after: The `next` of the previous page.
             limit: The maximum number of jobs, up to 1,000.
+            task_id: Only the jobs of the task with this ID. The nodes search the topic, and the result is one page.
+            task_name: Only those jobs of the page whose task has this name.
         """
-        return self._thread.call(lambda: self._jobs.list(topic, group=group, state=state, after=after, limit=limit))
+        return self._thread.call(
+            lambda: self._jobs.list(
+                topic, group=group, state=state, after=after, limit=limit, task_id=task_id, task_name=task_name
+            )
+        )
 
-    def cancel(self, id: str, *, group: str) -> Cancellation:
+    def cancel(self, id: str, *, group: str, topic: str | None = None) -> Cancellation:
         """Cancel a job, so that it is not delivered again.
 
         A running coroutine is cancelled, and a thread sees `message.cancelled`. The next job of its key starts when
@@ -38,24 +55,26 @@ class Jobs:
         Args:
             id: The job's ID, `topic/partition@offset`, or the ID of a timer.
             group: The consumer group. A delayed job is cancelled for all groups.
+            topic: With this, `id` is the ID of a framework's task in that topic, or a name that only one task has.
 
         Raises:
             CorgiError: "job-over" if the job is already settled, "timer-over" if a delayed job has been published, or
                 "unsupported-version" below feature level 5.
         """
-        return self._thread.call(lambda: self._jobs.cancel(id, group=group))
+        return self._thread.call(lambda: self._jobs.cancel(id, group=group, topic=topic))
 
-    def run_now(self, id: str, *, group: str) -> None:
+    def run_now(self, id: str, *, group: str, topic: str | None = None) -> None:
         """End a job's delay or backoff. It keeps its attempts, and still waits for its key, pauses and limits.
 
         Args:
             id: The job's ID. Nothing happens to a job that is ready or running.
             group: The consumer group. A delayed job is published for all groups.
+            topic: As for `cancel`.
 
         Raises:
             CorgiError: As for `cancel`.
         """
-        self._thread.call(lambda: self._jobs.run_now(id, group=group))
+        self._thread.call(lambda: self._jobs.run_now(id, group=group, topic=topic))
 
     def run_all_now(self, topic: str, *, group: str, state: WaitingState | None = None) -> int:
         """Like `run_now`, for all jobs of a topic that are delayed or wait for a retry.

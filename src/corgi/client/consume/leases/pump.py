@@ -31,6 +31,7 @@ from corgi.client.consume.options import check_queues
 from corgi.client.consume.received import Received, Settlement
 from corgi.client.consume.retry_policy import Rejected, RetryRequested, reason_text
 from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Decision
+from corgi.client.core.continuations import Continuation
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
@@ -50,7 +51,7 @@ _RECEIPT_ACTIONS = {
 class Lease:
     """One delivery, as a ``Received`` message refers to it. Any thread may call it."""
 
-    __slots__ = ("_once", "_resets", "_start", "message", "pump")
+    __slots__ = ("_continuation", "_once", "_resets", "_start", "message", "pump")
 
     def __init__(self, pump: Pump, message: QueueMessage) -> None:
         self.pump = pump
@@ -58,6 +59,7 @@ class Lease:
         self._resets = message.held.work.resets
         self._once = threading.Lock()
         self._start: Settlement | None = None
+        self._continuation: Continuation | None = None
 
     @property
     def settled(self) -> bool:
@@ -68,6 +70,10 @@ class Lease:
         return not self.settled and bool(self.message.held.is_leased(self.message))
 
     @property
+    def cancelled(self) -> bool:
+        return self.message.cancelled or (self._continuation is not None and self._continuation.cancelled)
+
+    @property
     def receipt(self) -> str:
         return str(receipts.receipt_of(self.message, self.pump.attempts, self._resets))
 
@@ -75,6 +81,18 @@ class Lease:
         if self._start is None:
             self._start = self.pump.start(self.message)
         return self._start
+
+    def keep_running(self) -> None:
+        """Report the job as running until ``finish``, even once it is acknowledged."""
+        self._continuation = Continuation(self.pump.shell.precise_time())
+        self._continuation.cancelled = self.message.cancelled
+        self.message.held.work.continuations.running[self.message.offset] = self._continuation
+
+    def finish(self) -> None:
+        """Reverse ``keep_running``."""
+        running = self.message.held.work.continuations.running
+        if self._continuation is not None and running.get(self.message.offset) is self._continuation:
+            running.pop(self.message.offset, None)
 
     def settle(self, verdict: Decision) -> Settlement:
         """Validate the verdict in the caller's thread, and pass it to the event loop."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
+from corgi import Page
 from corgi.gateway.console.formats import count, url
 from corgi.gateway.console.visit import ROWS, Redirect, Result, View, Visit, confirm, page
 
@@ -14,9 +16,17 @@ async def jobs(visit: Visit) -> Result:
     """Which jobs are running or waiting?"""
     topic, group, after = visit.query["topic"], visit.query["group"], visit.query["after"] or None
     state: Any = visit.query["state"] or STATES[0]
-    found = await visit.mq.jobs.list(topic, group=group, state=state, after=after, limit=ROWS)
+    task = visit.query["task"].strip() or None
+    listing = partial(visit.mq.jobs.list, topic, group=group, limit=ROWS)
+    by_id = [] if task is None or after else (await listing(task_id=task)).items
+    if by_id:  # show the state that the task is in
+        if all(job.state != state for job in by_id):
+            state = by_id[0].state
+        found = Page([job for job in by_id if job.state == state], None)
+    else:
+        found = await listing(state=state, after=after, task_name=task)
     await visit.decoding.load([job.message for job in found.items])
-    return page("jobs", topic=topic, group=group, state=state, states=STATES, found=found)
+    return page("jobs", topic=topic, group=group, state=state, states=STATES, found=found, task=task)
 
 
 async def cancel(visit: Visit) -> Result:

@@ -1,0 +1,36 @@
+"""The format of end notices: copies of the jobs that an operator or a limit ends, in a topic's ``ended_topic``.
+
+A notice has the job's value and headers, and no key. A value that does not fit is left out.
+"""
+
+from __future__ import annotations
+
+from corgi.base import dead_letters
+from corgi.base.job_headers import EXPIRES_AT, PRIORITY
+from corgi.base.origin_headers import DEDUP_ID
+from corgi.base.records import RecordFields
+
+REASON = "corgi-ended"  # one of the three below
+JOB = "corgi-job"  # the job's ID
+RUNNING = "corgi-running"  # present if a worker had the job, and may still run it
+
+CANCELLED = "cancelled"
+PURGED = "purged"
+EXPIRED = "expired"
+
+_DROPPED = frozenset((REASON, JOB, RUNNING, PRIORITY, EXPIRES_AT, DEDUP_ID))  # they would apply to the notice itself
+
+
+def notice_of(
+    job: RecordFields, job_id: str, reason: str, now_ms: int, bytes_max: int, *, running: bool
+) -> RecordFields:
+    """Return the notice of a job, for a batch of at most ``bytes_max`` bytes."""
+    _, value, job_headers, _ = job
+    own = [(REASON, reason.encode()), (JOB, job_id.encode())]
+    if running:
+        own.append((RUNNING, b"true"))
+    headers = [*[header for header in job_headers if header[0] not in _DROPPED], *own]
+    for notice in ((None, value, headers, now_ms), (None, None, headers, now_ms)):
+        if dead_letters.fits(notice, bytes_max):
+            return notice
+    return None, None, own, now_ms

@@ -1,0 +1,108 @@
+"""Tasks that an operator or a limit ends. Celery learns of them as revoked, with the reason."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import Any
+
+import kombu.message
+from celery import bootsteps, signals, states
+from celery.app.task import Context
+from celery.backends.base import DisabledBackend
+from celery.backends.rpc import RPCBackend
+from celery.exceptions import TaskRevokedError
+from kombu.exceptions import KombuError
+
+from corgi.base.end_notices import EXPIRED
+from corgi.contrib.celery import bodies, records
+from corgi.contrib.celery.broker import Broker
+from corgi.contrib.celery.channel import Channel
+from corgi.contrib.jobs.endings import Ending, EndingsThread
+
+logger = logging.getLogger("corgi.celery")
+
+
+class EndedTasks(bootsteps.StartStopStep):  # type: ignore[misc]
+    """The step of a worker's consumer that records the endings of its queues."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def __init__(self, consumer: Any, **options: Any) -> None:
+        super().__init__(consumer, **options)
+        self._thread: EndingsThread | None = None
+
+    def start(self, consumer: Any) -> None:
+        channel = consumer.task_consumer.channel
+        if not isinstance(channel, Channel):
+            return
+        broker: Broker = channel.connection.broker
+        tasks = consumer.task_consumer
+
+        def topics() -> list[str]:
+            return [broker.cluster.queue(queue.name) for queue in tasks.queues if channel.has_topic(queue.name)]
+
+        self._thread = EndingsThread(broker.client, topics, partial(_revoke, consumer, broker, tasks.accept))
+
+    def stop(self, *_: Any) -> None:
+        if self._thread is not None:
+            self._thread.stop()
+            self._thread = None
+
+    shutdown = stop
+
+
+def _revoke(consumer: Any, broker: Broker, accept: Any, ending: Ending) -> None:
+    """Mark a task as revoked, with the rest of its chain and its chord, unless it has an outcome."""
+    request = _request_of(ending, broker, accept)
+    if request is None:
+        return
+    task = consumer.app.tasks.get(request.task)
+    backend = consumer.app.backend if task is None else task.backend
+    is_readable = not isinstance(backend, DisabledBackend | RPCBackend)
+    stored = backend.get_task_meta(request.id, cache=False) if is_readable else {"status": states.PENDING}
+    if stored["status"] in (states.SUCCESS, states.FAILURE):
+        return
+    # A revoked state may be from an attempt that was interrupted before the chain and the chord, so it is repeated.
+    stores = not request.ignore_result or (task is not None and task.store_errors_even_if_ignored)
+    error = TaskRevokedError(ending.reason)
+    backend.mark_as_failure(
+        request.id, error, request=request, store_result=stores, call_errbacks=False, state=states.REVOKED
+    )
+    if stored["status"] == states.REVOKED:
+        return
+    logger.info("Task %s[%s] is revoked: %s", request.task, request.id, ending.reason)
+    details = {"terminated": False, "signum": None, "expired": ending.reason == EXPIRED}
+    signals.task_revoked.send(task, request=request, **details)
+    events = consumer.event_dispatcher
+    if events is not None and events.enabled:
+        events.send("task-revoked", uuid=request.id, **details)
+
+
+def _request_of(ending: Ending, broker: Broker, accept: Any) -> Any:
+    """Return the task's request in the form that result backends take, or None if the message is no task."""
+    notice = ending.notice
+    body = notice.value
+    try:
+        if (reference := notice.header(bodies.HEADER)) is not None:
+            body = broker.call(lambda mq: broker.bodies.load(mq, reference))
+    except ValueError:  # the pieces have expired
+        body = None
+    try:
+        task = records.decode(body, notice.headers)
+    except ValueError:
+        return None
+    message = kombu.message.Message(
+        task.body, None, task.content_type, task.content_encoding, headers=task.headers, accept=accept
+    )
+    fields = {**task.headers, **{name: task.properties.get(name) for name in ("reply_to", "correlation_id")}}
+    try:
+        payload = message.decode()
+        if isinstance(payload, dict):  # task protocol 1
+            fields.update(payload)
+        else:
+            args, kwargs, workflow = payload
+            fields.update(workflow or {}, args=args, kwargs=kwargs)
+    except (KombuError, TypeError, ValueError):
+        logger.debug("the chain and the chord of task %s are unknown", ending.task_id, exc_info=True)
+    return Context(fields) if fields.get("id") and fields.get("task") else None

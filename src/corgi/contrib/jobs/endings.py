@@ -1,0 +1,244 @@
+"""Passing on to a framework that a task was cancelled, was purged or has expired.
+
+The cluster copies such a task to its queue's ``ended_topic``. Every worker of the queue reads that topic too, apart
+from its pool, so a busy or paused worker still stores the outcome. The copy precedes the end of the job, and may be
+repeated. An adapter therefore never replaces a final outcome.
+
+Invariant: a notice is acknowledged only after its outcome is stored, or once it is known that the job has not ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import NamedTuple
+
+from corgi import Corgi, CorgiError, Received
+from corgi._internal import job_by_id, jobs_of_task, retries_of
+from corgi.base import end_notices
+from corgi.contrib.jobs.connection import Connection, is_transient
+from corgi.contrib.jobs.lifecycle import TaskEndedError
+from corgi.contrib.jobs.names import GROUP
+from corgi.contrib.jobs.process_client import ProcessClient
+from corgi.contrib.jobs.topics import creating, ensure_notices
+from corgi.contrib.jobs.workers import TaskSource, current_task
+
+logger = logging.getLogger("corgi.jobs")
+PREFETCH = 100
+ATTEMPTS = 3_000  # to store an outcome: about a day
+RECEIVE_S = 5.0  # how soon a worker notices that its queues have changed
+CREATION_S = 0.5  # how long a worker that starts may take to create its queues
+PREPARE_AGAIN_S = 60.0  # for a queue that cannot have notices yet
+ABANDONED_S = 60.0  # after which a job that still waits was not cancelled after all
+CHECK_S_MIN = 0.1
+CHECK_S_MAX = 5.0
+SEARCHED_BEFORE = timedelta(minutes=10)  # how long before a notice the job's successor may have been published
+
+
+class Ending(NamedTuple):
+    """A task that will not run again. `notice` has the value and the headers of its message."""
+
+    notice: Received[bytes]
+    reason: str
+
+    @property
+    def task_id(self) -> str:
+        return _text(self.notice, "id")
+
+    @property
+    def error(self) -> TaskEndedError:
+        return TaskEndedError(self.reason)
+
+
+class Endings:
+    """The endings of a worker's queues. `queues` returns their topics, which may change."""
+
+    def __init__(self, connection: Connection, queues: Callable[[], Sequence[str]]) -> None:
+        self._connection = connection
+        self._queues = queues
+        self._source: TaskSource | None = None
+        self._prepared: Sequence[str] = ()
+        self._prepare_at: float | None = None
+        self._warned: set[str] = set()
+        self._closed = False
+
+    async def receive(self) -> list[Ending]:
+        """Return the next endings, or none after a while. Call `settle` for each. Raises CorgiError "closed"."""
+        try:
+            source = await self._current_source()
+            notices = await source.receive(PREFETCH, RECEIVE_S)
+        except CorgiError as error:
+            if self._closed:
+                raise CorgiError("closed", "the worker has stopped") from None
+            self._warn(error)
+            await asyncio.sleep(RECEIVE_S)
+            return []
+        return [ending for ending in await asyncio.gather(*map(self._confirmed, notices)) if ending is not None]
+
+    def settle(self, ending: Ending, error: Exception | None) -> None:
+        """Acknowledge an ending, or after an error receive it again later."""
+        with suppress(CorgiError):  # it is delivered again
+            if error is None:
+                _ = ending.notice.ack()
+            else:
+                logger.error("cannot record that task %s is %s", ending.task_id, ending.reason, exc_info=error)
+                _ = ending.notice.retry(reason=error)
+
+    async def serve(self, record: Callable[[Ending], Awaitable[None]]) -> None:
+        """Record the endings until this is cancelled."""
+
+        async def handle(ending: Ending) -> None:
+            current_task.set(ending.notice)
+            try:
+                await record(ending)
+            except Exception as error:  # noqa: BLE001 - of any result backend
+                self.settle(ending, error)
+            else:
+                self.settle(ending, None)
+
+        try:
+            while True:
+                await asyncio.gather(*map(handle, await self.receive()))
+        finally:
+            await self.close()
+
+    async def close(self) -> None:
+        self._closed = True
+        if self._source is not None:
+            await self._source.close()
+
+    async def _current_source(self) -> TaskSource:
+        if self._closed:
+            raise CorgiError("closed")
+        queues = sorted(self._queues())
+        is_due = self._prepare_at is not None and time.monotonic() >= self._prepare_at
+        if self._source is None or queues != self._prepared or is_due:
+            previous = self._source
+            self._prepared = queues
+            self._prepare_at = None
+            self._source = TaskSource(self._connection, queues, PREFETCH, ATTEMPTS, prepare=self._notice_topics)
+            if previous is not None:
+                await previous.close()
+        return self._source
+
+    async def _notice_topics(self, mq: Corgi, queues: Sequence[str]) -> list[str]:
+        topics = []
+        for queue in queues:
+            try:
+                topics.append(await creating(partial(ensure_notices, mq, queue), partial(asyncio.sleep, CREATION_S)))
+            except CorgiError as error:
+                if is_transient(error):
+                    raise
+                if error.code == "unknown-topic":  # the consumer of its tasks creates it, with its settings
+                    self._prepare_at = time.monotonic()
+                else:
+                    self._warn(error)
+                    self._prepare_at = self._prepare_at or time.monotonic() + PREPARE_AGAIN_S
+        return topics
+
+    def _warn(self, error: CorgiError) -> None:
+        if error.message not in self._warned:
+            self._warned.add(error.message)
+            logger.warning("tasks that are cancelled, are purged or expire will get no result: %s", error)
+
+    async def _confirmed(self, notice: Received[bytes]) -> Ending | None:
+        """Return a notice's ending if the job has ended. Otherwise settle the notice."""
+        reason = _text(notice, end_notices.REASON)
+        try:
+            if not reason:
+                _ = notice.reject("not an end notice")
+            elif await self._has_ended(await self._connection.client(), notice, reason):
+                return Ending(notice, reason)
+        except CorgiError as error:
+            with suppress(CorgiError):
+                _ = notice.retry(reason=error)
+        return None
+
+    async def _has_ended(self, mq: Corgi, notice: Received[bytes], reason: str) -> bool:
+        job_id = _text(notice, end_notices.JOB)
+        was_running = notice.header(end_notices.RUNNING) is not None
+        if reason != end_notices.CANCELLED and not was_running:
+            return True
+        age_s = time.time() - notice.timestamp / 1000
+        try:
+            job = await job_by_id(mq.jobs, job_id, GROUP)
+        except CorgiError as error:
+            if error.code != "timer-over":
+                raise
+            job = None
+        if job is not None:
+            if job.cancelled or age_s < ABANDONED_S:
+                _ = notice.postpone(min(max(age_s / 4, CHECK_S_MIN), CHECK_S_MAX))
+            else:
+                _ = notice.ack()
+            return False
+        if "@" not in job_id and await _is_published(mq, job_id, notice):
+            _ = notice.ack()
+            return False
+        if was_running and await _cancel_retries(mq, job_id, notice):
+            _ = notice.ack()  # the retry has a notice of its own
+            return False
+        return True
+
+
+class EndingsThread:
+    """Records the endings of a synchronous framework in a thread of its own, or under gevent in a greenlet."""
+
+    def __init__(
+        self, client: ProcessClient, queues: Callable[[], Sequence[str]], record: Callable[[Ending], None]
+    ) -> None:
+        self._client = client
+        self._endings = Endings(client.connection, queues)
+        self._record = record
+        self._stopping = False
+        self._recording = threading.Lock()
+        threading.Thread(target=self._run, name="corgi-endings", daemon=True).start()
+
+    def stop(self) -> None:
+        """Wait briefly for the ending that is being recorded, and return the others."""
+        self._stopping = True
+        if self._recording.acquire(timeout=RECEIVE_S):
+            self._recording.release()
+        with suppress(CorgiError):
+            self._client.wait_for(self._endings.close)
+
+    def _run(self) -> None:
+        with suppress(CorgiError):  # it was stopped, or the client is closed
+            while not self._stopping:
+                for ending in self._client.wait_for(self._endings.receive):
+                    with self._recording:
+                        if not self._stopping:
+                            self._client.post(partial(self._endings.settle, ending, self._attempt(ending)))
+
+    def _attempt(self, ending: Ending) -> Exception | None:
+        current_task.set(ending.notice)
+        try:
+            self._record(ending)
+        except Exception as error:  # noqa: BLE001 - of any result backend
+            return error
+        return None
+
+
+async def _is_published(mq: Corgi, timer_id: str, notice: Received[bytes]) -> bool:
+    """Return whether a delayed task is in its queue, because its timer fired before it could be cancelled."""
+    task_id = _text(notice, "id")
+    topic = timer_id.partition("/")[0]
+    return bool(task_id and await jobs_of_task(mq.jobs, topic, GROUP, task_id, notice.time - SEARCHED_BEFORE))
+
+
+def _text(notice: Received[bytes], header: str) -> str:
+    return (notice.header(header) or b"").decode(errors="replace")
+
+
+async def _cancel_retries(mq: Corgi, job_id: str, notice: Received[bytes]) -> bool:
+    """Cancel the retry that a job has published before it heard of its cancellation. Return whether there was one."""
+    retries = await retries_of(mq.jobs, job_id, GROUP, notice.time - SEARCHED_BEFORE)
+    for retry in [retry for retry in retries if not retry.cancelled]:
+        await mq.jobs.cancel(retry.id, group=GROUP)  # if it has just ended, the notice's next attempt follows it
+    return bool(retries)

@@ -1,0 +1,140 @@
+"""The jobs of task frameworks: finding them by task, running after the acknowledgement, and end notices."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from steering_support import G, fail_over, jobs_in, topic_with
+
+import corgi
+from corgi._internal import finish_running, keep_running
+from corgi.broker.service import end_notices
+
+
+async def queue_with_notices(mq, name, *jobs, **settings):
+    await mq.topics.create(f"{name}-ended", queues=True, keyless=True)
+    await topic_with(mq, name, *jobs, cleanup="settled", cleanup_groups=["g"], ended_topic=f"{name}-ended", **settings)
+
+
+async def notices_of(mq, name):
+    notices = [notice async for notice in mq.replay(f"{name}-ended")]
+    return [
+        (notice.header("corgi-ended").decode(), notice.header("corgi-job").decode(), notice.value) for notice in notices
+    ]
+
+
+async def send_task(mq, topic, task_id, task_name="mail", **options):
+    return await mq.publish(topic, b"body", headers={"id": task_id.encode(), "task": task_name.encode()}, **options)
+
+
+async def acknowledge_early(receiver):
+    [message] = await receiver.receive()
+    keep_running(message)
+    await message.ack()
+    await asyncio.sleep(0.5)
+    return message
+
+
+@pytest.mark.virtual_cluster(nodes=3)
+async def test_acknowledged_job_runs_across_a_failover(mq, name, virtual_cluster):
+    await topic_with(mq, name, ("a", b"long"))
+    async with mq.receiver(name, **G) as receiver:
+        message = await acknowledge_early(receiver)
+        await asyncio.sleep(120)
+        assert (await mq.jobs.cancel(f"{name}/0@0", **G)).running
+        assert message.cancelled
+        await fail_over(virtual_cluster, mq, name)
+        await asyncio.sleep(5)
+        [job] = await jobs_in(mq, name, "running")
+        assert job.cancelled
+        assert 124_000 < job.running_ms < 128_000
+        assert (await mq.queues.stats(name, **G)).running == 1
+        finish_running(message)
+        await asyncio.sleep(0.5)
+        assert (await mq.queues.stats(name, **G)).running == 0
+        with pytest.raises(corgi.CorgiError, match="already settled"):
+            await mq.jobs.cancel(job.id, **G)
+
+
+async def test_acknowledged_job_is_not_redelivered(mq, name):
+    await topic_with(mq, name, ("a", b"long"))
+    async with mq.receiver(name, **G) as receiver:
+        await acknowledge_early(receiver)
+    stats = await mq.queues.stats(name, **G)
+    assert (stats.ready, stats.running, stats.retrying) == (0, 0, 0)
+
+
+async def test_each_way_to_end_a_job_writes_a_notice(mq, name):
+    await queue_with_notices(mq, name, ("a", b"0"), ("b", b"1"), ("c", b"2"))
+    first, second = [await mq.publish(name, value, delay="1h") for value in (b"x", b"y")]
+    await mq.jobs.cancel(f"{name}/0@0", **G)
+    await mq.jobs.cancel(first.id, **G)
+    await mq.queues.purge(name, "b", **G)
+    await mq.queues.purge_all(name, group="other", delayed=False)
+    await mq.queues.purge_all(name, **G)
+    assert await notices_of(mq, name) == [
+        ("cancelled", f"{name}/0@0", b"0"),
+        ("cancelled", first.id, b"x"),
+        ("purged", f"{name}/0@1", b"1"),
+        ("purged", second.id, b"y"),
+        ("purged", f"{name}/0@2", b"2"),
+    ]
+
+
+@pytest.mark.parametrize("dead_letters", [False, True])
+@pytest.mark.parametrize(("limit", "expired"), [({"queue_age_ms": 1_000}, 5), ({"queue_messages_max": 1}, 4)])
+async def test_expired_jobs_get_notices(mq, name, monkeypatch, limit, expired, dead_letters):
+    monkeypatch.setattr(end_notices, "PORTION_MESSAGES_MAX", 2)
+    await queue_with_notices(mq, name, *[("a", b"old")] * 5, queue_dead_letters=dead_letters, **limit)
+    await mq.queues.resume(name, **G)  # creates the consumer group
+    await asyncio.sleep(15)
+    assert await notices_of(mq, name) == [("expired", f"{name}/0@{offset}", b"old") for offset in range(expired)]
+    assert (await mq.queues.stats(name, **G)).ready == 5 - expired
+
+
+@pytest.mark.virtual_cluster(nodes=3)
+async def test_purge_across_a_failover_omits_no_notice(mq, name, virtual_cluster, monkeypatch):
+    monkeypatch.setattr(end_notices, "PORTION_MESSAGES_MAX", 3)
+    await queue_with_notices(mq, name, *[("a", b"job")] * 60)
+    purge = asyncio.create_task(mq.queues.purge_all(name, **G))
+    while (await mq.queues.stats(name, **G)).ready == 60:
+        assert not purge.done()
+    await fail_over(virtual_cluster, mq, name)
+    assert not purge.done()
+    await purge
+    assert {job for _, job, _ in await notices_of(mq, name)} == {f"{name}/0@{offset}" for offset in range(60)}
+
+
+async def test_job_ends_although_its_ended_topic_is_missing(mq, name):
+    await queue_with_notices(mq, name, ("a", b"job"))
+    await mq.topics.delete(f"{name}-ended")
+    assert await mq.queues.purge_all(name, **G) == 1
+
+
+async def test_task_id_must_match_exactly(mq, name):
+    await mq.topics.create(name, queues=True, keyless=True, partitions=2)
+    for task_id in ("1", "10", "11"):
+        await send_task(mq, name, task_id)
+    await send_task(mq, name, "1", delay="1h")
+    jobs = (await mq.jobs.list(name, task_id="1", **G)).items
+    assert [(job.state, job.task_id, job.task_name) for job in jobs] == [
+        ("delayed", "1", "mail"),
+        ("ready", "1", "mail"),
+    ]
+    await mq.jobs.cancel("1", topic=name, **G)
+    assert not (await mq.jobs.list(name, task_id="1", **G)).items
+    assert {job.task_id for job in await jobs_in(mq, name, "ready")} == {"10", "11"}
+
+
+async def test_task_name_must_be_unique_for_a_control(mq, name):
+    await mq.topics.create(name, queues=True, keyless=True)
+    for task_id, task_name in (("a1", "mail"), ("a2", "mail"), ("a3", "report")):
+        await send_task(mq, name, task_id, task_name, delay="1h")
+    await mq.jobs.run_now("report", topic=name, **G)
+    assert [job.task_id for job in await jobs_in(mq, name, "ready")] == ["a3"]
+    for task, code in (("mail", "invalid-argument"), ("", "invalid-argument"), ("unknown", "job-over")):
+        with pytest.raises(corgi.CorgiError) as refusal:
+            await mq.jobs.cancel(task, topic=name, **G)
+        assert refusal.value.code == code
+    assert len(await jobs_in(mq, name, "delayed")) == 2

@@ -1,0 +1,36 @@
+"""A Celery application with default settings, for the matrix of controls."""
+
+from celery import Celery
+from celery.result import AsyncResult
+from contract_task import URL, FlakyError, backoff_s, perform
+from contract_terms import LONG_S, QUICK
+from kombu.exceptions import OperationalError
+
+import corgi.contrib.celery  # noqa: F401 - registers the URLs
+
+ERRORS = OperationalError
+app = Celery("contract", broker=URL, backend=URL)
+if QUICK:
+    app.conf.update(broker_connection_timeout=LONG_S, worker_proc_alive_timeout=LONG_S)
+
+
+@app.task(bind=True)
+def task(self, name: str) -> str:
+    try:
+        return perform(name)
+    except FlakyError as error:
+        raise self.retry(exc=error, countdown=backoff_s(name)) from None
+
+
+def send(queue: str, name: str, delay_s: int | None = None) -> AsyncResult:
+    return task.apply_async((name,), queue=queue, countdown=delay_s)
+
+
+def identity(result: AsyncResult) -> tuple[str, str]:
+    return result.id, task.name
+
+
+def outcome(result: AsyncResult) -> str | None:
+    if not result.ready():
+        return None
+    return result.result if result.successful() else f"{result.state} {result.result!r}"

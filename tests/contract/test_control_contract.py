@@ -1,0 +1,49 @@
+"""Every control, in every state, against every adapter with its default settings: one cluster, and one worker for each.
+
+``make integration`` plays a few cells. ``make contract`` plays all, for the frameworks that CONTRACT selects.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+
+import pytest
+from contract_controls import EFFECTS, FRAMEWORKS, GUIDE, Control, State, current_guide
+from contract_drivers import CONTROL_DRIVERS
+from contract_fleet import Fleet
+from control_scenarios import scenario_of
+
+SELECTED = os.environ.get("CONTRACT", "")
+DRIVERS = [driver for driver in CONTROL_DRIVERS if driver.name in SELECTED.split(",")] or CONTROL_DRIVERS
+QUICK = [(State.FAILING, Control.CANCEL), (State.DELAYED, Control.RUN_NOW), (State.READY, Control.PURGE)]
+IS_FULL = SELECTED == "all" or DRIVERS is not CONTROL_DRIVERS
+PARTS = [[cell] for cell in EFFECTS] if IS_FULL else [QUICK]  # one test, so that only one pytest worker has a fleet
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+    with Fleet.running(tmp_path_factory.mktemp("controls"), DRIVERS) as running:
+        yield running
+
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("cells", PARTS, ids=lambda cells: "-".join(scenario_of(*cell).__name__ for cell in cells))
+def test_frameworks_report_the_effect_of_each_control(fleet: Fleet, cells: list[tuple[State, Control]]) -> None:
+    reports = []
+    for cell in cells:
+        scenario = scenario_of(*cell)
+        reports += [f"=== {name} in {scenario.__name__}\n{report}" for name, report in fleet.play(scenario).items()]
+    if reports:
+        pytest.fail("\n\n".join(reports), pytrace=False)
+
+
+def test_matrix_is_complete() -> None:
+    assert len(EFFECTS) == len(State) * len(Control)
+    assert {driver.prefix for driver in CONTROL_DRIVERS} == FRAMEWORKS.keys()
+
+
+def test_guide_has_the_current_tables() -> None:
+    assert GUIDE.read_text() == current_guide(), "run: python tests/contract/contract_controls.py"

@@ -1,0 +1,107 @@
+"""How workers judge end notices, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+
+import corgi
+from corgi.base import end_notices
+from corgi.contrib.jobs import GROUP, endings, ensure_queue, ensure_task_queue, lifecycle
+from corgi.contrib.jobs.names import ended_topic
+
+QUEUE = "app.default"
+TASK = {"id": b"t1", "task": b"mail"}
+
+
+class Application:
+    """A queue whose endings are recorded."""
+
+    def __init__(self, mq: corgi.Corgi) -> None:
+        self.mq = mq
+        self.ended: list[tuple[str, str]] = []
+
+    async def client(self) -> corgi.Corgi:
+        return self.mq
+
+    async def persist(self, action, _what):
+        return await action(self.mq)
+
+    async def record(self, ending: endings.Ending) -> None:
+        self.ended.append((ending.task_id, ending.reason))
+
+    async def unsettled_notices(self) -> int:
+        stats = await self.mq.queues.stats(ended_topic(QUEUE), group=GROUP)
+        return stats.ready + stats.running + stats.retrying
+
+
+@pytest.fixture(autouse=True)
+def _virtual_clock(virtual_cluster, monkeypatch) -> None:
+    monkeypatch.setattr(endings, "time", SimpleNamespace(time=virtual_cluster.wall, monotonic=virtual_cluster.now))
+
+
+@asynccontextmanager
+async def serving(virtual_cluster) -> AsyncIterator[Application]:
+    async with corgi.connect(virtual_cluster.servers) as mq:
+        await ensure_queue(mq, QUEUE)  # as an earlier release has created it
+        application = Application(mq)
+        reader = asyncio.create_task(endings.Endings(application, lambda: [QUEUE]).serve(application.record))
+        await asyncio.sleep(1)
+        yield application
+        reader.cancel()
+        await asyncio.wait((reader,))
+
+
+async def test_retry_that_missed_the_cancellation_is_cancelled(virtual_cluster) -> None:
+    async with serving(virtual_cluster) as application:
+        mq = application.mq
+        await mq.publish(QUEUE, b"task", headers=TASK)
+        async with mq.receiver(QUEUE, group=GROUP) as receiver:
+            [running] = await receiver.receive()
+            job = lifecycle.job_id(running)
+            await mq.publish(QUEUE, b"task", headers=TASK | lifecycle.retry_headers(job), delay="1h")
+            await mq.jobs.cancel(job, group=GROUP)
+            await asyncio.sleep(100)
+            assert not application.ended
+            await running.ack()
+            await asyncio.sleep(10)
+        assert application.ended == [("t1", "cancelled")]
+        assert not (await mq.jobs.list(QUEUE, group=GROUP, task_id="t1")).items
+
+
+async def test_cancelled_task_ends_if_its_worker_stops(virtual_cluster) -> None:
+    async with serving(virtual_cluster) as application:
+        mq = application.mq
+        await mq.publish(QUEUE, b"task", headers=TASK)
+        async with mq.receiver(QUEUE, group=GROUP) as receiver:
+            await receiver.receive()
+            await mq.jobs.cancel("t1", group=GROUP, topic=QUEUE)
+        await asyncio.sleep(10)
+        assert application.ended == [("t1", "cancelled")]
+
+
+async def test_notices_of_failed_cancellations_are_dropped(virtual_cluster) -> None:
+    async with serving(virtual_cluster) as application:
+        mq = application.mq
+        await mq.publish(QUEUE, b"task", headers=TASK)
+        timer = await mq.publish(QUEUE, b"task", headers=TASK, delay="10s")
+        for job in (f"{QUEUE}/0@0", timer.id):
+            headers = TASK | {end_notices.REASON: b"cancelled", end_notices.JOB: job.encode()}
+            await mq.publish(ended_topic(QUEUE), b"task", headers=headers)
+        await asyncio.sleep(endings.ABANDONED_S + 10)
+        assert not application.ended
+        assert not await application.unsettled_notices()
+
+
+async def test_new_queue_has_notices_before_its_first_worker(virtual_cluster) -> None:
+    async with serving(virtual_cluster) as application:
+        mq = application.mq
+        topic = "app." + "q" * 245
+        await ensure_task_queue(mq, topic)
+        await mq.publish(topic, b"task", headers=TASK)
+        await mq.queues.purge_all(topic, group=GROUP)
+        assert [notice.header("id") async for notice in mq.replay(ended_topic(topic))] == [b"t1"]
