@@ -8,6 +8,7 @@ from corgi.client.admin.jobs import job_by_id, jobs_of_task, retries_of
 from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.queues import checked_stats, count_messages
 from corgi.client.admin.topics import history_of
+from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.arguments import as_datetime, between, seconds_in
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
@@ -35,6 +36,7 @@ __all__ = [
     "consumer_groups",
     "count_messages",
     "finish_running",
+    "group_warnings_to",
     "history_of",
     "job_by_id",
     "jobs_of_task",

@@ -1,6 +1,7 @@
 """Listing and steering jobs over HTTP and in the console, and the audit entries of that."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -92,6 +93,22 @@ async def test_tasks_are_found_by_id_and_name() -> None:
         assert (stats.ready, stats.delayed) == (1, 0)
 
 
+async def test_an_unknown_group_is_warned_about() -> None:
+    async with embedded_site() as site:
+        await site.mq.topics.create("mail", queues=True, partitions=1)
+        await site.mq.publish("mail", "job", key="ada")
+        first, second = [await site.http.post("/v1/topics/mail/queues/pause?group=é") for _ in range(2)]
+        assert first.status_code == 204
+        assert "is unknown" in first.headers["corgi-warning"]
+        assert "corgi-warning" not in second.headers
+        assert "is unknown" in (await site.http.post("/v1/jobs/cancel?group=x&job=mail/0@0")).headers["corgi-warning"]
+        address = "/queues/jobs/cancel?topic=mail&group=y&state=ready&job=mail/0@0"
+        [csrf] = set(re.findall(r'name="csrf" value="(.*?)"', (await site.http.get(address)).text))
+        page = await site.http.post(address, data={"csrf": csrf}, follow_redirects=True)
+        assert "Cancelled the job" in page.text
+        assert "is unknown" in page.text
+
+
 async def test_steering_is_audited() -> None:
     async with (
         Broker(groups=1, admin_password="admin-secret") as broker,
@@ -99,7 +116,7 @@ async def test_steering_is_audited() -> None:
         busy_queue(mq),
     ):
         timers = [await mq.publish("mail", "later", key="eve", delay="1h") for _ in range(3)]
-        await timers[0].cancel()  # an application's own cancellations are not recorded
+        await timers[0].cancel()
         await mq.jobs.cancel(timers[1].id, group="g")
         await mq.jobs.run_now(timers[2].id, group="g")
         await mq.jobs.cancel("mail/0@0", group="g")
@@ -112,7 +129,7 @@ async def test_steering_is_audited() -> None:
 
         assert sorted(one for one in await eventually(entries) if one[0] != "create-topic") == [
             ("cancel-job", "g", "topic=mail, partition=0, offset=0"),
-            ("cancel-timer", "mail", f"partition=0, timer={timers[1].id.split('/')[2]}"),
+            *sorted([("cancel-timer", "mail", f"partition=0, timer={one.id.split('/')[2]}") for one in timers[:2]]),
             ("fire-timer", "mail", f"partition=0, timer={timers[2].id.split('/')[2]}"),
             ("fire-timers", "mail", "partition=0"),
             ("run-job-now", "g", "topic=mail, partition=0, offset=2"),

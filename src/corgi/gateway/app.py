@@ -15,6 +15,7 @@ from litestar.types import ControllerRouterHandler, Scope
 
 from corgi import Corgi
 from corgi._internal import DECODER_LOCK
+from corgi.gateway.api.group_warnings import WARNING_HEADER
 from corgi.gateway.api.routes import api_router
 from corgi.gateway.bodies import GatewayRequest
 from corgi.gateway.console.routes import Console
@@ -96,4 +97,4 @@ async def _maintained(gateway: Gateway) -> AsyncIterator[None]:
 def _cors(gateway: Gateway) -> CORSConfig | None:
     """Other origins must send a token: they may not read responses to requests with the console's cookie."""
     origins = list(gateway.options.allowed_origins)
-    return CORSConfig(allow_origins=origins, expose_headers=["retry-after"]) if origins else None
+    return CORSConfig(allow_origins=origins, expose_headers=["retry-after", WARNING_HEADER]) if origins else None

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from corgi.base.limits import PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
+from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.history.model import History, Violation
 from corgi.history.tally import Tally
 from corgi.history.verdicts import check_and_count
@@ -170,7 +171,7 @@ def run_seed(seed: int, options: Options | None = None, *, trace: bool = False) 
         options = replace(options, focus=list(FOCUSES)[seed % len(FOCUSES)])
     chosen = limits.choose(World(seed).stream("limits"), _focused(seed, options).shrink)
     try:
-        with limits.shrunk(chosen):
+        with limits.shrunk(chosen), group_warnings_to(None):
             run = _Run(seed, options, trace)
             if chosen:
                 run.cluster.count("runs_with_shrunk_limits")

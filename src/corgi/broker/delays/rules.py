@@ -57,7 +57,7 @@ def visible_schedules(check: Check, reply: ListSchedulesReply) -> ListSchedulesR
 
 
 def audit_cancel(request: CancelTimer, name_of: NameOf) -> Entry | None:
-    if request.find or not request.audited:
+    if request.find:
         return None
     return "cancel-timer", name_of(request.topic), detail(partition=request.partition, timer=request.id.hex())
 

@@ -34,6 +34,7 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import write
 from corgi.broker.users.audit import audit_batch, entry_of
+from corgi.broker.users.audit_budget import AuditBudget
 from corgi.broker.users.copy import DirectoryCopy
 from corgi.state.directory import Change, encode_change
 from corgi.state.outcomes import Outcome
@@ -57,6 +58,7 @@ class Changes:
         self._host = host
         self._authority = authority
         self._copy = copy
+        self._budget = AuditBudget()
         self._seeding: Future[None] | None = None
 
     def submit(self, caller: Caller, request: str, edits: Sequence[Edit], timeout_s: float) -> Future[list[Edit]]:
@@ -142,8 +144,10 @@ class Changes:
 
     def audit(self, caller: Caller, entry: Entry) -> None:
         """Record a change that is not one of the directory, if the cluster has users."""
-        if self._authority.directory.version:
-            body = encode_change(Change(), audit_batch(caller, [entry], self._host.wall_ms()))
+        if not self._authority.directory.version:
+            return
+        if (admitted := self._budget.admit(caller.principal.user, entry, self._host.clock.now())) is not None:
+            body = encode_change(Change(), audit_batch(caller, [admitted], self._host.wall_ms()))
             self._host.submit(
                 META_GROUP,
                 CommandKind.USERS,

@@ -18,6 +18,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.client.admin.job_failures import last_failures
 from corgi.client.admin.job_search import EVER, RETRY_OF, TASK_ID, TASK_NAME, check_task, ids_with_header, task_header
+from corgi.client.admin.unknown_groups import GroupCheck
 from corgi.client.arguments import between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
@@ -102,6 +103,7 @@ class Jobs:
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
+        self._groups = GroupCheck(shell)
 
     async def list(
         self,
@@ -180,12 +182,13 @@ class Jobs:
             return max(results, key=lambda result: (result.running, result.started))
         route, partition, place = await self._locate(id)
         if isinstance(place, bytes):
-            await cancel_timer(self._shell, id, audited=True)
+            await cancel_timer(self._shell, id)
             return Cancellation(started=False, running=False)
         token = self._shell.token().encode()
         request = s.CancelJob(route.topic, partition, group_name(group), place, token, self._by())
         home = int(route.groups[partition])
-        reply = await ask_for(self._shell, request, s.CancelJobReply, group=home, timeout_s=STEER_S)
+        async with self._groups.acting_for(route, group):
+            reply = await ask_for(self._shell, request, s.CancelJobReply, group=home, timeout_s=STEER_S)
         return Cancellation(reply.started, reply.running)
 
     async def run_now(self, id: str, *, group: str, topic: str | None = None) -> None:
@@ -208,9 +211,10 @@ class Jobs:
             return
         request = s.ExpediteJobs(route.topic, partition, group_name(group), place, by=self._by())
         home = int(route.groups[partition])
-        await ask_for(
-            self._shell, request, s.ExpediteJobsReply, group=home, timeout_s=STEER_S, ok_if_repeated="job-over"
-        )
+        async with self._groups.acting_for(route, group):
+            await ask_for(
+                self._shell, request, s.ExpediteJobsReply, group=home, timeout_s=STEER_S, ok_if_repeated="job-over"
+            )
 
     async def run_all_now(self, topic: str, *, group: str, state: WaitingState | None = None) -> int:
         """Like `run_now`, for all jobs of a topic that are delayed or wait for a retry.
@@ -237,7 +241,9 @@ class Jobs:
             one_per_paxos_group = {home: partition for partition, home in enumerate(route.groups)}.values()
             count += sum(await asyncio.gather(*[self._fire(route, one, None) for one in one_per_paxos_group]))
         if state != "delayed":
-            count += sum(await asyncio.gather(*[self._expedite(route, one, group) for one in range(route.partitions)]))
+            async with self._groups.acting_for(route, group):
+                counts = await asyncio.gather(*[self._expedite(route, one, group) for one in range(route.partitions)])
+            count += sum(counts)
         return count
 
     async def _steer_task(

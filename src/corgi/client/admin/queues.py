@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager
 from itertools import dropwhile
 from typing import Unpack
 
@@ -16,6 +17,7 @@ from corgi.base.ids import Offset
 from corgi.base.queue_controls import ControlChange
 from corgi.base.settlements import Cause
 from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueLimits, QueueStats, change_of
+from corgi.client.admin.unknown_groups import GroupCheck
 from corgi.client.arguments import OFFSET_MAX, as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
@@ -114,6 +116,7 @@ class Queues:
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
+        self._groups = GroupCheck(shell)
 
     async def list(
         self, topic: str, *, group: str, limit: int | None = None, exact: bool = False, most: int = 20
@@ -234,11 +237,13 @@ class Queues:
             group: The consumer group.
             key: Pause only this queue. By default, pause the whole group.
         """
-        await (await self._of(topic, group)).change(ControlChange(paused=True, key=as_bytes(key, "key")))
+        async with self._acting_on(topic, group) as queues:
+            await queues.change(ControlChange(paused=True, key=as_bytes(key, "key")))
 
     async def resume(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
         """Undo `pause` with the same arguments. Resuming the group does not resume its paused keys."""
-        await (await self._of(topic, group)).change(ControlChange(paused=False, key=as_bytes(key, "key")))
+        async with self._acting_on(topic, group) as queues:
+            await queues.change(ControlChange(paused=False, key=as_bytes(key, "key")))
 
     async def configure(self, topic: str, *, group: str, **limits: Unpack[QueueLimits]) -> QueueControls:
         """Set a consumer group's concurrency and rate limits. They apply to all of its workers together.
@@ -255,10 +260,10 @@ class Queues:
             CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed.
         """
         change = change_of(limits)
-        queues = await self._of(topic, group)
-        if change.limits:
-            await queues.change(change)
-        return await queues.controls()
+        async with self._acting_on(topic, group) as queues:
+            if change.limits:
+                await queues.change(change)
+            return await queues.controls()
 
     async def controls(self, topic: str, *, group: str) -> QueueControls:
         """Return a consumer group's pauses and limits.
@@ -282,7 +287,8 @@ class Queues:
         Returns:
             The number of messages purged, including delayed ones. It may be too low if a leader changed meanwhile.
         """
-        return await (await self._of(topic, group)).purge(delayed=delayed)
+        async with self._acting_on(topic, group) as queues:
+            return await queues.purge(delayed=delayed)
 
     async def purge(self, topic: str, key: str | bytes, *, group: str, until: int | None = None) -> int:
         """Settle the messages of one queue for one consumer group.
@@ -301,6 +307,10 @@ class Queues:
         """
         end = OFFSET_MAX if until is None else between(until, "until", 0, OFFSET_MAX)
         route, partition, name = await self._queue(topic, key)
+        async with self._groups.acting_for(route, group_name(group)):
+            return await self._purge(route, partition, name, group, end)
+
+    async def _purge(self, route: TopicRoute, partition: int, name: bytes, group: str, end: int) -> int:
         by = self._shell.process_name[:NAME_CHARS_MAX]
         count, last, kept = 0, set[int](), set[int]()
         while True:
@@ -332,6 +342,11 @@ class Queues:
         if isinstance(given, str | bytes) or not isinstance(given, Iterable):
             raise CorgiError("invalid-argument", f"offsets must be a list of integers, not {offsets!r:.100}")
         wanted = sorted({Offset(between(offset, "an offset", 0, OFFSET_MAX)) for offset in offsets})
+        async with self._groups.acting_for(route, group_name(group)):
+            await self._reopen(route, partition, wanted, group)
+
+    async def _reopen(self, route: TopicRoute, partition: int, wanted: Sequence[Offset], group: str) -> None:
+        topic = route.name
         refused: list[int] = []
         for at in range(0, len(wanted), FOUND_MAX):
             some, by = tuple(wanted[at : at + FOUND_MAX]), self._shell.process_name[:NAME_CHARS_MAX]
@@ -416,6 +431,13 @@ class Queues:
 
     async def _of(self, topic: str, group: str) -> GroupQueues:
         return GroupQueues(self._shell, group_name(group), await self._route(topic))
+
+    @asynccontextmanager
+    async def _acting_on(self, topic: str, group: str) -> AsyncIterator[GroupQueues]:
+        group = group_name(group)
+        route = await self._route(topic)
+        async with self._groups.acting_for(route, group):
+            yield GroupQueues(self._shell, group, route)
 
     async def _queue(self, topic: str, key: str | bytes) -> tuple[TopicRoute, int, bytes]:
         name = as_bytes(key, "key")

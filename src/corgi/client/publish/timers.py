@@ -265,13 +265,13 @@ class Timers:
             return reply.due_ms
 
 
-async def cancel_timer(shell: Shell, id_: str, *, audited: bool = False) -> None:
-    """Cancel a timer by its id. ``audited`` has the node record that in the audit log."""
+async def cancel_timer(shell: Shell, id_: str) -> None:
+    """Cancel a timer by its id."""
     topic, partition, name = timer_parts(id_)
     route = await route_of(shell, topic)
     if partition >= route.partitions:
         raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
-    message = CancelTimer(name, route.topic, partition, audited=audited)
+    message = CancelTimer(name, route.topic, partition, audited=True)
     group = int(route.groups[partition])
     if is_named(name):
         find = msgspec.structs.replace(message, find=True)

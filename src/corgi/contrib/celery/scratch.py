@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from corgi import Corgi, CorgiError, Message
+from corgi._internal import group_warnings_to
 from corgi.contrib import jobs
 
 logger = logging.getLogger("corgi.celery")
@@ -50,7 +51,8 @@ class Scratch:
     async def discard(self, mq: Corgi, key: str, until: int | None = None) -> None:
         """Free the space of a key's records, up to an offset. If that fails, retention frees it later."""
         try:
-            await mq.queues.purge(self.topic, key, group=jobs.GROUP, until=until)
+            with group_warnings_to(None):
+                await mq.queues.purge(self.topic, key, group=jobs.GROUP, until=until)
         except CorgiError as error:
             logger.warning("the records of %s stay in the topic %s until they expire: %s", key, self.topic, error)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from litestar import Router
 
 from corgi.gateway.api import consuming, delays, failures, jobs, nodes, publishing, queues, reading, topics, users
+from corgi.gateway.api.group_warnings import with_group_warnings
 
 SUBJECTS = {
     "Publishing": publishing.HANDLERS,
@@ -21,5 +22,8 @@ SUBJECTS = {
 
 
 def api_router() -> Router:
-    subjects = [Router("/", route_handlers=list(handlers), tags=[tag]) for tag, handlers in SUBJECTS.items()]
+    subjects = []
+    for tag, handlers in SUBJECTS.items():
+        middleware = [with_group_warnings] if tag in ("Queues", "Jobs") else []
+        subjects.append(Router("/", route_handlers=list(handlers), tags=[tag], middleware=middleware))
     return Router("/v1", route_handlers=subjects)

@@ -16,6 +16,7 @@ from litestar import Request, Response, Router, route
 from litestar.handlers import HTTPRouteHandler
 from litestar.response import Stream
 
+from corgi._internal import group_warnings_to
 from corgi.base.errors import CorgiError
 from corgi.gateway.callers import SESSION_COOKIE, Credentials, cookies_of, credentials_of
 from corgi.gateway.console import findings, sessions
@@ -127,7 +128,12 @@ class Console:
                 form = Fields(await request.body()) if request.method == "POST" else None
                 if form is not None:
                     sessions.check_csrf(form, frame["csrf"])
-                return self._respond(await show(request, form, frame), frame, frame.get("status", 200))
+                warnings: list[str] = []
+                with group_warnings_to(warnings.append):
+                    result = await show(request, form, frame)
+                if warnings and isinstance(result, Redirect):
+                    result = result._replace(notice=f"{result.notice} Warning: {warnings[0]}")
+                return self._respond(result, frame, frame.get("status", 200))
             except Exception as exception:  # noqa: BLE001 - `error_of` logs unexpected ones
                 error = error_of(exception)
             if error.code == "authentication-failed":

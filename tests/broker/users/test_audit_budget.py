@@ -1,0 +1,14 @@
+"""Frequent actions of applications must not displace the other entries of the audit log."""
+
+from corgi.broker.users.audit_budget import ENTRIES_MAX, PERIOD_S, AuditBudget
+
+CANCELLATION = ("cancel-timer", "mail", "partition=0")
+
+
+def test_cancellations_beyond_the_budget_leave_one_entry() -> None:
+    budget = AuditBudget()
+    entries = [budget.admit("shop", CANCELLATION, 0) for _ in range(ENTRIES_MAX + 3)]
+    assert [entry and entry[0] for entry in entries[ENTRIES_MAX - 1 :]] == ["cancel-timer", "cancel-timers", None, None]
+    assert budget.admit("shop", ("cancel-job", "g", ""), 0) is not None
+    assert budget.admit("operator", CANCELLATION, 0) == CANCELLATION
+    assert budget.admit("shop", CANCELLATION, PERIOD_S) == CANCELLATION
