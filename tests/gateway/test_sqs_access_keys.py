@@ -400,6 +400,23 @@ def test_the_command_issues_access_keys(site: Site, tmp_path: Path, monkeypatch,
     assert document["id"] in [token.id for token in site.run(site.mq.tokens.list("by-command"))]
 
 
+def test_an_access_key_is_found_and_revoked_by_its_id(site: Site, http: httpx.Client, monkeypatch, capsys) -> None:
+    site.run(site.mq.users.add("leaky", monitor=True))
+    tokens = f"{site.url}/v1/tokens"
+    first, second = [http.post(tokens, json={"user": "leaky", "sqs": True}, auth=ADMIN).json() for _ in range(2)]
+    listed = http.get(tokens, params={"access_key_id": first["access_key_id"]}, auth=ADMIN).json()["items"]
+    assert [token["id"] for token in listed] == [first["id"]]
+    assert http.delete(f"{tokens}/{first['access_key_id']}").status_code == 401
+    assert http.delete(f"{tokens}/{first['access_key_id']}", auth=ADMIN).status_code == 204
+    assert http.delete(f"{tokens}/CORGI{'0' * 104}", auth=ADMIN).json()["code"] == "unknown-token"
+    monkeypatch.setenv("CORGI_TOKEN", site.access_key.token)
+    options = ["--cluster", site.servers, "--gateway-keys", str(site.key_file), "--output", "json"]
+    assert main(["token", "list", "--access-key-id", second["access_key_id"], *options]) == 0
+    assert [token["id"] for token in json.loads(capsys.readouterr().out)] == [second["id"]]
+    assert main(["token", "revoke", second["access_key_id"], *options]) == 0
+    assert site.run(site.mq.tokens.list("leaky")) == []
+
+
 def test_the_http_api_issues_access_keys(site: Site, http: httpx.Client) -> None:
     site.run(site.mq.users.add("by-route", monitor=True))
     request = {"user": "by-route", "sqs": True}

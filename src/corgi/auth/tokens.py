@@ -6,6 +6,7 @@ import base64
 from hashlib import sha256
 
 PREFIX = "corgi_"  # lets secret scanners recognise a token
+ACCESS_KEY_PREFIX = "CORGI"  # of the ID of an SQS access key
 RECOVERY_PREFIX = "corgi-recovery_"
 RECOVERY_FILE = "recovery"  # in the data folder; holds the digest of the recovery token in hex
 SECRET_BYTES = 32

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated
 
 from cyclopts import App, Parameter
 
+from corgi.auth.tokens import ACCESS_KEY_PREFIX
 from corgi.base.errors import CorgiError
 from corgi.cli.cluster_gateway_keys import FILE, FileOption
 from corgi.cli.connection import ClusterOption
@@ -94,7 +96,15 @@ def create(
 
 
 @app.command(name="list", alias="ls", help_epilogue="")
-def list_(owner: str | None = None, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def list_(
+    owner: str | None = None,
+    /,
+    *,
+    access_key_id: str | None = None,
+    key_file: FileOption = FILE,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
     """List the unexpired tokens.
 
     Example: corgi token list billing
@@ -105,20 +115,25 @@ def list_(owner: str | None = None, /, *, cluster: ClusterOption = None, output:
     ----------
     owner
         List only this user's tokens.
+    access_key_id
+        List only the token of this SQS access key. It needs the gateway keys.
     """
-    tokens = call(cluster, lambda mq: mq.tokens.list(owner))
+    wanted = None if access_key_id is None else _token_of(access_key_id, key_file)
+    tokens = [token for token in call(cluster, lambda mq: mq.tokens.list(owner)) if wanted in (None, token.id)]
     if output == "json":
         print_records(tokens)
     elif tokens:
         rows = [(one.id, one.user, local_time(one.expires_ms), one.topic or "", one.description) for one in tokens]
         print_table(("id", "user", "expires", "one queue of", "description"), rows)
     else:
-        say("there are no tokens")
+        say("there are no tokens" if wanted is None else f"its token {wanted} has ended, or you may not see it")
     return Exit.OK
 
 
 @app.command(help_epilogue="")
-def revoke(token_id: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def revoke(
+    token_id: str, /, *, key_file: FileOption = FILE, cluster: ClusterOption = None, output: OutputOption = "table"
+) -> int:
     """Revoke a token, and close its connections.
 
     Example: corgi token revoke 1c9f30ab62d84e75
@@ -128,11 +143,19 @@ def revoke(token_id: str, /, *, cluster: ClusterOption = None, output: OutputOpt
     Parameters
     ----------
     token_id
-        The id, as shown by corgi token list.
+        The id, as shown by corgi token list, or an SQS access key ID, which needs the gateway keys.
     """
+    if token_id.startswith(ACCESS_KEY_PREFIX):
+        token_id = _token_of(token_id, key_file)
     call(cluster, lambda mq: mq.tokens.revoke(token_id))
     if output == "json":
         print_json({"revoked": token_id})
     else:
         say(f"revoked the token {token_id}")
     return Exit.OK
+
+
+def _token_of(access_key_id: str, key_file: Path) -> str:
+    from corgi.gateway.sqs.keys import KeyFile
+
+    return KeyFile(key_file).token_id(access_key_id)

@@ -9,6 +9,7 @@ from litestar import delete, get, patch, post, put
 from litestar.params import JSONBody, PathParameter, QueryParameter
 
 from corgi import AuditEntry, Denial, TokenInfo, UserInfo
+from corgi.auth.tokens import ACCESS_KEY_PREFIX
 from corgi.base.errors import CorgiError
 from corgi.gateway.api.common import (
     After,
@@ -22,6 +23,7 @@ from corgi.gateway.api.common import (
     page_of,
     seconds_of,
 )
+from corgi.gateway.context import Gateway
 from corgi.gateway.messages import text_or_base64
 
 UserPath = Annotated[str, PathParameter(description="The user's name.", max_length=249)]
@@ -221,12 +223,20 @@ async def list_denials(mq: Client, limit: Limit = 100) -> list[Denial]:
 @get("/tokens")
 async def list_tokens(
     mq: Client,
+    gateway: Shared,
     user: Annotated[str | None, QueryParameter(description="Only this user's tokens.", max_length=249)] = None,
+    access_key_id: Annotated[
+        str | None, QueryParameter(description="Only the token of this SQS access key.", max_length=249)
+    ] = None,
     after: After = None,
     limit: Limit = 100,
 ) -> Page[IssuedToken]:
     """List tokens"""
-    return page_of(map(_issued, await mq.tokens.list(user)), lambda token: token.id, after, limit)
+    tokens = await mq.tokens.list(user)
+    if access_key_id is not None:
+        wanted = _token_of(gateway, access_key_id)
+        tokens = [token for token in tokens if token.id == wanted]
+    return page_of(map(_issued, tokens), lambda token: token.id, after, limit)
 
 
 @post("/tokens", response_headers={"cache-control": "no-store"})
@@ -251,10 +261,19 @@ async def create_token(mq: Client, gateway: Shared, data: JSONBody[NewToken]) ->
 
 @delete("/tokens/{token:str}")
 async def revoke_token(
-    mq: Client, token: Annotated[str, PathParameter(description="The token's ID.", max_length=249)]
+    mq: Client,
+    gateway: Shared,
+    token: Annotated[str, PathParameter(description="The token's ID, or an SQS access key ID.", max_length=249)],
 ) -> None:
     """Revoke a token, and end its streams"""
-    await mq.tokens.revoke(token)
+    await mq.tokens.revoke(_token_of(gateway, token) if token.startswith(ACCESS_KEY_PREFIX) else token)
+
+
+def _token_of(gateway: Gateway, access_key_id: str) -> str:
+    if gateway.keys is None:
+        hint = "start the gateway with --gateway-keys FILE"
+        raise CorgiError("invalid-argument", "this gateway has no keys with which to find an access key", hint=hint)
+    return gateway.keys.token_id(access_key_id)
 
 
 def _roles(roles: Roles) -> dict[str, Any]:

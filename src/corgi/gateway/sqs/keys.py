@@ -23,12 +23,13 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from corgi.auth import tokens
+from corgi.base.directory import TOKEN_ID_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.server.machine_files import write_files
 from corgi.tls.contexts import Reloading
 
-ID_PREFIX = "CORGI"
+ID_PREFIX = tokens.ACCESS_KEY_PREFIX
 KEY_BYTES = 32
 KEYS_MAX = 100
 FILE_BYTES_MAX = 64 * KIB
@@ -94,6 +95,14 @@ class KeyFile:
             if found := key.open(access_key_id):
                 return found
         return None
+
+    def token_id(self, access_key_id: str) -> str:
+        """Return the ID of an access key's token. Raises CorgiError "unknown-token"."""
+        access_key = self.open(access_key_id)
+        if access_key is None:
+            hint = "use the key file of the gateways that accept it; without its gateway key, an access key is invalid"
+            raise CorgiError("unknown-token", "none of the gateway keys has issued this access key ID", hint=hint)
+        return tokens.digest_of(access_key.token.encode())[:TOKEN_ID_BYTES].hex()
 
     def _current(self) -> list[GatewayKey]:
         if (now := time.monotonic()) >= self._reload_at:
