@@ -109,6 +109,23 @@ async def test_an_unknown_group_is_warned_about() -> None:
         assert "is unknown" in page.text
 
 
+async def test_a_viewer_lists_jobs_and_cannot_change_them() -> None:
+    async with (
+        Broker(groups=1, admin_password="admin-secret") as broker,
+        corgi.connect(broker.servers, user="admin", password="admin-secret") as mq,
+        busy_queue(mq),
+    ):
+        user = await mq.users.add("support", consume="mail", publish="mail", view_jobs="g")
+        assert "view-jobs g" in user.roles
+        async with corgi.connect(broker.servers, token=(await mq.tokens.create("support")).secret) as viewer:
+            [job] = (await viewer.jobs.list("mail", group="g", state="retrying")).items
+            assert "in handle" in job.traceback
+            for action, subject in ((viewer.jobs.cancel, job.id), (viewer.jobs.run_all_now, "mail")):
+                with pytest.raises(corgi.CorgiError, match="read on the consumer group"):
+                    await action(subject, group="g")
+        assert (await mq.queues.stats("mail", group="g")).delayed == 1
+
+
 async def test_steering_is_audited() -> None:
     async with (
         Broker(groups=1, admin_password="admin-secret") as broker,

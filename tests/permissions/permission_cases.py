@@ -457,18 +457,30 @@ cases(
         "receiver": lambda mq, _: receive(mq.receiver("jobs", **G)),
         "run": lambda mq, _: run(mq.run, "jobs", **G),
         "leases.receive": lambda mq, v: mq.leases.receive("jobs", key=v["key"], lease="1h", **G),
-        "queues.describe": lambda mq, v: mq.queues.describe("jobs", v["key"], **G),
-        "queues.peek": lambda mq, v: mq.queues.peek("jobs", v["key"], **G),
         "queues.purge": lambda mq, v: mq.queues.purge("jobs", v["key"], **G),
         "queues.purge_all": lambda mq, _: mq.queues.purge_all("jobs", delayed=False, **G),
         "topic.queue": lambda mq, v: acknowledge(mq.topic("jobs").queue(v["key"], **G)),
         "topic.receiver": lambda mq, _: receive(mq.topic("jobs").receiver(**G)),
     },
-    *[f"corgi queue {verb} jobs $key --group g" for verb in ("show", "peek", "purge")],
-    *[f"GET {JOBS}/{path}?group=g&key=$key" for path in ("queue", "queue/messages", "queue/stream")],
+    *("corgi queue purge jobs $key --group g", f"GET {JOBS}/queue/stream?group=g&key=$key"),
     *[f"POST {JOBS}/{path}?group=g&key=$key" for path in ("receive", "queue/purge")],
-    *(f"SOCKET {JOBS}/socket?group=g&key=$key", f"GET /queue?{DEAD}&key=$key"),
-    f"POST /queues/control?{DEAD}&action=purge",
+    *(f"SOCKET {JOBS}/socket?group=g&key=$key", f"POST /queues/control?{DEAD}&action=purge"),
+    given=a_job,
+)
+cases(
+    "read jobs, describe g",
+    {
+        "queues.describe": lambda mq, v: mq.queues.describe("jobs", v["key"], **G),
+        "queues.peek": lambda mq, v: mq.queues.peek("jobs", v["key"], **G),
+        "queues.list": lambda mq, _: mq.queues.list("jobs", **G),
+        "queues.page": lambda mq, _: mq.queues.page("jobs", **G),
+        "jobs.list": lambda mq, _: mq.jobs.list("jobs", state="ready", **G),
+    },
+    *[f"corgi queue {verb} jobs $key --group g" for verb in ("show", "peek")],
+    *[f"GET {JOBS}/{path}?group=g&key=$key" for path in ("queue", "queue/messages")],
+    *("corgi queue list jobs --group g", f"GET {JOBS}/queues?group=g", f"GET {JOBS}/queues/longest?group=g"),
+    *("corgi job list jobs --group g", f"GET {JOBS}/jobs?group=g&state=ready"),
+    *(f"GET /queue?{DEAD}&key=$key", f"GET /queues/jobs?{DEAD}"),
     given=a_job,
 )
 cases(
@@ -480,16 +492,13 @@ cases(
 cases(
     "read jobs, read g",
     {
-        "queues.list": lambda mq, _: mq.queues.list("jobs", **G),
-        "queues.page": lambda mq, _: mq.queues.page("jobs", **G),
         "queues.pause": lambda mq, _: mq.queues.pause("jobs", key="paused", **G),
         "queues.resume": lambda mq, _: mq.queues.resume("jobs", key="paused", **G),
         "queues.configure": lambda mq, _: mq.queues.configure("jobs", key_concurrency=1, **G),
     },
-    *("corgi queue list jobs --group g", "corgi queue configure jobs --group g --key-concurrency 1"),
+    "corgi queue configure jobs --group g --key-concurrency 1",
     *[f"corgi queue {verb} jobs paused --group g" for verb in ("pause", "resume")],
     *[f"POST {JOBS}/queues/{verb}?group=g&key=paused" for verb in ("pause", "resume")],
-    *(f"GET {JOBS}/queues?group=g", f"GET {JOBS}/queues/longest?group=g"),
     f'PATCH {JOBS}/queues/controls?group=g {{"key_concurrency":1}}',
 )
 for needs, given in (("read jobs, read g", a_job_id), ("write jobs", a_delayed_job)):
@@ -506,11 +515,7 @@ for needs, given in (("read jobs, read g", a_job_id), ("write jobs", a_delayed_j
     )
 cases(
     "read jobs, read g",
-    {
-        "jobs.list": lambda mq, _: mq.jobs.list("jobs", state="ready", **G),
-        "jobs.run_all_now": lambda mq, _: mq.jobs.run_all_now("jobs", state="retrying", **G),
-    },
-    *("corgi job list jobs --group g", f"GET {JOBS}/jobs?group=g&state=ready", f"GET /queues/jobs?{DEAD}"),
+    {"jobs.run_all_now": lambda mq, _: mq.jobs.run_all_now("jobs", state="retrying", **G)},
     f"POST {JOBS}/jobs/run-now?group=g&state=retrying",
 )
 cases(

@@ -29,6 +29,7 @@ def expand(
     publish: Iterable[str] = (),
     consume: Iterable[str] = (),
     groups: Iterable[str] = (),
+    view_jobs: Iterable[str] = (),
     transactional_ids: Iterable[str] = (),
 ) -> list[Rule]:
     """Return the rules of these roles. Raises CorgiError "invalid-argument" for a malformed pattern."""
@@ -37,6 +38,7 @@ def expand(
         (publish, Kind.TOPIC, _PUBLISH),
         (consume, Kind.TOPIC, (Operation.READ,)),
         (groups, Kind.GROUP, (Operation.READ,)),
+        (view_jobs, Kind.GROUP, (Operation.DESCRIBE,)),
         (transactional_ids, Kind.TRANSACTIONAL_ID, (Operation.WRITE,)),
     ):
         rules += [Rule(user, True, operation, kind, *_parse(one)) for one in patterns for operation in operations]
@@ -76,6 +78,7 @@ def _candidates(user: str, rules: Collection[Rule]) -> Iterator[tuple[str, list[
         ("publish", Kind.TOPIC, _PUBLISH),
         ("consume", Kind.TOPIC, (Operation.READ,)),
         ("group", Kind.GROUP, (Operation.READ,)),
+        ("view-jobs", Kind.GROUP, (Operation.DESCRIBE,)),
         ("transactional-id", Kind.TRANSACTIONAL_ID, (Operation.WRITE,)),
     ):
         for rule in rules:

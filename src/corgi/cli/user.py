@@ -63,6 +63,8 @@ class RoleOptions:
         Topics to consume, in the consumer groups NAME and NAME.*. Repeatable.
     group
         Further consumer groups. Repeatable.
+    view_jobs
+        Consumer groups whose jobs it may view but not change. Needs --consume. Repeatable.
     transactional_id
         Transactional names beside NAME and NAME.*. Repeatable.
     monitor
@@ -74,6 +76,7 @@ class RoleOptions:
     publish: Patterns = field(default_factory=list)
     consume: Patterns = field(default_factory=list)
     group: Patterns = field(default_factory=list)
+    view_jobs: Patterns = field(default_factory=list)
     transactional_id: Patterns = field(default_factory=list)
     monitor: Flag = False
     admin: Flag = False
@@ -83,6 +86,7 @@ class RoleOptions:
             "publish": self.publish,
             "consume": self.consume,
             "groups": self.group,
+            "view_jobs": self.view_jobs,
             "transactional_ids": self.transactional_id,
             "monitor": self.monitor,
             "admin": self.admin,

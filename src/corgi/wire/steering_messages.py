@@ -117,7 +117,8 @@ class ExpediteJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
 class FireTimers(WireRequest, frozen=True, array_like=True, gc=False):
     """Publishes the timer ``id`` now or, without one, the topic's timers in the partition's Paxos group.
 
-    ``before`` is as in PurgeQueues: a request with -1 only returns the value for the next ones.
+    ``before`` is as in PurgeQueues: a request with -1 only returns the value for the next ones. ``group``: refuse
+    a caller who may not also end this consumer group's backoffs, so that a call for both is not half done.
     """
 
     TYPE: ClassVar[int] = 75
@@ -125,11 +126,13 @@ class FireTimers(WireRequest, frozen=True, array_like=True, gc=False):
     partition: int
     id: bytes | None = None
     before: Offset = Offset(-1)
+    group: str = ""
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of a timer's id", len(self.id or b""), 0, TOKEN_BYTES_MAX)
         check_range("before", self.before, -1, I64)
+        check_range("the length of a consumer group's name", len(self.group), 0, NAME_CHARS_MAX)
 
 
 class FireTimersReply(WireMessage, frozen=True, array_like=True, gc=False):

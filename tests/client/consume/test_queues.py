@@ -528,6 +528,15 @@ def test_the_commands_control_jobs(servers: str, name: str, tmp_path: Path, caps
     configured = queue("configure", name, "--rate", "5/m", "--concurrency", "3", "--key-rate", "none")
     assert configured == limits | {"paused": False, "paused_keys": ["tenant"]}
     queue("resume", name, "tenant")
-    assert queue("stats", name) == {"ready": 2, "running": 0, "retrying": 0, "delayed": 0, "dead": 0, "paused": False}
+    assert queue("stats", name) == {
+        "ready": 2,
+        "running": 0,
+        "retrying": 0,
+        "delayed": 0,
+        "dead": 0,
+        "paused": False,
+        "failing": 0,
+        "postponed": 0,
+    }
     assert main(["queue", "purge", name, "--group", "app", "--cluster", servers]) != 0
     assert queue("purge", name, "--all") == {"purged": 2}

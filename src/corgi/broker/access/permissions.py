@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from corgi.auth.access import Operation
+from corgi.auth.access import Kind, Operation
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import Permission
 
@@ -41,6 +41,13 @@ def consumes(check: Check, message: Any, _payload: memoryview) -> None:
     """Require Read on the fields ``group`` and ``topic``."""
     check.topic_id(Operation.READ, message.topic)
     check.group(Operation.READ, message.group)
+
+
+def views_jobs(check: Check, message: Any, _payload: memoryview) -> None:
+    """Require Read on the field ``topic``, and Describe on ``group``. Read on it outweighs a denied Describe."""
+    check.topic_id(Operation.READ, message.topic)
+    if not check.caller.has(Operation.READ, Kind.GROUP, message.group):
+        check.group(Operation.DESCRIBE, message.group)
 
 
 def admin_only(check: Check, message: object, _payload: memoryview) -> None:

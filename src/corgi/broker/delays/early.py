@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Awaitable
 from functools import partial
 
-from corgi.auth.access import Operation
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
@@ -21,7 +20,6 @@ from corgi.base.origin_headers import is_named
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch, read_batch
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
 from corgi.broker.delays.batches import Batches
 from corgi.broker.delays.release import COMMAND_BYTES, SUBMIT_TIMEOUT_S, TIMERS_PER_COMMAND, WHOLE
@@ -51,7 +49,7 @@ class EarlyRelease(Service):
         self._router = router
         self._delivering = delivering
 
-    @handles(FireTimers, permission=on_topic(Operation.WRITE), audit=rules.audit_fire)
+    @handles(FireTimers, permission=rules.may_fire, audit=rules.audit_fire)
     def fire(self, client: ClientSession, message: FireTimers) -> Awaitable[FireTimersReply]:
         """Raises CorgiError if the request is refused before anything is proposed."""
         place = self._router.to_write(message.topic, message.partition)

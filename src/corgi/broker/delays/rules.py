@@ -9,6 +9,7 @@ from corgi.base.ids import TopicId
 from corgi.broker.access.check import Check, Narrowed
 from corgi.broker.access.entries import Entry, NameOf, detail
 from corgi.broker.access.letters import marked
+from corgi.broker.access.permissions import consumes
 from corgi.wire.dedup_messages import FreeDedupId, PublishOnce
 from corgi.wire.delay_messages import CancelTimer, ListTimers
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules, ListSchedulesReply
@@ -41,6 +42,12 @@ def may_publish_once(check: Check, message: PublishOnce, payload: memoryview) ->
         batch = marked(payload, check.topics.by_id[message.topic])
         return Narrowed(replace(message, length=len(batch)), memoryview(batch))
     return None
+
+
+def may_fire(check: Check, message: FireTimers, payload: memoryview) -> None:
+    check.topic_id(Operation.WRITE, message.topic)
+    if message.group:
+        consumes(check, message, payload)
 
 
 def visible_schedules(check: Check, reply: ListSchedulesReply) -> ListSchedulesReply:

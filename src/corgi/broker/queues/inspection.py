@@ -10,7 +10,7 @@ from corgi.base.errors import OK, CorgiError
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import consumes
+from corgi.broker.access.permissions import views_jobs
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.listing import Lister, Listing
@@ -32,7 +32,7 @@ class Inspection(Service):
         self._led = led
         self._indexes = indexes
 
-    @handles(FindQueues, permission=consumes)
+    @handles(FindQueues, permission=views_jobs)
     async def find(self, client: ClientSession, message: FindQueues) -> FindQueuesReply:
         """Reply once the key index covers everything that was published before the request."""
         began = self._host.clock.now()

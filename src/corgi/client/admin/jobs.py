@@ -230,16 +230,10 @@ class Jobs:
         if state is not None:
             _check_state(state, get_args(WaitingState))
         route, group, count = await self._route(topic), group_name(group), 0
-        if state is None:  # a user who may not end the backoffs must be refused before any timer fires
-            await ask_for(
-                self._shell,
-                s.ListJobs(route.topic, 0, group, "ready", limit=1),
-                s.ListJobsReply,
-                group=int(route.groups[0]),
-            )
         if state != "retrying":
-            one_per_paxos_group = {home: partition for partition, home in enumerate(route.groups)}.values()
-            count += sum(await asyncio.gather(*[self._fire(route, one, None) for one in one_per_paxos_group]))
+            partitions = {home: partition for partition, home in enumerate(route.groups)}.values()
+            also_for = group if state is None else ""
+            count += sum(await asyncio.gather(*[self._fire(route, one, None, also_for) for one in partitions]))
         if state != "delayed":
             async with self._groups.acting_for(route, group):
                 counts = await asyncio.gather(*[self._expedite(route, one, group) for one in range(route.partitions)])
@@ -290,10 +284,10 @@ class Jobs:
             count, first = count + reply.count, reply.resume
         return count
 
-    async def _fire(self, route: TopicRoute, partition: int, timer: bytes | None) -> int:
+    async def _fire(self, route: TopicRoute, partition: int, timer: bytes | None, group: str = "") -> int:
         count, before, more, home = 0, Offset(-1), True, int(route.groups[partition])
         while more:
-            request = s.FireTimers(route.topic, partition, timer, before)
+            request = s.FireTimers(route.topic, partition, timer, before, group)
             reply = await ask_for(self._shell, request, s.FireTimersReply, group=home, timeout_s=STEER_S)
             count, before, more = count + reply.count, reply.before, reply.more
         return count

@@ -43,6 +43,7 @@ class Roles(TypedDict, total=False):
         consume: Topics to read, with their retry and dead-letter topics. Granting it also grants the consumer groups
             NAME and NAME.*. Both namespaces exclude those of other users, such as NAME.eu.
         groups: Further consumer groups.
+        view_jobs: Consumer groups whose jobs it may view but not change, in the topics that it may read.
         transactional_ids: Further transactional names, and producer names of prepared messages.
     """
 
@@ -51,6 +52,7 @@ class Roles(TypedDict, total=False):
     publish: str | Iterable[str]
     consume: str | Iterable[str]
     groups: str | Iterable[str]
+    view_jobs: str | Iterable[str]
     transactional_ids: str | Iterable[str]
 
 
@@ -437,7 +439,8 @@ def _rules(user: str, given: Roles, *, own: bool) -> list[Rule]:
     """Expand roles. With ``own``, add the consumer groups and transactional names that are named after the user."""
     for unknown in given.keys() - Roles.__annotations__.keys():
         raise CorgiError("invalid-argument", f"{unknown!r} is not a role: use {', '.join(Roles.__annotations__)}")
-    lists = {key: _patterns(given.get(key, ()), key) for key in ("publish", "consume", "groups", "transactional_ids")}
+    with_patterns = ("publish", "consume", "groups", "view_jobs", "transactional_ids")
+    lists = {key: _patterns(given.get(key, ()), key) for key in with_patterns}
     rules = roles.expand(user, monitor=bool(given.get("monitor")), **lists)
     if own and lists["consume"]:
         rules += roles.own_names(user, Kind.GROUP)

@@ -39,6 +39,7 @@ class Roles(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
         publish: Patterns of the topics that it may publish to.
         consume: Patterns of the topics that it may consume.
         groups: Patterns of the consumer groups that it may use.
+        view_jobs: Patterns of the consumer groups whose jobs it may view but not change.
     """
 
     admin: bool = False
@@ -46,6 +47,7 @@ class Roles(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     publish: list[Name] = []
     consume: list[Name] = []
     groups: list[Name] = []
+    view_jobs: list[Name] = []
 
 
 class NewUser(Roles, kw_only=True):

@@ -17,7 +17,7 @@ from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import consumes
+from corgi.broker.access.permissions import views_jobs
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.sessions import index_of
@@ -38,7 +38,7 @@ class JobLists(Service):
         self._host = host
         self._led = led
 
-    @handles(ListJobs, permission=consumes)
+    @handles(ListJobs, permission=views_jobs)
     async def list_jobs(self, client: ClientSession, message: ListJobs) -> ListJobsReply:
         async with self._led.leading(message.topic, message.partition) as part:
             index_of(part)
