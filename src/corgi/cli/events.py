@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.base.topic_settings import ParsedSettings
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json
@@ -68,6 +67,8 @@ def events(
 
     async def work() -> None:
         nonlocal shown
+        from corgi.base.topic_settings import ParsedSettings
+
         async with connected(cluster) as mq:
             if topic is not None and not ParsedSettings.of((await mq.topics.describe(topic)).config).queues:
                 say(f"{topic} has no queues: except in share groups, its only events are failed and dead")
