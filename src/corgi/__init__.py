@@ -57,6 +57,7 @@ _NAMES = {
     "corgi.client.publish.timers": ("Timer", "TimerList"),
     "corgi.client.trace.model": ("MessageTrace", "TraceEvent", "TracePlace"),
     "corgi.client.transport.endpoint": ("TLS", "Endpoint"),
+    "corgi.client.transport.token_sources": ("ClientCredentials", "TokenFile"),
     "corgi.client.typed": ("Topic",),
     "corgi._installation" if _CLIENT_ONLY else "corgi.testing.embedded": ("embedded",),
 }

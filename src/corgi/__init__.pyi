@@ -44,6 +44,7 @@ from corgi.client.publish.receipts import Outcomes, PendingReceipt
 from corgi.client.publish.timers import Timer, TimerList
 from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.client.transport.endpoint import TLS, Endpoint
+from corgi.client.transport.token_sources import ClientCredentials, TokenFile
 from corgi.client.typed import Topic
 from corgi.testing.embedded import embedded
 
@@ -57,6 +58,7 @@ __all__ = [
     "Backlog",
     "Cancellation",
     "Check",
+    "ClientCredentials",
     "ClusterNode",
     "Codec",
     "Corgi",
@@ -117,6 +119,7 @@ __all__ = [
     "Timer",
     "TimerList",
     "Token",
+    "TokenFile",
     "TokenInfo",
     "Topic",
     "TopicDescription",

@@ -47,6 +47,8 @@ SAMPLES: dict[object, object] = {
     Exception: KeyError("cause"),
     Address: Address("host", 1),
     _internal.Reason: _internal.Reason.of("text", "traceback"),
+    Callable: corgi.TokenFile("token"),
+    corgi.ClientCredentials: corgi.ClientCredentials("https://login.example.com", "id", "secret", "scope", "audience"),
     corgi.Codec: corgi.Codec("text", str.encode, bytes.decode),
     corgi.CorgiError: corgi.CorgiError("timeout", "too slow", hint="wait"),
 }

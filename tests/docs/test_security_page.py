@@ -8,7 +8,8 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def test_each_claim_names_a_test_that_exists() -> None:
     page = (ROOT / "docs/reference/security.md").read_text(encoding="utf-8")
-    claims = [line for line in page.split("## What is not protected")[0].splitlines() if line.startswith("| ")][1:]
+    lines = page.split("## What is not protected")[0].splitlines()
+    claims = [line for line in lines if line.startswith("| ") and not line.endswith("| Test |")]
     sources = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
     assert claims
     for claim in claims:

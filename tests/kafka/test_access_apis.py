@@ -430,7 +430,7 @@ def test_lists_show_only_describable_resources(world: KafkaNode) -> None:
     for name in (MINE, THEIRS):
         put(come(world, "admin"), init_producer_id, init_producer_id.Request(None, 1))
         transactions = world.context.node.services.transactions.transactions
-        transactions.init_producer(name, "", 1000, lambda *_: None, life_ms=1000)
+        world.node.driver.spawn(transactions.init_producer(name, "", 1000, life_ms=1000))
     world.node.turns()
     told = put(alice, list_transactions, list_transactions.Request((), ()))
     assert [one.name for one in told.states] == [MINE]

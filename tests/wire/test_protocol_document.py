@@ -46,7 +46,7 @@ _PARTS = (
     t.Checkpoint, t.TransactionInfo, q.QueueInfo, d.TimerInfo, n.ClusterNode, n.GroupPlace, n.KnownNode,
     r.TraceInfo, r.RecordInfo, r.EventInfo,
     n.ReplicaMove, MirrorEntry, CopiedCursor, MirrorInfo, MirrorReport, MirrorOverview, Finding,
-    JobInfo, BadObject, u.UserSummary, u.DenialInfo,
+    JobInfo, BadObject, u.UserSummary, u.DenialInfo, u.ClaimSummary,
 )  # fmt: skip
 NESTED: dict[str, Any] = {part.__name__: part for part in _PARTS}
 MESSAGES: dict[str, type[m.WireMessage]] = {

@@ -198,6 +198,17 @@ class Access:
             found |= _READS if (kind, name) not in self._namespaces and self._reads(user, kind, tracked) else 0
         return found & ~(found >> _DENIED) & EVERYTHING
 
+    def joint_operations(self, users: Sequence[str], kind: Kind, name: str) -> int:
+        """Like ``operations``, for somebody who has the rules of several users. A denial for any of them counts."""
+        if not self.superusers.isdisjoint(users):
+            return EVERYTHING
+        allowed = 0
+        denied = 0
+        for user in users:
+            allowed |= self.operations(user, kind, name)
+            denied |= self._bits(user, kind, name) >> _DENIED
+        return allowed & ~denied
+
     def holder(self, kind: Kind, name: str) -> str:
         """Return the present or removed user with the innermost namespace that contains the name, or ""."""
         user = name[: NAME_BYTES_MAX + 1]

@@ -12,6 +12,7 @@ from functools import lru_cache
 
 from corgi.auth.access import ANYBODY, Access, Kind, Operation, Rule
 from corgi.auth.credentials import Credential, parse_credential
+from corgi.auth.providers import OutsideIdentity, lockout_of
 from corgi.auth.security import Decoys, Mode, Security, User
 from corgi.base.directory import USERS_MAX, Directory, RuleRecord, UserRecord
 
@@ -57,6 +58,15 @@ class Policy:
         user = self.users.get(name)
         found = None if user is None else user.credential(mechanism)
         return decoy if found is None else found
+
+    def entries_of(self, identity: OutsideIdentity) -> tuple[str, ...]:
+        """Return the names whose rights an outside identity has: those that are users, or have rules."""
+        names = (identity.user, *identity.groups)
+        return tuple([name for name in names if name in self.users or self.access.rules_of(name)])
+
+    def is_locked_out(self, name: str) -> bool:
+        """Return whether an operator has locked out this subject of a provider."""
+        return self.files.provider_of(name) is not None and lockout_of(name) in self.access.rules_of(name)
 
     def key(self, purpose: bytes) -> bytes:
         """Return a key that no user knows. All nodes with the same directory and files derive the same one."""

@@ -1,4 +1,4 @@
-"""The SASL mechanisms PLAIN (RFC 4616) and SCRAM (RFC 5802, 7677).
+"""The SASL mechanisms PLAIN (RFC 4616) and SCRAM (RFC 5802, 7677), and the message of OAUTHBEARER (RFC 7628).
 
 An exchange consumes the client's tokens one at a time, and ends with an authenticated user or a refusal. An unknown
 user goes through the same steps with a decoy credential, so neither the responses nor their timing reveal which users
@@ -19,8 +19,10 @@ from corgi.auth.credentials import PLAIN, Credential, Derivation
 
 TOKEN_BYTES_MAX = 16 * 1024
 NAME_BYTES_MAX = 255
+OAUTHBEARER = "OAUTHBEARER"
 ANY_HASH = PLAIN  # like PLAIN, it accepts a credential of either SCRAM mechanism
 _NONCE = re.compile(r"[\x21-\x2b\x2d-\x7e]{1,1024}")  # printable ASCII except the comma
+_BEARER = re.compile(rb"n,,\x01(?:[^\x01]+\x01)*?auth=(?i:bearer) +([^\x01 ]+)\x01(?:[^\x01]+\x01)*\x01")
 _ESCAPES = {"=2C": ",", "=3D": "="}
 _NO_BINDING = ("n", "y")
 _WRONG = "the user or the password is wrong"
@@ -85,6 +87,12 @@ class Exchange(Protocol):
 def begin(mechanism: str, credentials: Credentials, runtime: SaslRuntime) -> Exchange:
     """Start an exchange with one of the offered mechanisms."""
     return Plain(credentials, runtime) if mechanism == PLAIN else Scram(mechanism, credentials, runtime)
+
+
+def bearer_token_in(message: bytes) -> bytes | None:
+    """Return the token of an OAUTHBEARER message. Return None if it is malformed, or asks to act as somebody."""
+    match = _BEARER.fullmatch(message)
+    return None if match is None else match[1]
 
 
 class Plain:

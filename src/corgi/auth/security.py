@@ -22,6 +22,7 @@ from corgi.auth.credentials import (
     SCRAM_SHA_512,
     Credential,
 )
+from corgi.auth.providers import Provider
 from corgi.auth.sasl import NAME_BYTES_MAX
 from corgi.base.directory import UserRecord
 from corgi.base.errors import CorgiError
@@ -72,6 +73,7 @@ class Security:
         kafka: The same for Kafka listeners, or None to derive it (``Policy.kafka_mode``).
         metrics: The same for the metrics endpoint.
         first_admin: The administrator of a cluster whose directory is still empty.
+        providers: The identity providers whose access tokens are accepted.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class Security:
         kafka: Mode | None = None,
         metrics: Mode = "off",
         first_admin: UserRecord | None = None,
+        providers: Iterable[Provider] = (),
     ) -> None:
         self.users = {user.name: user for user in sorted(users, key=lambda user: user.name)}
         self.mechanisms = dict(mechanisms)
@@ -92,6 +95,11 @@ class Security:
         self.kafka = kafka
         self.metrics: Mode = metrics
         self.first_admin = first_admin
+        self.providers = tuple(providers)
+
+    def provider_of(self, name: str) -> Provider | None:
+        """Return the provider whose subject or group has this name. Nobody else can log in under such a name."""
+        return next((provider for provider in self.providers if name.startswith(provider.prefix)), None)
 
 
 class Decoys:

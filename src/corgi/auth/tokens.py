@@ -18,6 +18,11 @@ def token_text(secret: bytes, prefix: str = PREFIX) -> str:
     return prefix + base64.urlsafe_b64encode(secret).rstrip(b"=").decode()
 
 
+def is_local(token: bytes) -> bool:
+    """Return whether a token has the form of those that Corgi issues."""
+    return token.startswith((PREFIX.encode(), RECOVERY_PREFIX.encode()))
+
+
 def digest_of(token: bytes) -> bytes:
     """Return the value under which a token is stored."""
     return sha256(token).digest()

@@ -33,6 +33,8 @@ def selects_cluster(cluster: str | None) -> bool:
 
 def has_login() -> bool:
     """Return whether an option or a variable gives credentials."""
+    if "CORGI_TOKEN_FILE" in os.environ:
+        return True
     return any(option in GIVEN.get() or variable in os.environ for option, variable in _LOGIN.items())
 
 

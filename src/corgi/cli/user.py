@@ -24,6 +24,7 @@ from corgi.auth.credentials import (
     Derivation,
     credential_of,
 )
+from corgi.auth.providers import PREFIX
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, endpoint_of, run
 from corgi.cli.exit_codes import Exit
@@ -31,7 +32,7 @@ from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
-    from corgi.client.admin.users import Roles, UserInfo
+    from corgi.client.admin.users import AuditEntry, Roles, UserInfo
     from corgi.client.corgi import Corgi
 
 app = App(
@@ -116,7 +117,8 @@ def add(
     Parameters
     ----------
     name
-        The name to log in with.
+        The name to log in with, or a subject or group of an identity provider:
+        oidc:PROVIDER:user:SUBJECT or oidc:PROVIDER:group:GROUP.
     ask_password
         Prompt for the password, or read it from the first line of stdin.
     no_password
@@ -124,7 +126,8 @@ def add(
     """
     if ask_password and no_password:
         raise CorgiError("invalid-argument", "--ask-password and --no-password exclude each other")
-    password = None if no_password else _new_password(ask=ask_password)
+    is_outside = name.startswith(PREFIX) and (":user:" in name or ":group:" in name) and not ask_password
+    password = None if no_password or is_outside else _new_password(ask=ask_password)
     user = call(cluster, lambda mq: mq.users.add(name, password=password, **roles.roles()))
     _show("added", user, output, None if ask_password else password)
     return Exit.OK
@@ -201,6 +204,59 @@ def remove(name: str, /, *, cluster: ClusterOption = None, output: OutputOption 
         print_json({"removed": name})
     else:
         say(f"removed the user {name}")
+    return Exit.OK
+
+
+@app.command(name="lock-out", help_epilogue="")
+def lock_out(name: str, /, *, undo: Flag = False, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Close the connections of a provider's subject, and refuse its tokens.
+
+    Example: corgi user lock-out oidc:corp:user:ada
+
+    JSON: {"user", "locked_out"}
+
+    Parameters
+    ----------
+    name
+        The subject, as the audit log names it.
+    undo
+        Let the subject log in again.
+    """
+    call(cluster, lambda mq: mq.users.unlock(name) if undo else mq.users.lock_out(name))
+    if output == "json":
+        print_json({"user": name, "locked_out": not undo})
+    else:
+        say(f"{name} may log in again" if undo else f"{name} is locked out")
+    return Exit.OK
+
+
+@app.command(name="check-token", help_epilogue="")
+def check_token(*, config: Path, output: OutputOption = "table") -> int:
+    """Check the access token on stdin against a node's identity providers.
+
+    It fetches the provider's keys, and needs no running node.
+
+    Example: corgi user check-token --config node-1.toml < token.txt
+
+    JSON: {"user", "groups", "person", "not_before_ms", "expires_ms"}
+
+    Parameters
+    ----------
+    config
+        The node's configuration.
+    """
+    from corgi.cli.own_node import load_node
+    from corgi.runtime.identity.offline import INPUT_BYTES_MAX, check_offline
+
+    providers = load_node(config).identity_providers
+    token = b"" if sys.stdin is None else sys.stdin.buffer.readline(INPUT_BYTES_MAX).strip()
+    identity = check_offline(token, providers)
+    if output == "json":
+        print_json(identity._asdict())
+        return Exit.OK
+    say(f"the token is valid until {local_time(identity.expires_ms)}; it has the roles of these users, if they exist:")
+    for name in (identity.user, *identity.groups):
+        print(name)
     return Exit.OK
 
 
@@ -293,13 +349,19 @@ def whoami(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
     Example: corgi user whoami
 
-    JSON: {"user", "method", "admin", "enforced", "token", "permissions", "roles"}
+    JSON: {"user", "method", "admin", "enforced", "token", "permissions", "roles",
+    "person", "claims": [{"claim", "user", "roles"}]}
     """
     me = call(cluster, lambda mq: mq.whoami())
     if output == "json":
         print_records(me)
     else:
-        print_table(("user", "login", "roles"), [(me.user, me.method, ", ".join(me.roles))])
+        if me.claims:
+            say(f"logged in through an identity provider as {me.person or me.user}")
+            rows = [(claim.claim, claim.user, ", ".join(claim.roles) or "none") for claim in me.claims]
+            print_table(("claim", "user", "roles"), rows)
+        else:
+            print_table(("user", "login", "roles"), [(me.user, me.method, ", ".join(me.roles))])
         if not me.enforced:
             say("this node does not require authentication, so everything is allowed")
     return Exit.OK
@@ -342,7 +404,7 @@ def audit(*, limit: LimitOption = 20, cluster: ClusterOption = None, output: Out
 
     Example: corgi user audit --limit 100
 
-    JSON: [{"time_ms", "user", "address", "action", "subject", "detail"}]
+    JSON: [{"time_ms", "user", "address", "action", "subject", "detail", "person"}]
 
     Parameters
     ----------
@@ -353,7 +415,9 @@ def audit(*, limit: LimitOption = 20, cluster: ClusterOption = None, output: Out
     if output == "json":
         print_records(found)
     elif found:
-        rows = [(local_time(one.time_ms), one.user, one.action, one.subject, one.detail) for one in found]
+        rows = [
+            (local_time(entry.time_ms), _actor(entry), entry.action, entry.subject, entry.detail) for entry in found
+        ]
         print_table(("time", "user", "action", "subject", "detail"), rows)
     else:
         say("the audit log is empty; it starts with the first user")
@@ -495,6 +559,10 @@ def local_time(time_ms: int) -> str:
     from datetime import datetime
 
     return datetime.fromtimestamp(time_ms / 1000).astimezone().isoformat(" ", "seconds")
+
+
+def _actor(entry: AuditEntry) -> str:
+    return f"{entry.person} ({entry.user})" if entry.person else entry.user
 
 
 def _require(roles: RoleOptions) -> None:

@@ -45,6 +45,8 @@ from corgi.client.transport.encryption import Encryption
 from corgi.client.transport.endpoint import TLS, Endpoint, resolve
 from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.token_cache import TokenCache
+from corgi.client.transport.token_sources import TokenSource
 from corgi.client.typed import Topic
 from corgi.wire.messages import RaiseLevel, RaiseLevelReply, Status, StatusReply
 
@@ -405,10 +407,13 @@ class Connecting:
     def _make_shell(self) -> Shell:
         endpoint = self._endpoint
         if endpoint.tls is None:
-            return Shell(self._options, endpoint.addresses, process_name=self._name)
-        encrypt = Encryption(endpoint.tls).wrap
-        shell = Shell(self._options, endpoint.addresses, process_name=self._name, encrypt=encrypt)
-        shell.core.credentials.certificate = bool(endpoint.tls.cert)
+            shell = Shell(self._options, endpoint.addresses, process_name=self._name)
+        else:
+            encrypt = Encryption(endpoint.tls).wrap
+            shell = Shell(self._options, endpoint.addresses, process_name=self._name, encrypt=encrypt)
+            shell.core.credentials.certificate = bool(endpoint.tls.cert)
+        if endpoint.token_source is not None:
+            shell.tokens = TokenCache(endpoint.token_source)
         return shell
 
     def __await__(self) -> Generator[Any, None, Corgi]:
@@ -432,7 +437,7 @@ def connect(
     tls: bool | TLS | None = None,
     user: str | None = None,
     password: str | None = None,
-    token: str | None = None,
+    token: str | TokenSource | None = None,
     compression: Compression = "none",
     publish_timeout: Duration = "30s",
     request_timeout: Duration = "10s",
@@ -455,7 +460,8 @@ def connect(
         tls: `True` to use TLS with the operating system's CAs, or a `corgi.TLS` with certificate files.
         user: The user to log in as, with `password`.
         password: The user's password.
-        token: An access token, in place of `user` and `password`.
+        token: An access token, in place of `user` and `password`. With a `corgi.TokenFile`, a
+            `corgi.ClientCredentials` or a function that returns a token, the client renews it before it expires.
         compression: The codec for published batches: `"none"`, `"lz4"`, `"zstd"`, `"gzip"` or `"snappy"`.
         publish_timeout: The time limit of a publish, including retries.
         request_timeout: The time limit of every other request.

@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl
 
 from litestar.types import Scope
 
+from corgi.auth.sasl import TOKEN_BYTES_MAX
 from corgi.base.errors import CorgiError
 
 SESSION_COOKIE = "corgi_session"  # holds a token; set by the console's login
@@ -83,7 +84,7 @@ def _from_header(value: bytes) -> Credentials:
 
 def from_token(token: str) -> Credentials:
     """Raises CorgiError "authentication-failed" if the token is malformed."""
-    if not (0 < len(token) <= CREDENTIAL_BYTES_MAX and token.isascii() and token.isprintable()):
+    if not (0 < len(token) <= TOKEN_BYTES_MAX and token.isascii() and token.isprintable()):
         raise _malformed("the token")
     return Credentials(token=token)
 

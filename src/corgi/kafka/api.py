@@ -75,6 +75,8 @@ class Session(ClientSession, Protocol):
 
     def answered(self, call: AnyCall) -> None: ...
 
+    def begin_renewal(self) -> None: ...
+
 
 @dataclass(frozen=True, slots=True)
 class Api(Generic[R]):

@@ -4,17 +4,30 @@ The client sends ApiVersions, SaslHandshake, and then the mechanism's tokens. Th
 requests or, after handshake version 0, as raw length-prefixed frames (KIP-43, KIP-152). Any other request closes the
 connection. A failure is reported after a delay, to slow down password guessing, and the connection is closed shortly
 afterwards.
+
+A session that began with OAUTHBEARER ends when its token does. The client renews it with the same requests (KIP-368).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
-from corgi.auth.sasl import Authenticated, Challenge, Exchange, Outcome, Refused, SaslRuntime, begin
+from corgi.auth.sasl import (
+    OAUTHBEARER,
+    Authenticated,
+    Challenge,
+    Exchange,
+    Outcome,
+    Refused,
+    SaslRuntime,
+    bearer_token_in,
+    begin,
+)
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
-from corgi.broker.access.authority import Authority, Caller
+from corgi.broker.access.authority import Authority, Caller, Principal
 from corgi.kafka.errors import Code
 
 API_VERSIONS, HANDSHAKE, AUTHENTICATE = 18, 17, 36
@@ -32,7 +45,7 @@ class LoginSession(Protocol):
     closed: bool
     caller: Caller
 
-    def admit(self, user: str) -> None: ...
+    def logged_in(self) -> None: ...
 
     def after(self, delay_s: float, call: Callable[[], None]) -> None: ...
 
@@ -42,7 +55,10 @@ class LoginSession(Protocol):
 
 
 class Login:
-    """The login of one connection. On success it calls ``session.admit``."""
+    """The login of one connection. On success it calls ``session.logged_in``.
+
+    ``lifetime_ms`` is then the time after which the session ends, or 0.
+    """
 
     __slots__ = (
         "_authority",
@@ -52,6 +68,7 @@ class Login:
         "_runtime",
         "_session",
         "_waiting",
+        "lifetime_ms",
         "mechanisms",
         "raw",
     )
@@ -60,6 +77,7 @@ class Login:
         self, session: LoginSession, mechanisms: tuple[str, ...], authority: Authority, runtime: SaslRuntime
     ) -> None:
         self.mechanisms = mechanisms
+        self.lifetime_ms = 0
         self.raw = False  # whether raw tokens are expected
         self._session = session
         self._authority = authority
@@ -79,12 +97,13 @@ class Login:
 
     def choose(self, mechanism: str, *, raw: bool) -> Code:
         """Handle SaslHandshake."""
-        if self._exchange is not None:
+        if self._mechanism:
             return Code.ILLEGAL_SASL_STATE
         if mechanism not in self.mechanisms:
             return Code.UNSUPPORTED_SASL_MECHANISM
         self._mechanism = mechanism
-        self._exchange = begin(mechanism, self._authority.policy.credential, self._runtime)
+        if mechanism != OAUTHBEARER:
+            self._exchange = begin(mechanism, self._authority.policy.credential, self._runtime)
         self.raw = raw
         return Code.NONE
 
@@ -96,9 +115,12 @@ class Login:
         Raises CorgiError if no mechanism has been chosen.
         """
         exchange, session = self._exchange, self._session
-        if exchange is None:
+        if not self._mechanism:
             raise CorgiError("authentication-failed", "a token arrived without a handshake")
         self._waiting = True
+        if exchange is None:
+            self._authority.spawn(self._take_bearer(token, then, refused))
+            return
 
         def judged(outcome: Outcome) -> None:
             if session.closed:
@@ -110,17 +132,40 @@ class Login:
             self._authority.passed(session.caller)
             if isinstance(outcome, Authenticated):
                 try:
-                    session.admit(outcome.user)
+                    self._authority.admit(session.caller, Principal(outcome.user, "password"))
                 except CorgiError as error:
                     if error.code == "unsettled":  # clients retry after a disconnection, but not after a refusal
                         session.fail(error)
                     else:
                         self._refuse(error.message, refused)
                     return
+                session.logged_in()
             self._waiting = False
             then(outcome)
 
         self._authority.attempt(session.caller, lambda: exchange.take(token, judged))
+
+    async def _take_bearer(
+        self, message: bytes, then: Callable[[Authenticated], None], refused: Callable[[str], None]
+    ) -> None:
+        session = self._session
+        try:
+            token = bearer_token_in(message)
+            if token is None:
+                why = "the message is not that of RFC 7628, or has an authorization ID"
+                self._authority.login_failed(session.caller, "SaslAuthenticate", "", why)
+                raise CorgiError("authentication-failed", why)
+            self.lifetime_ms = await self._authority.admit_access_token(session.caller, "SaslAuthenticate", token)
+        except CorgiError as error:
+            if session.closed:
+                return
+            if error.code in ("unsettled", "overloaded"):  # clients retry after a disconnection
+                session.fail(error)
+            else:
+                session.after(FAILURE_DELAY_S, partial(self._refuse, error.message, refused))
+            return
+        session.logged_in()
+        then(Authenticated(session.caller.principal.user))
 
     def take_raw(self, token: bytes) -> None:
         """Process a raw token. This form has no way to report an error."""

@@ -12,12 +12,12 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, cast
 
-from corgi.auth.sasl import SaslRuntime
+from corgi.auth.sasl import OAUTHBEARER, SaslRuntime
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Message
-from corgi.broker.access.authority import REQUEST_BYTES, Principal
+from corgi.broker.access.authority import REQUEST_BYTES
 from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
 from corgi.kafka.api import AnyApi, AnyCall, Call, Then
@@ -121,6 +121,11 @@ class KafkaSession:
         return self.caller.principal.user
 
     @property
+    def is_stranger(self) -> bool:
+        """Whether its first login is outstanding."""
+        return self.login is not None and self.caller.principal.outside is None
+
+    @property
     def busy(self) -> bool:
         """Whether a request is unanswered."""
         return self._pending > 0
@@ -192,9 +197,12 @@ class KafkaSession:
 
     # -- called by the login -------------------------------------------------------------------------------------------
 
-    def admit(self, user: str) -> None:
-        """Finish the authentication. Raises CorgiError if the user is over its quota of connections."""
-        self.context.authority.admit(self.caller, Principal(user, "password"))
+    def begin_renewal(self) -> None:
+        """Let a client that logged in with an access token present the next one."""
+        self.login = Login(self, (OAUTHBEARER,), self.context.authority, self._transport)
+
+    def logged_in(self) -> None:
+        """Lift the limits of a connection that is authenticating."""
         self.login = None
         self._transport.admit()
 

@@ -34,7 +34,7 @@ from corgi.runtime.derived_files import DerivedFolder
 from corgi.runtime.directory_file import DirectoryFile
 from corgi.runtime.disk import DiskLog, DiskOptions, DiskStatistics
 from corgi.runtime.fault import fault_of, log_fatal, survive_bugs
-from corgi.runtime.folder import Folder, fenced_error
+from corgi.runtime.folder import PROVIDER_KEYS, Folder, fenced_error
 from corgi.runtime.kafka import KafkaStatistics
 from corgi.runtime.kafka_frontend import KafkaFrontend
 from corgi.runtime.net import Listener, ListenerStatistics
@@ -160,6 +160,7 @@ class Driver:
         self._make_node = make_node
         self._kafka_options = kafka or KafkaOptions()
         self._security = security
+        self._close_verifier: Callable[[], None] | None = None
         self._directory = DirectoryFile(data, options.cluster)
         self._kafka_listen = kafka_listen or {}
         self.kafka = KafkaFrontend(self._deliver)
@@ -447,6 +448,12 @@ class Driver:
         users.authority.random_bytes = secrets.token_bytes
         users.authority.recovery_digest = self._directory.recovery_digest
         users.authority.configure(self._security)
+        if self._security.providers:
+            from corgi.runtime.identity.verifier import Verifier  # its libraries slow down the start of other nodes
+
+            verifier = Verifier(self._security.providers, self._data / PROVIDER_KEYS, self._own)
+            users.authority.verify = verifier.verify
+            self._close_verifier = verifier.close
         users.copy.restore(self._directory.read())
         users.store = self._directory.store
         assert self.listener is not None
@@ -518,6 +525,8 @@ class Driver:
         if self._started:
             self._timer.cancel()
         self._started = False
+        if self._close_verifier is not None:
+            self._close_verifier()
         if self._opened:
             self.snapshots.close()
             self._spool.close()

@@ -44,10 +44,11 @@ ASKING = "joining"  # file that holds a node's incarnation until it has joined
 DERIVED = "derived"  # files that are rebuilt from the log
 SPOOL = "spool"
 USERS = "users"  # the copy of the user directory
+PROVIDER_KEYS = "provider-keys"  # copies of the public keys of identity providers
 RESTORING = "restoring"  # the subfolder in which a restore builds the node
 _DISCARDED = "discarded"  # a log that is being deleted
 _NOT_OURS = frozenset(
-    {LOCK, DERIVED, "lost+found", IDENTITY + UNFINISHED, ASKING}
+    {LOCK, DERIVED, PROVIDER_KEYS, "lost+found", IDENTITY + UNFINISHED, ASKING}
 )  # allowed in a folder that counts as empty
 
 Known = dict[str, str | int]  # a member, in the form used by the configuration

@@ -191,7 +191,7 @@ class KafkaPort:
             self._received, self._heard_at = connection.bytes_received, now
         if self._unread.seconds(connection, now) > STALL_S:
             self._cut_off(f"has read nothing for {STALL_S:.0f} s")
-        elif self.session.login is not None and now - self._begun_at > LOGIN_S:
+        elif self.session.is_stranger and now - self._begun_at > LOGIN_S:
             late = f"the client did not authenticate within {LOGIN_S:.0f} s"
             self.session.fail(CorgiError("authentication-failed", late))
         elif now - self._heard_at > IDLE_S:

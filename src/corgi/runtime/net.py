@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from corgi.auth.sasl import TOKEN_BYTES_MAX
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
@@ -109,7 +110,8 @@ class ClientPort:
         if listener.users is not None and listener.users.authority.policy.files.native != "off":
             self._guard = listener.users.guard(self)
             if self._guard.stranger:
-                self._limit_frames(HELLO_BYTES_MAX)
+                has_providers = bool(listener.users.authority.policy.files.providers)
+                self._limit_frames(HELLO_BYTES_MAX + (TOKEN_BYTES_MAX if has_providers else 0))
 
     # Called by the broker
 

@@ -16,6 +16,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from corgi.auth.providers import PROVIDERS_MAX, Provider
 from corgi.auth.security import Mode as Enforcement
 from corgi.auth.security import Security
 from corgi.base.errors import CorgiError
@@ -39,6 +40,7 @@ from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is
 from corgi.server.config_keys import CLUSTER_ID_PATTERN, describe_keys
 from corgi.server.config_sources import SECRET_KEYS, from_environment, from_flags, refuse_if_empty
 from corgi.server.kafka_listeners import advertised, parse_listeners
+from corgi.server.providers import FILE_KEYS
 from corgi.server.users import (
     RULES_MAX,
     SASL_PLAINTEXT,
@@ -156,6 +158,8 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         users: Users in addition to those of corgi user add, for all ports and the same on all nodes. Create entries
             with corgi user entry NAME. Ignored after corgi user import.
         acls: Access rules for those users, the same on all nodes. Without rules, they are administrators.
+        identity_providers: The providers whose access tokens log clients in, the same on all nodes. Kafka listeners
+            with SASL then also offer OAUTHBEARER.
         tls_cert: The PEM file with this node's certificate and any intermediate CAs. The three tls files are reloaded
             when they change. In a configuration file, their paths are relative to that file. {node} in a path
             stands for the node's id.
@@ -208,6 +212,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     first_admin_password_file: str = ""
     users: Annotated[tuple[UserEntry, ...], Meta(max_length=USERS_MAX)] = ()
     acls: Annotated[tuple[AccessEntry, ...], Meta(max_length=RULES_MAX)] = ()
+    identity_providers: Annotated[tuple[Provider, ...], Meta(max_length=PROVIDERS_MAX)] = ()
     tls_cert: str = ""
     tls_key: str = ""
     tls_ca: str = ""
@@ -259,6 +264,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
             kafka=self.kafka_authentication,
             metrics=self.metrics_authentication,
             first_admin=first_admin_of(self.first_admin, self.first_admin_credentials, self.first_admin_password_file),
+            providers=self.identity_providers,
         )
 
     @property
@@ -269,7 +275,12 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
 
 TLS_FILES = ("tls_cert", "tls_key", "tls_ca")
-NESTED: dict[str, type[msgspec.Struct]] = {"members": Member, "users": UserEntry, "acls": AccessEntry}
+NESTED: dict[str, type[msgspec.Struct]] = {
+    "members": Member,
+    "users": UserEntry,
+    "acls": AccessEntry,
+    "identity_providers": Provider,
+}
 KEYS = tuple(field.name for field in msgspec.structs.fields(ServerConfig))
 
 
@@ -294,8 +305,18 @@ def gather(
         refuse_if_empty(key, in_file[key], f"{key} in {path}")
         if key in TLS_FILES and path is not None and isinstance(in_file[key], str):
             in_file[key] = str(path.absolute().parent / in_file[key])
+    if path is not None:
+        _resolve_provider_files(in_file.get("identity_providers"), path.absolute().parent)
     in_environment, warnings = from_environment(ServerConfig, environment)
     return in_file | in_environment | from_flags(ServerConfig, flags), warnings
+
+
+def _resolve_provider_files(entries: object, folder: Path) -> None:
+    """Let the paths in a file's providers start at its folder."""
+    for entry in entries if isinstance(entries, list) else ():
+        for key in FILE_KEYS:
+            if isinstance(entry, dict) and isinstance(entry.get(key), str) and entry[key]:
+                entry[key] = str(folder / entry[key])
 
 
 def warnings_of(config: ServerConfig) -> list[str]:

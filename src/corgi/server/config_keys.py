@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec import inspect as types
 
+from corgi.auth.providers import NAME_PATTERN
 from corgi.base.objects import LOCATION_PATTERN
 from corgi.client.decoding import DECODER_LOCK
 
@@ -16,6 +17,7 @@ CLUSTER_ID_PATTERN = "^([0-9a-f]{32})?$"
 _PATTERNS = {
     CLUSTER_ID_PATTERN: "32 lowercase hex digits",
     LOCATION_PATTERN: "an absolute path, or an s3://, gs:// or az:// URL",
+    NAME_PATTERN: "1 to 32 lowercase letters, digits and hyphens",
 }
 
 

@@ -34,6 +34,10 @@ CLIENT_VARIABLES = frozenset(
         "CORGI_PASSWORD",
         "CORGI_PROFILE",
         "CORGI_TOKEN",
+        "CORGI_TOKEN_AUDIENCE",
+        "CORGI_TOKEN_FILE",
+        "CORGI_TOKEN_SCOPE",
+        "CORGI_TOKEN_URL",
         "CORGI_TRACEBACK",
         "CORGI_USER",
     }

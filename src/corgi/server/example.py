@@ -24,8 +24,11 @@ _COMMENTED_OUT = {
     "users": '[[users]]\nname = "alice"\ncredentials = ["SCRAM-SHA-256$15000:…$…:…"]',
     "acls": '[[acls]]\nuser = "alice"\noperations = ["read", "write"]\nresource = "topic"\n'
     'name = "orders."\npattern = "prefixed"',
+    "identity_providers": '[[identity_providers]]\nname = "corp"\nissuer = "https://login.example.com/realms/corp"\n'
+    'audiences = ["corgi"]',
 }
-_TABLES = ("users", "acls", "members")  # last in the file, because TOML tables capture the keys after them
+# These are last in the file, because TOML tables capture the keys after them.
+_TABLES = ("users", "acls", "identity_providers", "members")
 
 
 def example_config() -> str:

@@ -25,10 +25,12 @@ from corgi.auth.access import (
     Rule,
 )
 from corgi.auth.credentials import MECHANISMS, PLAIN, Credential, new_credentials, parse_credential
-from corgi.auth.sasl import NAME_BYTES_MAX
+from corgi.auth.providers import Provider
+from corgi.auth.sasl import NAME_BYTES_MAX, OAUTHBEARER
 from corgi.auth.security import Mode, Security, User, check_user_name
 from corgi.base.directory import UserRecord
 from corgi.base.errors import CorgiError
+from corgi.server.providers import check_providers
 
 USERS_MAX = 1_000
 RULES_MAX = 10_000
@@ -111,7 +113,7 @@ def parse_mechanisms(text: str) -> tuple[str, ...]:
     """Parse a comma-separated list of SASL mechanisms. Raises CorgiError "invalid-argument"."""
     found = tuple(dict.fromkeys(piece.strip() for piece in text.split(",") if piece.strip()))
     for name in found:
-        if name not in MECHANISMS:
+        if name not in (*MECHANISMS, OAUTHBEARER):
             known = ", ".join(MECHANISMS)
             raise CorgiError("invalid-argument", f"kafka_mechanisms: {name!r} is not one of {known}")
     if not found:
@@ -129,6 +131,7 @@ def security_of(
     kafka: Mode | None = None,
     metrics: Mode | None = None,
     first_admin: UserRecord | None = None,
+    providers: Sequence[Provider] = (),
 ) -> Security:
     """Build the security settings. ``security`` is each listener's protocol. Raises "invalid-argument"."""
     found: dict[str, User] = {}
@@ -136,10 +139,16 @@ def security_of(
         if entry.name in found:
             raise CorgiError("invalid-argument", f"users: {entry.name!r} is listed twice")
         found[entry.name] = _user(entry)
+    check_providers(providers)
+    if providers:
+        mechanisms = tuple(dict.fromkeys((*mechanisms, OAUTHBEARER)))
+    elif OAUTHBEARER in mechanisms:
+        raise CorgiError("invalid-argument", f"kafka_mechanisms: {OAUTHBEARER} needs an entry in identity_providers")
     asking = {name: mechanisms for name, word in security.items() if word == SASL_PLAINTEXT}
     if first_admin is not None and first_admin.name in found:
         raise CorgiError("invalid-argument", f"first_admin: {first_admin.name!r} is also listed in users")
-    files_only = native == "off" and kafka is None and first_admin is None  # otherwise the directory has the users
+    # Otherwise the directory has the users.
+    files_only = native == "off" and kafka is None and first_admin is None and not providers
     if asking and files_only and not found:
         hint = 'to use the users of corgi user add, set kafka_authentication = "required"'
         raise CorgiError(
@@ -154,7 +163,14 @@ def security_of(
             )
     access, metrics = _access(rules, found), metrics or native
     return Security(
-        found.values(), asking, access, native=native, kafka=kafka, metrics=metrics, first_admin=first_admin
+        found.values(),
+        asking,
+        access,
+        native=native,
+        kafka=kafka,
+        metrics=metrics,
+        first_admin=first_admin,
+        providers=providers,
     )
 
 

@@ -13,7 +13,7 @@ SCRAM, TOKEN, CERTIFICATE = "SCRAM", "TOKEN", "EXTERNAL"  # login mechanisms
 
 
 class Login(WireRequest, frozen=True, array_like=True, gc=False):
-    """One step of a login. It must precede all other requests of the connection."""
+    """One step of a login. It must precede all other requests, unless it renews a provider's access token."""
 
     TYPE: ClassVar[int] = 44
     mechanism: str
@@ -24,18 +24,30 @@ class Login(WireRequest, frozen=True, array_like=True, gc=False):
 
 
 class LoginReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``user`` is empty while the exchange continues. ``mechanism`` names the hash function of a SCRAM challenge."""
+    """``user`` is empty while the exchange continues. ``mechanism`` names the hash function of a SCRAM challenge.
+
+    ``lifetime_ms`` is the time after which the session ends unless it is renewed, or 0.
+    """
 
     TYPE: ClassVar[int] = 172
     user: str = ""
     mechanism: str = ""
     data: bytes = b""
+    lifetime_ms: int = 0
 
 
 class WhoAmI(WireRequest, frozen=True, array_like=True, gc=False):
     """Requests the identity and permissions of this connection."""
 
     TYPE: ClassVar[int] = 101
+
+
+class ClaimSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The subject or a group in an access token. ``user`` is the name of its entry in the directory."""
+
+    claim: str
+    user: str
+    admin: bool
 
 
 class WhoAmIReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -48,6 +60,8 @@ class WhoAmIReply(WireMessage, frozen=True, array_like=True, gc=False):
     enforced: bool
     rules: tuple[RuleRecord, ...]
     token: TokenRecord | None = None
+    person: str = ""
+    claims: tuple[ClaimSummary, ...] = ()
 
 
 class ChangeUsers(WireRequest, frozen=True, array_like=True, gc=False):

@@ -14,8 +14,9 @@ from contextlib import contextmanager
 from heapq import heappop, heappush
 from typing import Literal, NamedTuple, Protocol
 
-from corgi.auth.access import ANONYMOUS, CLUSTER_NAME, EVERYTHING, Kind, Operation
+from corgi.auth.access import ANONYMOUS, CLUSTER_NAME, EVERYTHING, Consumer, Kind, Operation
 from corgi.auth.policy import Policy
+from corgi.auth.providers import OutsideIdentity
 from corgi.auth.security import OPEN, RECOVERY, Mode, Security
 from corgi.auth.tokens import RECOVERY_PREFIX, digest_of
 from corgi.base.certificate_times import CertificateTimes
@@ -25,6 +26,7 @@ from corgi.broker.access.attempts import Attempts
 from corgi.broker.access.denials import LOGIN, Denial, Denials, RateLimitedLog
 from corgi.broker.access.letters import LetterTopics
 from corgi.broker.service.dates import date_unknown
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 
 BURST_S = 1.0  # a user may save up this many seconds of its byte quota
@@ -37,7 +39,7 @@ _OF_QUEUE_TOKEN = 1 << Operation.READ | 1 << Operation.DESCRIBE
 DATE_PATIENCE_S = 1.0  # a connection outlasts the round of heartbeats that follows a step of the clock
 _NEVER = 2**63
 
-Method = Literal["none", "password", "token", "certificate", "recovery"]
+Method = Literal["none", "password", "token", "certificate", "recovery", "provider"]
 
 
 class Principal(NamedTuple):
@@ -46,6 +48,12 @@ class Principal(NamedTuple):
     user: str = ANONYMOUS
     method: Method = "none"
     token: TokenRecord | None = None
+    outside: OutsideIdentity | None = None
+
+    @property
+    def expires_ms(self) -> int:
+        proof = self.token or self.outside
+        return _NEVER if proof is None else proof.expires_ms
 
 
 class Connection(Protocol):
@@ -73,6 +81,7 @@ class Caller:
     """The principal and permissions of one connection.
 
     Attributes:
+        entries: The users whose rights it has: its own, or those for the subject and groups of an outside identity.
         queue: The token, if it is restricted to one queue. That restriction applies in every mode.
         unchecked: No request needs a check: the listener is off, or the user is an administrator.
         unfiltered: No reply needs a filter. Unlike ``unchecked``, that is also so while the listener audits.
@@ -83,8 +92,8 @@ class Caller:
     """
 
     __slots__ = (
-        "_authority", "_throttled_to", "address", "admin", "bytes_per_s", "connected_at", "connection", "generation",
-        "mode", "principal", "queue", "spared", "unchecked", "unfiltered",
+        "_authority", "_throttled_to", "address", "admin", "bytes_per_s", "connected_at", "connection", "entries",
+        "generation", "mode", "principal", "queue", "spared", "unchecked", "unfiltered",
     )  # fmt: skip
 
     def __init__(self, authority: Authority, connection: Connection, mode: Mode, address: str) -> None:
@@ -102,10 +111,12 @@ class Caller:
 
     def refresh(self) -> None:
         """Derive the attributes from the principal and the current policy."""
-        policy, (name, method, token) = self._authority.policy, self.principal
+        policy = self._authority.policy
+        name, method, token, outside = self.principal
+        self.entries = (name,) if outside is None else policy.entries_of(outside)
         user = policy.users.get(name)
         self.queue = token if token is not None and token.topic else None
-        is_superuser = name in policy.access.superusers and not self._authority.locked
+        is_superuser = not policy.access.superusers.isdisjoint(self.entries) and not self._authority.locked
         self.admin = self.queue is None and (method == "recovery" or is_superuser)
         self.unchecked = self.admin or (self.queue is None and self.mode == "off")
         self.unfiltered = self.admin or (self.queue is None and self.mode != "required")
@@ -136,7 +147,8 @@ class Caller:
             return True
         if self.queue is not None or self._authority.locked:
             return False
-        return self._authority.policy.access.may_somewhere(self.principal.user, operation, kind)
+        access = self._authority.policy.access
+        return any(access.may_somewhere(entry, operation, kind) for entry in self.entries)
 
     def permits(self, request: str, operation: Operation, kind: Kind, name: str) -> bool:
         """Return whether a request may go ahead, and record it if the rules deny it."""
@@ -148,12 +160,31 @@ class Caller:
 
     def writes_as_consumer(self, topic: str) -> bool:
         """Return whether the caller's records in this retry or dead-letter topic must be marked (``letters``)."""
-        return not self.unfiltered and self._authority.policy.access.writes_as_consumer(self.principal.user, topic)
+        if self.unfiltered:
+            return False
+        access = self._authority.policy.access
+        return any(access.writes_as_consumer(entry, topic) for entry in self.entries) and not self.publisher_of(topic)
+
+    def publisher_of(self, topic: str) -> str:
+        """Return the first of its entries that may publish to a topic, and not only as a consumer, or else ""."""
+        access = self._authority.policy.access
+        for entry in self.entries:
+            if access.may(entry, Operation.WRITE, Kind.TOPIC, topic) and not access.writes_as_consumer(entry, topic):
+                return entry
+        return ""
+
+    def consumer_of(self, topic: str) -> Consumer | None:
+        """Return the topic and group that it may read, if ``topic`` is their retry or dead-letter topic."""
+        access = self._authority.policy.access
+        return next(filter(None, [access.consumer_of(entry, topic) for entry in self.entries]), None)
 
     def permits_letter_topic(self, request: str, name: str, *, reserve: bool = False) -> bool:
         """Like ``permits``, for a request that may cause a retry or dead-letter topic to be created."""
         letters, access = self._authority.letters, self._authority.policy.access
-        if self.unchecked or letters.admits(access, self.principal.user, name, reserve=reserve):
+        if self.unchecked:
+            return True
+        consumer = next((entry for entry in self.entries if access.consumer_of(entry, name)), self.principal.user)
+        if letters.admits(access, consumer, name, reserve=reserve):
             return True
         on_cluster = self.has(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME)
         return on_cluster or self.permits(request, Operation.CREATE, Kind.TOPIC, name)
@@ -190,7 +221,10 @@ class Caller:
     def _granted(self, kind: Kind, name: str) -> int:
         if self._authority.locked:
             return 0
-        return self._authority.policy.access.operations(self.principal.user, kind, name)
+        access = self._authority.policy.access
+        if self.principal.outside is None:
+            return access.operations(self.principal.user, kind, name)
+        return access.joint_operations(self.entries, kind, name)
 
     def _scope(self, kind: Kind, name: str) -> int:
         queue = self.queue
@@ -207,6 +241,7 @@ class Authority:
         locked: The policy or the callers may be out of date, so only the recovery token has any permission.
         random_bytes: The source of nonces and secrets. The runtime replaces it with a cryptographic one.
         recovery_digest: Returns the digest of the recovery token in the data folder, or empty bytes.
+        verify: Checks a provider's access token, except for its dates. The runtime sets it.
     """
 
     def __init__(self, host: ServiceHost) -> None:
@@ -222,6 +257,8 @@ class Authority:
         self.callers: dict[Caller, None] = {}
         self.random_bytes: Callable[[int], bytes] = lambda size: host.random.getrandbits(8 * size).to_bytes(size)
         self.recovery_digest: Callable[[], bytes] = bytes
+        self.verify: Callable[[bytes], Future[OutsideIdentity]] = _refuse_access_token
+        self.spawn = host.driver.spawn
         self.timers: list[tuple[float, int, Callable[[], None]]] = []
         self.expires_ms = _NEVER  # of the connected token that expires first
         self._timers_set = 0
@@ -299,6 +336,9 @@ class Authority:
             raise date_unknown()
         if self._superseded(caller, principal.user):
             raise CorgiError("unsettled", f"the sessions of {principal.user!r} were ended; connect again")
+        if caller.principal.outside is not None:
+            self._renew(caller, principal)
+            return
         user, connections = self.policy.users.get(principal.user), self._connections.get(principal.user, 0)
         if user is not None and 0 < user.connections <= connections:
             self.count("connections_over_quota")
@@ -308,12 +348,41 @@ class Authority:
         self._connections[principal.user] = connections + 1
         caller.principal = principal
         caller.refresh()
-        if principal.token is not None:
-            self.expires_ms = min(self.expires_ms, principal.token.expires_ms)
+        self.expires_ms = min(self.expires_ms, principal.expires_ms)
         self.count("logins")
         self._logins.write("login", f"user {principal.user!r} at {caller.address}, by {principal.method}")
 
+    def _renew(self, caller: Caller, principal: Principal) -> None:
+        """Continue a session with a newer access token. One with other rights needs a new connection."""
+        if principal.outside is None or principal.user != caller.principal.user:
+            raise CorgiError("authentication-failed", "a session can be renewed only by its own subject")
+        if set(self.policy.entries_of(principal.outside)) != set(caller.entries):
+            error = CorgiError("unsettled", f"the groups of {principal.user!r} have changed; connect again")
+            self.disconnect(caller)
+            caller.connection.fail(error)
+            raise error
+        caller.principal = principal
+        self.expires_ms = min(self.expires_ms, principal.expires_ms)
+
     # -- logins --------------------------------------------------------------------------------------------------------
+
+    async def admit_access_token(self, caller: Caller, request: str, token: bytes) -> int:
+        """Log in with a provider's token, or renew such a login. Return for how many milliseconds it is valid.
+
+        Raises CorgiError. A refusal is recorded as a failed login.
+        """
+        user = ""
+        try:
+            identity = await self.verify(token)
+            if caller not in self.callers:
+                raise CorgiError("closed")
+            user = identity.user
+            self.admit(caller, Principal(user, "provider", outside=identity))
+        except CorgiError as error:
+            if error.code == "authentication-failed":
+                self.denials.record(Denial(user, caller.address, request, LOGIN, "", error.message))
+            raise
+        return max(1, int(identity.expires_ms - self._host.timekeeper.bounds_ms()[1]))
 
     def principal_of(self, token: bytes, mode: Mode) -> Principal | None:
         """Return the principal of a valid token."""
@@ -328,7 +397,7 @@ class Authority:
 
     def may_have_expired(self, principal: Principal) -> bool:
         """Return whether a principal has a token that is not certain to be valid, because the date is unknown."""
-        return principal.token is not None and principal.token.expires_ms <= self._host.timekeeper.bounds_ms()[1]
+        return principal.expires_ms != _NEVER and principal.expires_ms <= self._host.timekeeper.bounds_ms()[1]
 
     def certified(self, certificate: str, times: CertificateTimes) -> Principal | None:
         """Return the principal of a verified certificate, or None if its name is not a user.
@@ -393,7 +462,7 @@ class Authority:
         reduced = {} if self.policy is before else dict.fromkeys(access.narrowed_since(before.access), True)
         self.expires_ms = _NEVER
         for caller in list(self.callers):
-            user, method, token = caller.principal
+            user = caller.principal.user
             error = None
             if ended := self._ended(caller.principal, caller.mode):
                 error = CorgiError("authentication-failed", ended)
@@ -402,17 +471,19 @@ class Authority:
             elif self._superseded(caller, user):
                 error = CorgiError("unsettled", f"the sessions of {user!r} were ended; connect again")
             elif self.policy is not before:
-                if user not in reduced:
-                    reduced[user] = self.policy.takes_from(before, user)
-                if reduced[user] and caller.mode == "required" and method != "recovery":
-                    error = CorgiError("unsettled", f"the permissions of {user!r} were reduced; connect again")
+                entries = caller.entries
                 caller.refresh()
+                for entry in {*entries, *caller.entries} - reduced.keys():
+                    reduced[entry] = self.policy.takes_from(before, entry)
+                has_lost = any(reduced[entry] or entry not in caller.entries for entry in (*entries, *caller.entries))
+                if has_lost and caller.mode == "required" and caller.principal.method != "recovery":
+                    error = CorgiError("unsettled", f"the permissions of {user!r} were reduced; connect again")
             if error is not None:
                 self.count("connections_revoked")
                 self.disconnect(caller)
                 caller.connection.fail(error)
-            elif token is not None:
-                self.expires_ms = min(self.expires_ms, token.expires_ms)
+            else:
+                self.expires_ms = min(self.expires_ms, caller.principal.expires_ms)
 
     def _superseded(self, caller: Caller, user: str) -> bool:
         """Return whether the user's sessions were ended after the connection was opened, even during its login."""
@@ -421,7 +492,11 @@ class Authority:
 
     def _ended(self, principal: Principal, mode: Mode) -> str:
         """Return why a login is no longer valid, or an empty string."""
-        user, method, token = principal
+        user, method, token, outside = principal
+        if outside is not None:
+            return self._outside_ended(outside)
+        if self.policy.files.provider_of(user) is not None:
+            return f"{user!r} can log in only through its identity provider"
         if token is not None:
             if token.expires_ms <= self._host.timekeeper.bounds_ms()[0]:
                 return "the token has expired"
@@ -430,6 +505,15 @@ class Authority:
         if method in ("none", "recovery") or user in self.policy.users or (user == ANONYMOUS and mode != "required"):
             return ""
         return f"the user {user!r} was removed"
+
+    def _outside_ended(self, identity: OutsideIdentity) -> str:
+        if self.policy.is_locked_out(identity.user):
+            return f"{identity.user!r} is locked out"
+        return identity.untimely(*self._host.timekeeper.bounds_ms())
+
+
+def _refuse_access_token(_token: bytes) -> Future[OutsideIdentity]:
+    raise CorgiError("authentication-failed", "this node has no identity provider")
 
 
 def _locked_error() -> CorgiError:

@@ -55,7 +55,7 @@ def visible_schedules(check: Check, reply: ListSchedulesReply) -> ListSchedulesR
     lists_users = check.caller.may(Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
     schedules = []
     for schedule in reply.schedules:
-        own = schedule.owner is not None and schedule.owner.user == check.caller.principal.user
+        own = schedule.owner is not None and schedule.owner.user in check.caller.entries
         shown = schedule if own or lists_users else replace(schedule, owner=None)
         if not own and not check.sees(schedule.topic, Operation.READ):
             shown = replace(shown, key=None, value=None, headers=(), truncated=False)

@@ -42,7 +42,7 @@ PAYLOAD_BYTES_MAX = COMMAND_BYTES_MAX - 2 * HEADER_BYTES_MAX
 class Owners(Protocol):
     """The users on whose behalf schedules publish (``broker.users.service.Users``)."""
 
-    def owner_for(self, client: ClientSession) -> Owner | None: ...
+    def owner_for(self, client: ClientSession, topic: TopicId) -> Owner | None: ...
 
     def owner_named(self, user: str) -> Owner | None: ...
 
@@ -99,10 +99,11 @@ class JobWrites(Service):
         return encode_batch(list(records.values())) if records else b""
 
     def _stored(self, client: ClientSession, entry: JobEntry, length: int) -> JobEntry:
-        items = [self._checked(client, item) for item in entry.items if not isinstance(item, CopiedTimer)]
+        topic = TopicId(entry.topic)
+        items = [self._checked(client, topic, item) for item in entry.items if not isinstance(item, CopiedTimer)]
         return replace(entry, items=tuple(items), length=length)
 
-    def _checked(self, client: ClientSession, item: Item) -> Item:
+    def _checked(self, client: ClientSession, topic: TopicId, item: Item) -> Item:
         if isinstance(item, GroupControls) and item.controls is not None:
             check_controls(item.controls)
         if not (isinstance(item, CopiedSchedule) and item.batch):
@@ -113,7 +114,7 @@ class JobWrites(Service):
             return item  # suspended
         # Only an administrator may let a schedule publish on behalf of another user.
         same_name = None if is_restricted(client) else self._owners.owner_named(item.owner)
-        owner = same_name or self._owners.owner_for(client) or Owner("", 0)
+        owner = same_name or self._owners.owner_for(client, topic) or Owner("", 0)
         return replace(item, owner=owner.user, owner_version=owner.version)
 
 

@@ -106,7 +106,7 @@ def _check_redrive(check: Check, message: m.CreateTopic | m.AlterTopic) -> None:
 
 def _is_for_letters(check: Check, message: m.CreateTopic | m.AlterTopic) -> bool:
     """Return whether a consumer makes the request in order to store a failed message."""
-    consumer = check.authority.policy.access.consumer_of(check.caller.principal.user, message.name)
+    consumer = check.caller.consumer_of(message.name)
     if consumer is None or not check.caller.has(Operation.WRITE, Kind.TOPIC, message.name):
         return False
     return check.authority.letters.is_usual(message, consumer)

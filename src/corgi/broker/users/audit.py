@@ -19,9 +19,12 @@ from corgi.broker.access.entries import DETAIL_CHARACTERS_MAX, Entry, detail
 def audit_batch(caller: Caller | None, entries: Iterable[Entry], now_ms: int) -> bytes:
     """Return the batch for these entries, or empty bytes if there are none. Without a caller, the node acted."""
     user, address = ("", "") if caller is None else (caller.principal.user, caller.address)
+    outside = None if caller is None else caller.principal.outside
+    person = {"person": outside.person} if outside is not None else {}
     records = [
         {
             "user": user,
+            **person,
             "address": address,
             "action": action,
             "subject": subject,

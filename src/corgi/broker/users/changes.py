@@ -192,6 +192,9 @@ class Changes:
                 f"the user {edit.user!r} is defined in the configuration file; to manage it at run time, first run: "
                 "corgi user import",
             )
+        is_outside = self._authority.policy.files.provider_of(edit.user) is not None
+        if is_outside and edit.credentials and edit.action != "drop-credential":
+            raise CorgiError("invalid-argument", f"{edit.user!r} belongs to an identity provider, and has no password")
         _validate_settings(edit)
 
     def _validate_token(self, edit: Edit) -> None:
@@ -204,6 +207,9 @@ class Changes:
             raise CorgiError("invalid-argument", f"a token's digest must have {SECRET_BYTES} bytes")
         if token.user == ANONYMOUS and not token.topic:
             raise CorgiError("invalid-argument", "this connection has not logged in: name the user of the token")
+        if self._authority.policy.files.provider_of(token.user) is not None:
+            text = "an identity from a provider cannot have tokens, which would outlast its login; name a local user"
+            raise CorgiError("invalid-argument", text)
         if token.user != ANONYMOUS and token.user not in self._authority.policy.users:
             raise CorgiError("unknown-user", f"there is no user {token.user[:TEXT_BYTES_MAX]!r}")
         if token.topic:

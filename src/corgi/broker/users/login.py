@@ -1,4 +1,4 @@
-"""The login of a native connection: by SCRAM, by token, or by the client's TLS certificate.
+"""The login of a native connection: by SCRAM, a token, a provider's access token, or a TLS certificate.
 
 A failure is reported after a delay, and ends the connection.
 """
@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from corgi.auth.access import ANONYMOUS
 from corgi.auth.sasl import ANY_HASH, Authenticated, Challenge, Outcome, Scram
+from corgi.auth.tokens import is_local
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
 from corgi.broker.access.authority import Authority, Caller, Principal
@@ -44,6 +45,8 @@ class NativeLogin:
             )
         elif self._scram is not None:
             self._refuse("the mechanism changed during the login")
+        elif message.mechanism == TOKEN and self._authority.policy.files.providers and not is_local(message.data):
+            self._authority.spawn(self._by_provider(message.data, reply))
         elif message.mechanism == TOKEN:
             principal = self._authority.principal_of(message.data, self._caller.mode)
             if principal is None:
@@ -54,6 +57,15 @@ class NativeLogin:
             self._refuse(f"the login mechanisms are {SCRAM}, {TOKEN} and {CERTIFICATE}")
         else:
             self._by_certificate(reply)
+
+    async def _by_provider(self, token: bytes, reply: Reply) -> None:
+        try:
+            lifetime_ms = await self._authority.admit_access_token(self._caller, "Login", token)
+        except CorgiError as error:
+            self._fail_later(error)
+            return
+        self.busy = False
+        reply(LoginReply(self._caller.principal.user, lifetime_ms=lifetime_ms))
 
     def _by_certificate(self, reply: Reply) -> None:
         try:
@@ -89,5 +101,7 @@ class NativeLogin:
 
     def _refuse(self, why: str, user: str = "") -> None:
         self._authority.login_failed(self._caller, "Login", user, why)
-        error = CorgiError("authentication-failed", why)
+        self._fail_later(CorgiError("authentication-failed", why))
+
+    def _fail_later(self, error: CorgiError) -> None:
         self._authority.after(FAILURE_DELAY_S, lambda: self._caller.connection.fail(error))

@@ -82,9 +82,20 @@ class Users(Service):
         caller.refresh()
         return caller.permits("/metrics", Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
 
-    def owner_for(self, client: ClientSession) -> Owner | None:
-        """Return the owner to record for what a client creates, or None if it has not logged in as a user."""
-        return self.owner_named(self._caller(client).principal.user)
+    def owner_for(self, client: ClientSession, topic: TopicId) -> Owner | None:
+        """Return the owner to record for what a client will have published, or None if it is no user.
+
+        For an outside identity, that is the entry which lets it publish, since its token will not be there to ask.
+        """
+        caller = self._caller(client)
+        if caller.principal.outside is None:
+            return self.owner_named(caller.principal.user)
+        known = self._host.meta.topics.by_id.get(topic)
+        publisher = "" if known is None else caller.publisher_of(known.name)
+        owner = self.owner_named(publisher)
+        if owner is None and caller.mode == "required":
+            return Owner(caller.principal.user, self.copy.directory.version)  # it is suspended, instead of unchecked
+        return owner
 
     def owner_named(self, user: str) -> Owner | None:
         """Return the owner to record for this user, or None if there is no such user."""
@@ -98,6 +109,8 @@ class Users(Service):
         user = policy.users.get(owner.user)
         if user is None or user.since > owner.version:
             return "its owner was removed"
+        if policy.is_locked_out(user.name):
+            return "its owner is locked out"
         if policy.files.native != "required" or user.name in policy.access.superusers:
             return ""
         permitted = policy.access.may(user.name, Operation.WRITE, Kind.TOPIC, found.name)
@@ -133,15 +146,28 @@ class Users(Service):
     # -- requests ------------------------------------------------------------------------------------------------------
 
     @handles(u.Login, permission=logged_in, before_login=True)
-    def _late_login(self, _client: ClientSession, _correlation: int, _message: u.Login) -> None:
-        raise CorgiError("invalid-argument", "a connection can log in only once, before its other requests")
+    async def _renew_login(self, client: ClientSession, message: u.Login) -> u.LoginReply:
+        caller = self._caller(client)
+        if caller.principal.outside is None or message.mechanism != u.TOKEN:
+            raise CorgiError("invalid-argument", "a connection can log in only once, before its other requests")
+        lifetime_ms = await self.authority.admit_access_token(caller, "Login", message.data)
+        return u.LoginReply(caller.principal.user, lifetime_ms=lifetime_ms)
 
     @handles(u.WhoAmI, permission=logged_in)
     def _who_am_i(self, client: ClientSession, correlation: int, _: u.WhoAmI) -> None:
-        caller, access = self._caller(client), self.authority.policy.access
-        user, method, token = caller.principal
-        rules = () if caller.queue else tuple(map(record_of, (*access.rules_of(user), *access.rules_of(ANYBODY))))
+        caller = self._caller(client)
+        policy = self.authority.policy
+        user, method, token, outside = caller.principal
+        holders = (*caller.entries, ANYBODY) if caller.entries and not caller.queue else ()
+        rules = tuple([record_of(rule) for holder in holders for rule in policy.access.rules_of(holder)])
         reply = u.WhoAmIReply(user, method, caller.admin, caller.mode == "required", rules, token and _public(token))
+        provider = policy.files.provider_of(user)
+        if outside is not None and provider is not None:
+            claims = [
+                u.ClaimSummary(provider.claim_of(name), name, name in policy.access.superusers)
+                for name in (user, *outside.groups)
+            ]
+            reply = replace(reply, person=outside.person, claims=tuple(claims))
         client.reply(correlation, reply)
 
     @handles(u.ChangeUsers, permission=logged_in)  # the handler decides: everybody may manage their own tokens

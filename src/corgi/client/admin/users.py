@@ -15,6 +15,7 @@ from corgi.auth import roles
 from corgi.auth.access import Kind, Operation, Rule
 from corgi.auth.credentials import new_credentials
 from corgi.auth.policy import record_of, rule_of
+from corgi.auth.providers import is_subject, lockout_of
 from corgi.auth.security import check_user_name
 from corgi.auth.tokens import SECRET_BYTES, digest_of, token_text
 from corgi.base.directory import TOKEN_ID_BYTES, UNCHANGED, Edit, RuleRecord, TokenRecord
@@ -107,13 +108,28 @@ class Token(TokenInfo, frozen=True):
         return f"<token {self.id} of {self.user!r}>"
 
 
+class Claim(msgspec.Struct, frozen=True):
+    """The subject or one group in a provider's access token, and the roles that it gives.
+
+    Attributes:
+        claim: The claim and its value, such as `groups = "ops"`.
+        user: The name to grant roles to.
+    """
+
+    claim: str
+    user: str
+    roles: tuple[str, ...]
+
+
 class Identity(msgspec.Struct, frozen=True):
     """The user of a client.
 
     Attributes:
         user: "ANONYMOUS" without a login.
-        method: "none", "password", "token", "certificate" or "recovery".
+        method: "none", "password", "token", "certificate", "recovery" or "provider".
         enforced: False if the node allows everything, whatever the permissions.
+        person: The name in a provider's access token.
+        claims: The origins of the roles, after a login with a provider's access token.
     """
 
     user: str
@@ -123,6 +139,8 @@ class Identity(msgspec.Struct, frozen=True):
     token: TokenInfo | None
     permissions: tuple[Permission, ...]
     roles: tuple[str, ...]
+    person: str = ""
+    claims: tuple[Claim, ...] = ()
 
 
 class Denial(msgspec.Struct, frozen=True):
@@ -145,7 +163,10 @@ class Denial(msgspec.Struct, frozen=True):
 
 
 class AuditEntry(msgspec.Struct, frozen=True):
-    """An administrative change by ``user``, who connected from ``address``. An action is like "create-topic"."""
+    """An administrative change by ``user``, who connected from ``address``. An action is like "create-topic".
+
+    ``person`` is the name in the access token, if the user came from an identity provider.
+    """
 
     time_ms: int
     user: str
@@ -153,6 +174,7 @@ class AuditEntry(msgspec.Struct, frozen=True):
     action: str
     subject: str
     detail: str
+    person: str = ""
 
 
 _decode_audit_entry = msgspec.json.Decoder(AuditEntry).decode
@@ -254,6 +276,18 @@ class Users:
         except CorgiError:
             credentials.options = before
             raise
+
+    async def lock_out(self, name: str) -> None:
+        """Close the connections of a provider's subject, and refuse its tokens until `unlock` is called.
+
+        Args:
+            name: The subject, as `oidc:PROVIDER:user:SUBJECT`. It needs no entry of its own.
+        """
+        await _change(self._shell, *_rule_edits("grant", [lockout_of(_subject(name))]))
+
+    async def unlock(self, name: str) -> None:
+        """Undo `lock_out`."""
+        await _change(self._shell, *_rule_edits("revoke", [lockout_of(_subject(name))]))
 
     async def set_quota(self, name: str, *, connections: int | None = None, bytes_per_s: int | None = None) -> UserInfo:
         """Change a user's quotas per node. None keeps a quota, and 0 removes it."""
@@ -398,8 +432,13 @@ async def whoami(shell: Shell) -> Identity:
     reply = await ask_for(shell, u.WhoAmI(), u.WhoAmIReply)
     token = None if reply.token is None else _token(reply.token)
     rules = [msgspec.structs.replace(rule, user=reply.user) for rule in reply.rules]
+    permissions, held = _shown(reply.user, reply.admin, rules)
+    claims = []
+    for summary in reply.claims:
+        own_rules = [rule for rule in reply.rules if rule.user == summary.user]
+        claims.append(Claim(summary.claim, summary.user, _shown(summary.user, summary.admin, own_rules)[1]))
     return Identity(
-        reply.user, reply.method, reply.admin, reply.enforced, token, *_shown(reply.user, reply.admin, rules)
+        reply.user, reply.method, reply.admin, reply.enforced, token, permissions, held, reply.person, tuple(claims)
     )
 
 
@@ -412,6 +451,14 @@ def _name(name: object) -> str:
         raise CorgiError("invalid-argument", f"a user's name must be a str, not {type(name).__name__}")
     check_user_name(name)
     return name
+
+
+def _subject(name: object) -> str:
+    subject = _name(name)
+    if not is_subject(subject):
+        hint = "write oidc:PROVIDER:user:SUBJECT, as the audit log does; remove a local user instead"
+        raise CorgiError("invalid-argument", f"{subject!r} is not the subject of an identity provider", hint=hint)
+    return subject
 
 
 async def _credentials(password: object) -> tuple[str, ...]:

@@ -56,6 +56,7 @@ from corgi.client.trace.model import TraceEvent, TracePlace
 from corgi.client.trace.records import EventStart
 from corgi.client.transport.addresses import SERVERS_NOT_GIVEN
 from corgi.client.transport.endpoint import TLS
+from corgi.client.transport.token_sources import TokenSource
 from corgi.client.typed import Topic as AsyncTopic
 
 __all__ = [
@@ -316,7 +317,7 @@ def connect(
     tls: bool | TLS | None = None,
     user: str | None = None,
     password: str | None = None,
-    token: str | None = None,
+    token: str | TokenSource | None = None,
     compression: Compression = "none",
     publish_timeout: Duration = "30s",
     request_timeout: Duration = "10s",

@@ -18,10 +18,12 @@ from corgi.client.core.links import Address, Done, Link
 from corgi.client.core.login import ClientLogin, Credentials
 from corgi.client.core.options import ClientOptions
 from corgi.client.transport.faults import guarded
+from corgi.client.transport.token_cache import TokenCache
+from corgi.client.transport.token_login import TokenLogin
 from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import ErrorReply, HelloReply, WireMessage
 from corgi.wire.receiver import Scratch
-from corgi.wire.user_messages import LoginReply
+from corgi.wire.user_messages import Login, LoginReply
 
 WRITE_NOW_BYTES = 256 * KIB
 WRITE_HIGH = 1 * MIB
@@ -56,6 +58,9 @@ class Owner(Protocol):
     dirty: dict[Connection, None]
 
     @property
+    def tokens(self) -> TokenCache | None: ...
+
+    @property
     def core(self) -> Core: ...
 
     def opened(self, connection: Connection) -> None: ...
@@ -80,6 +85,7 @@ class Connection(asyncio.BufferedProtocol):
         self._open: dict[int, Done] = {}  # by correlation id
         self._up = False
         self._login: ClientLogin | None = None
+        self._token_login: TokenLogin | None = None
         self._closing = False
         self._gone = False
         self._error = CorgiError("unreachable", NO_HANDSHAKE)
@@ -118,6 +124,16 @@ class Connection(asyncio.BufferedProtocol):
         """
         self.close()
         self.connection_lost(None)
+
+    # Called by the login with a token source
+
+    def log_in(self, request: Login) -> None:
+        self._session.request(request)
+        self.write()
+
+    def login_failed(self, error: CorgiError) -> None:
+        self._error = error
+        self.close()
 
     # Output
 
@@ -207,6 +223,9 @@ class Connection(asyncio.BufferedProtocol):
             self._handshake_timer.cancel()
         if exc is not None and self._error.code == "unreachable":
             self._error = CorgiError("unreachable", f"the connection broke: {exc}")
+        if self._token_login is not None and self._shell.tokens is not None:
+            self._token_login.stop()
+            self._error = self._shell.tokens.for_redial(self._error)
         self._shell.lost(self)
         if not self._up:
             self._shell.core.dial_failed(self._address, self._error)
@@ -220,6 +239,9 @@ class Connection(asyncio.BufferedProtocol):
 
     def _on_handshake(self, message: WireMessage) -> None:
         """Handle a response that precedes the first request: the HelloReply, a step of the login, or an error."""
+        if isinstance(message, HelloReply) and self._shell.tokens is not None and self._token_login is None:
+            self._token_login = TokenLogin(self._shell.tokens, self)
+            return
         try:
             request = self._next_step(message)
         except CorgiError as error:
@@ -244,6 +266,10 @@ class Connection(asyncio.BufferedProtocol):
         if isinstance(message, HelloReply) and self._login is None:
             self._login = self._shell.core.credentials.begin(lambda: secrets.token_urlsafe(NONCE_BYTES))
             return None if self._login is None else self._login.first
+        if isinstance(message, LoginReply) and self._token_login is not None:
+            self._shell.core.credentials.user = message.user
+            self._token_login.answered(message)
+            return None
         if isinstance(message, LoginReply) and self._login is not None:
             return self._login.answered(message)
         if not isinstance(message, ErrorReply):

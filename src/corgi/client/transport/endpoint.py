@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from corgi.base.errors import CorgiError
@@ -16,7 +16,8 @@ from corgi.client.transport.addresses import (
     parse_addresses,
     split_addresses,
 )
-from corgi.client.transport.profiles import TLS_KEYS, Settings, find_cluster, load_profile
+from corgi.client.transport.profiles import OAUTH_KEYS, TLS_KEYS, TOKEN_KEYS, Settings, find_cluster, load_profile
+from corgi.client.transport.token_sources import ClientCredentials, TokenFile, TokenSource
 
 TLS_SCHEME = "corgis"
 CLUSTER_VARIABLE = "CORGI_CLUSTER"
@@ -30,6 +31,10 @@ VARIABLES = {
     "user": "CORGI_USER",
     "password": "CORGI_PASSWORD",
     "token": "CORGI_TOKEN",
+    "token_file": "CORGI_TOKEN_FILE",
+    "token_url": "CORGI_TOKEN_URL",
+    "scope": "CORGI_TOKEN_SCOPE",
+    "audience": "CORGI_TOKEN_AUDIENCE",
 }
 _BOOLEANS = {"true": "true", "1": "true", "yes": "true", "false": "false", "0": "false", "no": "false"}
 
@@ -58,13 +63,17 @@ class TLS:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """The addresses of a cluster, and the TLS settings and credentials for it. Empty credentials are unset."""
+    """The addresses of a cluster, and the TLS settings and credentials for it. Empty credentials are unset.
+
+    A ``token_source`` takes the place of the other credentials.
+    """
 
     addresses: tuple[Address, ...]
     tls: TLS | None = None
     user: str = ""
     password: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
+    token_source: TokenSource | None = field(default=None, repr=False, compare=False)
 
     @property
     def servers(self) -> str:
@@ -72,9 +81,13 @@ class Endpoint:
         return ",".join(map(str, self.addresses))
 
     def url(self) -> str:
-        """Return a URL that ``connect`` turns into this endpoint. It contains the password or token."""
+        """Return a URL that ``connect`` turns into this endpoint. It contains the password or token.
+
+        It cannot express a callback for tokens.
+        """
         login = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@" if self.user else ""
-        options = (self.tls.settings() if self.tls else {}) | ({"token": self.token} if self.token else {})
+        options = self.tls.settings() if self.tls else {}
+        options |= _token_settings(self.token_source or self.token or None, in_url=True)
         query = f"?{urlencode(options, safe='/', quote_via=quote)}" if options else ""
         return f"{TLS_SCHEME if self.tls else SCHEME}://{login}{self.servers}{query}"
 
@@ -86,7 +99,7 @@ def resolve(
     tls: bool | TLS | None = None,
     user: str | None = None,
     password: str | None = None,
-    token: str | None = None,
+    token: str | TokenSource | None = None,
 ) -> Endpoint:
     """Merge the arguments of ``connect``. They override the URL, which overrides the profile.
 
@@ -98,8 +111,11 @@ def resolve(
         layers.append(parse_servers(servers))
     if not layers:
         layers = [_cluster_of_environment(), environment_settings()]
-    layers.append(_tls_settings(tls) | _texts({"user": user, "password": password, "token": token}))
-    return build_endpoint(merge(layers))
+    if isinstance(token, ClientCredentials) and user is not None:
+        raise _both_identities()
+    layers.append(_tls_settings(tls) | _texts({"user": user, "password": password}) | _token_settings(token))
+    endpoint = build_endpoint(merge(layers))
+    return replace(endpoint, token="", token_source=token) if callable(token) else endpoint
 
 
 def parse_servers(servers: object) -> Settings:
@@ -117,7 +133,7 @@ def parse_servers(servers: object) -> Settings:
         settings["tls"] = "true"
     user, _, password = login.partition(":")
     settings |= {name: unquote(value) for name, value in (("user", user), ("password", password)) if value}
-    allowed = (*TLS_KEYS, "token") if scheme == TLS_SCHEME else ("token",)
+    allowed = (*(TLS_KEYS if scheme == TLS_SCHEME else ()), *TOKEN_KEYS, *OAUTH_KEYS)
     for name, value in parse_qsl(query.replace("+", "%2B"), keep_blank_values=True):
         if name in TLS_KEYS and name not in allowed:
             raise _invalid_url(f"has the option {name}, which needs the scheme {TLS_SCHEME}://")
@@ -148,10 +164,14 @@ def merge(layers: Sequence[Settings]) -> Settings:
     password_of = ""  # the user that the password was given with, if any
     for layer in layers:
         replaced: set[str] = set()
-        if "token" in layer:
-            replaced |= {"user", "password"}
+        if layer.keys() & TOKEN_KEYS:
+            replaced |= {"user", "password", *TOKEN_KEYS, *OAUTH_KEYS}
         if "user" in layer:
-            replaced |= {"token", "password"} if password_of not in ("", layer["user"]) else {"token"}
+            replaced.update(TOKEN_KEYS)
+            if password_of not in ("", layer["user"]):
+                replaced.add("password")
+            if merged.get("user", layer["user"]) != layer["user"]:
+                replaced.update(OAUTH_KEYS)
         if "password" in layer:
             password_of = layer.get("user", "")
         if "cert" in layer:
@@ -172,13 +192,41 @@ def build_endpoint(settings: Settings) -> Endpoint:
         raise CorgiError("invalid-argument", f"TLS is turned off, but {next(iter(files))} is set")
     if "key" in files and "cert" not in files:
         raise CorgiError("invalid-argument", "a TLS key was given without its certificate")
-    if token and user:
-        raise CorgiError("invalid-argument", "both a token and a user were given", hint="use one of them")
+    if user and settings.keys() & TOKEN_KEYS:
+        raise _both_identities()
     if bool(user) != bool(password):
         missing = "a user was given without a password" if user else "a password was given without a user"
         raise CorgiError("invalid-argument", missing, hint="give both, or use a token")
     tls = TLS(**files) if files or settings.get("tls") == "true" else None
-    return Endpoint(tuple(parse_addresses(settings.get("servers", DEFAULT_SERVERS))), tls, user, password, token)
+    addresses = tuple(parse_addresses(settings.get("servers", DEFAULT_SERVERS)))
+    return Endpoint(addresses, tls, user, password, token, _token_source(settings))
+
+
+def _token_source(settings: Settings) -> TokenSource | None:
+    if not settings.keys() & OAUTH_KEYS:
+        return TokenFile(settings["token_file"]) if "token_file" in settings else None
+    if "token_url" not in settings or "user" not in settings:
+        hint = "give token_url, the client ID as the user, and the client's secret as the password"
+        raise CorgiError("invalid-argument", "the settings for client credentials are incomplete", hint=hint)
+    scope = settings.get("scope", "")
+    audience = settings.get("audience", "")
+    return ClientCredentials(settings["token_url"], settings["user"], settings["password"], scope, audience)
+
+
+def _token_settings(token: object, *, in_url: bool = False) -> Settings:
+    """Return the settings for a token or its source. A URL has the client's ID and secret in another place."""
+    if isinstance(token, TokenFile):
+        return _texts({"token_file": os.fspath(token.path)})
+    if isinstance(token, ClientCredentials):
+        options = {"token_url": token.token_url, "scope": token.scope or None, "audience": token.audience or None}
+        return _texts(options if in_url else {**options, "user": token.client_id, "password": token.client_secret})
+    if callable(token):
+        return {} if in_url else {"token": "callback"}  # it replaces the credentials of earlier layers
+    return _texts({"token": token})
+
+
+def _both_identities() -> CorgiError:
+    return CorgiError("invalid-argument", "both a token and a user were given", hint="use one of them")
 
 
 def _cluster_of_environment() -> Settings:

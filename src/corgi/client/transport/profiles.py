@@ -14,13 +14,15 @@ from typing import Any
 
 from corgi.base.errors import CorgiError
 
-Settings = dict[str, str]  # "servers", "tls" ("true" or "false"), TLS_KEYS, "user", "password" and "token"
+Settings = dict[str, str]  # "servers", "tls" ("true" or "false"), "user", "password", and the keys listed below
 
 CLUSTERS_VARIABLE = "CORGI_CLUSTERS"
 PROFILE_FILE = "profile.toml"  # the file that is read if a profile is given as a folder
 TLS_KEYS = ("ca", "cert", "key", "server_name")
+TOKEN_KEYS = ("token", "token_file")
+OAUTH_KEYS = ("token_url", "scope", "audience")  # the user and password are then a client's ID and secret
 _PATH_KEYS = ("ca", "cert", "key", "password_file", "token_file")
-_KEYS = ("servers", "tls", *TLS_KEYS, "user", "password", "password_file", "token", "token_file")
+_KEYS = ("servers", "tls", *TLS_KEYS, "user", "password", "password_file", *TOKEN_KEYS, *OAUTH_KEYS)
 
 
 def clusters_file() -> Path:
@@ -84,10 +86,11 @@ def _settings(table: dict[str, Any], path: Path, where: str) -> Settings:
     if "servers" not in settings:
         raise _invalid(f"{where}: the key 'servers' is missing")
     for key in ("password", "token"):
-        if secret_file := settings.pop(f"{key}_file", ""):
+        if secret_file := settings.get(f"{key}_file"):
             settings[key] = _text(Path(secret_file)).rstrip("\r\n")
             if not settings[key]:
                 raise _invalid(f"{secret_file} is empty")
+    settings.pop("password_file", None)  # the token's file is read again for renewals
     return settings
 
 

@@ -20,6 +20,7 @@ from corgi.client.core.options import ClientOptions
 from corgi.client.transport.connection import Connection
 from corgi.client.transport.dialing import Connector, hand_to_loop
 from corgi.client.transport.faults import error_of, guarded
+from corgi.client.transport.token_cache import TokenCache
 from corgi.client.transport.unobserved import UnobservedFailures
 from corgi.wire.receiver import Scratch
 
@@ -70,6 +71,7 @@ class Shell:
         self.options = options
         self.chance = chance
         self.token = token
+        self.tokens: TokenCache | None = None  # set if the client logs in with tokens from a source
         self.wall = wall
         self._encrypt = encrypt
         name = process_name or f"{socket.gethostname()}-{os.getpid()}"
@@ -153,6 +155,8 @@ class Shell:
         self._finish_turn()
         for connection in list(self._connections):
             connection.close()
+        if self.tokens is not None:
+            self.tokens.close()
         for task in list(self._dials):
             task.cancel()
         if self._dials:

@@ -77,7 +77,7 @@ async def handle(call: Call[memoryview]) -> bytes:
 def _key(call: Call[memoryview]) -> tuple[str, str, int, bytes]:
     """Return the cache key. Users who may see everything share the cached responses."""
     caller = call.session.caller
-    user = "" if caller.unfiltered else f"{caller.generation} {caller.principal.user}"
+    user = "" if caller.unfiltered else f"{caller.generation} {caller.entries}"
     return user, call.session.listener, call.version, bytes(call.request)
 
 

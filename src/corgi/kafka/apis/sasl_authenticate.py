@@ -1,6 +1,6 @@
 """SaslAuthenticate (36), versions 0 to 2: carries a token of the chosen mechanism (KIP-152, KIP-368).
 
-A failure is reported after a delay, and closes the connection. Sessions do not expire, so their lifetime is 0.
+A failure is reported after a delay, and closes the connection. Only a session with an access token has a lifetime.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def handle(call: Call[Request]) -> None:
         return
 
     def answered(outcome: Challenge | Authenticated) -> None:
-        call.answer(Response(Code.NONE, None, outcome.token))
+        call.answer(Response(Code.NONE, None, outcome.token, login.lifetime_ms))
 
     def refused(why: str) -> None:
         call.answer(Response(Code.SASL_AUTHENTICATION_FAILED, f"authentication failed: {why}"))

@@ -1,8 +1,8 @@
 """SaslHandshake (17), versions 0 and 1: chooses the authentication mechanism (KIP-43).
 
 After version 1 the tokens come in SaslAuthenticate requests, and after version 0 as raw frames. On a listener without
-authentication, or after a login, the response is ILLEGAL_SASL_STATE. Sessions do not expire, so clients never need to
-reauthenticate.
+authentication, or after a login, the response is ILLEGAL_SASL_STATE. Only a session with an access token expires, and
+can be renewed (KIP-368).
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ class Response(Body, frozen=True):
 
 def handle(call: Call[Request]) -> None:
     """Respond at once. During a login, a refusal also closes the connection."""
+    if call.session.login is None and call.session.caller.principal.outside is not None and call.version > 0:
+        call.session.begin_renewal()
     login = call.session.login
     if login is None:
         offered = call.context.authority.policy.files.mechanisms.get(call.session.listener, ())

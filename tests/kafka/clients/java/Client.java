@@ -323,6 +323,18 @@ public final class Client {
         String told = System.getenv("CLIENT_SASL");
         if (told != null) {
             String[] words = told.split(" ", 3);
+            if (words[0].equals("OAUTHBEARER")) {
+                String[] client = words[2].split(" ");
+                System.setProperty("org.apache.kafka.sasl.oauthbearer.allowed.urls", client[1]);
+                settings.put("security.protocol", "SASL_PLAINTEXT");
+                settings.put("sasl.mechanism", words[0]);
+                settings.put("sasl.oauthbearer.token.endpoint.url", client[1]);
+                settings.put("sasl.login.callback.handler.class",
+                    "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginCallbackHandler");
+                settings.put("sasl.jaas.config", "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"
+                    + " required clientId=\"" + words[1] + "\" clientSecret=\"" + client[0] + "\";");
+                return settings;
+            }
             String module = words[0].equals("PLAIN") ? "plain.PlainLoginModule" : "scram.ScramLoginModule";
             settings.put("security.protocol", "SASL_PLAINTEXT");
             settings.put("sasl.mechanism", words[0]);

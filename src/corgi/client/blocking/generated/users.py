@@ -81,6 +81,18 @@ class Users:
         """
         self._thread.call(lambda: self._users.set_password(name, password, end_sessions=end_sessions))
 
+    def lock_out(self, name: str) -> None:
+        """Close the connections of a provider's subject, and refuse its tokens until `unlock` is called.
+
+        Args:
+            name: The subject, as `oidc:PROVIDER:user:SUBJECT`. It needs no entry of its own.
+        """
+        self._thread.call(lambda: self._users.lock_out(name))
+
+    def unlock(self, name: str) -> None:
+        """Undo `lock_out`."""
+        self._thread.call(lambda: self._users.unlock(name))
+
     def set_quota(self, name: str, *, connections: int | None = None, bytes_per_s: int | None = None) -> UserInfo:
         """Change a user's quotas per node. None keeps a quota, and 0 removes it."""
         return self._thread.call(lambda: self._users.set_quota(name, connections=connections, bytes_per_s=bytes_per_s))

@@ -126,6 +126,8 @@ class QueueClient:
         "credentials", "dirty", "loop", "options", "queue_workers", "refusal", "routing",
     )  # fmt: skip
 
+    tokens = None  # its token is never renewed
+
     def __init__(self, shared: QueueClients, token: str, topic: str, key: bytes) -> None:
         self.loop, self.options = shared.loop, shared.options
         self.credentials = Credentials(replace(shared.options, token=token))

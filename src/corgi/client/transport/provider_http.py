@@ -1,0 +1,80 @@
+"""Blocking requests to an identity provider. They are bounded in time and size, and follow no redirects."""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import time
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import urlencode, urlsplit
+
+from corgi.base.errors import CorgiError
+from corgi.base.limits import KIB, MIB
+
+TIMEOUT_S = 3.0
+RESPONSE_BYTES_MAX = 1 * MIB
+_PIECE_BYTES = 64 * KIB
+
+
+def check_url(url: str, what: str) -> None:
+    """Raise CorgiError "invalid-argument" unless the URL uses HTTPS, or HTTP on the loopback."""
+    try:
+        parts = urlsplit(url)
+        is_protected = parts.scheme == "https" or (parts.scheme == "http" and _is_local(url))
+        is_valid = is_protected and bool(parts.hostname) and parts.port != 0 and "@" not in parts.netloc
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        raise CorgiError("invalid-argument", f"{what} must be an https:// URL; http:// is accepted on the loopback")
+
+
+def request_json(
+    url: str, *, form: Mapping[str, str] | None = None, authorization: str = "", ca_file: str = ""
+) -> tuple[int, dict[str, Any]]:
+    """GET a JSON object, or POST ``form``. Return the status, and the object or an empty one.
+
+    Raises CorgiError "unreachable" if there is no complete response.
+    """
+    import ssl
+    from http.client import HTTPException
+    from urllib import request
+
+    headers = {"Accept": "application/json", "User-Agent": "corgi"}
+    if authorization:
+        headers["Authorization"] = authorization
+    body = None if form is None else urlencode(form).encode()
+    deadline = time.monotonic() + TIMEOUT_S
+    content = b""
+    try:
+        opener = request.OpenerDirector()  # it has no handlers for redirects, errors or other schemes
+        opener.add_handler(request.ProxyHandler({} if _is_local(url) else None))
+        opener.add_handler(request.HTTPHandler())
+        if urlsplit(url).scheme == "https":
+            opener.add_handler(request.HTTPSHandler(context=ssl.create_default_context(cafile=ca_file or None)))
+        with opener.open(request.Request(url, body, headers), timeout=TIMEOUT_S) as response:
+            while piece := response.read1(_PIECE_BYTES):
+                content += piece
+                if len(content) > RESPONSE_BYTES_MAX or time.monotonic() > deadline:
+                    raise CorgiError("unreachable", f"the response of {url} is too large or too slow")
+    except (OSError, HTTPException) as error:
+        raise CorgiError("unreachable", f"{url} cannot be reached: {getattr(error, 'reason', error)}") from None
+    except ValueError:  # its text may quote a header
+        raise CorgiError("unreachable", f"the request for {url} has an invalid character") from None
+    return response.status, _object_in(content)
+
+
+def _object_in(content: bytes) -> dict[str, Any]:
+    try:
+        document = json.loads(content)
+    except (ValueError, RecursionError):
+        return {}
+    return document if isinstance(document, dict) else {}
+
+
+def _is_local(url: str) -> bool:
+    host = urlsplit(url).hostname or ""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

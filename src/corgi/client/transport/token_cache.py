@@ -1,0 +1,105 @@
+"""The current access token of one client, shared by its connections.
+
+The nodes report how long a token lasts, so the client never decodes it and needs no correct clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from math import inf
+
+from corgi.base.errors import CorgiError
+from corgi.client.transport.token_sources import TokenSource
+
+RENEWAL_SHARE = 0.5  # of a token's lifetime, after which the source is asked again
+RETRY_S = 1.0  # the source is asked at most this often
+SOURCE_TIMEOUT_S = 10.0
+LOGIN_PATIENCE_S = 1.0  # a login with a usable token waits this long for a newer one
+
+logger = logging.getLogger("corgi.client")
+
+
+class TokenCache:
+    """Asks a source for a token when one is due. While the source fails, the last token is used until it expires."""
+
+    def __init__(self, source: TokenSource) -> None:
+        self._source = source
+        self._loop = asyncio.get_running_loop()
+        self._token = ""
+        self._is_accepted = False  # whether a node has accepted the token
+        self._expires_at = inf
+        self._due_at = -inf
+        self._failure: CorgiError | None = None
+        self._has_logged_in = False
+        self._refreshing: asyncio.Task[None] | None = None
+
+    @property
+    def renewal_delay_s(self) -> float:
+        """How long a connection waits before it calls ``current`` again."""
+        return max(self._due_at - self._loop.time(), RETRY_S / 10)
+
+    async def current(self) -> str:
+        """Return a token that is not known to have expired. Raises CorgiError."""
+        if self._refreshing is None and self._loop.time() >= self._due_at:
+            self._refreshing = self._loop.create_task(self._refresh())
+        if self._refreshing is not None:
+            await asyncio.wait([self._refreshing], timeout=LOGIN_PATIENCE_S if self._is_usable() else None)
+        if self._is_usable():
+            return self._token
+        failure = self._failure or CorgiError("unreachable", "the token has expired, and its source has no newer one")
+        raise self.for_redial(failure.copy())
+
+    def accepted(self, token: str, lifetime_ms: int) -> None:
+        """Record that a node has accepted a token. A lifetime of 0 means that it needs no renewal."""
+        self._has_logged_in = True
+        if token == self._token and lifetime_ms and not self._is_accepted:
+            self._is_accepted = True
+            now = self._loop.time()
+            self._expires_at = now + lifetime_ms / 1000
+            self._due_at = now + RENEWAL_SHARE * lifetime_ms / 1000
+
+    def for_redial(self, error: CorgiError) -> CorgiError:
+        """Return the error of a failed login. Once a login has succeeded, the client keeps trying with newer tokens."""
+        if not self._has_logged_in or error.code not in ("authentication-failed", "invalid-configuration"):
+            return error
+        return CorgiError("unreachable", f"the login failed: {error.message}")
+
+    def close(self) -> None:
+        if self._refreshing is not None:
+            self._refreshing.cancel()
+
+    def _is_usable(self) -> bool:
+        return bool(self._token) and self._loop.time() < self._expires_at
+
+    async def _refresh(self) -> None:
+        try:
+            token = await self._ask_source()
+        except CorgiError as error:
+            if self._failure is None and self._has_logged_in:
+                logger.warning("the access token cannot be renewed yet: %s", error.message)
+            self._failure = error
+        else:
+            self._failure = None
+            if token != self._token:
+                self._token = token
+                self._is_accepted = False
+                self._expires_at = inf
+        finally:
+            self._due_at = self._loop.time() + RETRY_S
+            self._refreshing = None
+
+    async def _ask_source(self) -> str:
+        try:
+            async with asyncio.timeout(SOURCE_TIMEOUT_S):
+                token: object = await asyncio.to_thread(self._source)
+                if inspect.isawaitable(token):
+                    token = await token
+        except CorgiError:
+            raise
+        except Exception as error:
+            raise CorgiError("unreachable", f"the token callback failed: {error!r}") from error
+        if not isinstance(token, str) or not token:
+            raise CorgiError("invalid-argument", "the token callback must return a non-empty string")
+        return token

@@ -1,0 +1,76 @@
+"""Sources of access tokens. A source is any function that returns a current token."""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.parse import quote_plus
+
+from corgi.base.errors import CorgiError
+from corgi.client.transport.provider_http import check_url, request_json
+
+TokenSource = Callable[[], str | Awaitable[str]]
+
+_REFUSALS = (400, 401, 403)
+_SHOWN_MAX = 200  # characters of a provider's error
+
+
+@dataclass(frozen=True, slots=True)
+class TokenFile:
+    """A file that holds a token and is replaced before the token expires, as Kubernetes does for a pod.
+
+    Attributes:
+        path: The file, which is read again for each renewal.
+    """
+
+    path: str | os.PathLike[str]
+
+    def __call__(self) -> str:
+        try:
+            token = Path(self.path).read_text("utf-8-sig").strip()
+        except (OSError, UnicodeDecodeError) as error:
+            why = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
+            raise CorgiError("invalid-configuration", f"the token file {self.path} cannot be read: {why}") from None
+        if not token:
+            raise CorgiError("invalid-configuration", f"the token file {self.path} is empty")
+        return token
+
+
+@dataclass(frozen=True, slots=True)
+class ClientCredentials:
+    """The OAuth client of a service, which gets its tokens with the client credentials grant.
+
+    Attributes:
+        token_url: The provider's token endpoint.
+        client_id: The client's ID at the provider.
+        client_secret: The client's secret.
+        scope: The scopes to request, separated by spaces. Entra ID needs `api://APPLICATION/.default`.
+        audience: The audience to request. Auth0 needs it.
+    """
+
+    token_url: str
+    client_id: str
+    client_secret: str = field(repr=False)
+    scope: str = ""
+    audience: str = ""
+
+    def __post_init__(self) -> None:
+        check_url(self.token_url, "token_url")
+
+    def __call__(self) -> str:
+        fields = {"grant_type": "client_credentials", "scope": self.scope, "audience": self.audience}
+        form = {name: value for name, value in fields.items() if value}
+        login = f"{quote_plus(self.client_id)}:{quote_plus(self.client_secret)}"  # RFC 6749, section 2.3.1
+        authorization = f"Basic {base64.b64encode(login.encode()).decode()}"
+        status, document = request_json(self.token_url, form=form, authorization=authorization)
+        token = document.get("access_token")
+        if isinstance(token, str) and token:
+            return token
+        if status in _REFUSALS:
+            why = ascii(document.get("error_description") or document.get("error") or status)[:_SHOWN_MAX]
+            message = f"the identity provider refused the client {self.client_id!r}: {why}"
+            raise CorgiError("authentication-failed", message, hint="check the client ID, its secret and the scope")
+        raise CorgiError("unreachable", f"{self.token_url} answered with status {status} and no token")

@@ -1,0 +1,288 @@
+"""Logins with a provider's tokens on a node process: the SDK, HTTP, Kafka clients and the command line."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import subprocess
+import sys
+import time
+
+import pytest
+from confluent_kafka import Producer
+
+import corgi
+from corgi.base.errors import CorgiError
+from corgi.client.transport import token_cache
+from gateway.gateway_support import gateway_for
+from identity_provider import PASSWORD, SECRET, IdentityProvider, node_for, rsa_key
+from waiting import PATIENCE_S, eventually
+
+pytestmark = pytest.mark.long
+
+_numbers = itertools.count(1)
+
+
+@pytest.fixture(scope="module")
+def provider():
+    with IdentityProvider() as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory, provider):
+    with node_for(provider, tmp_path_factory.mktemp("provider")) as running:
+        yield running
+
+
+@pytest.fixture
+async def admin(cluster):
+    async with corgi.connect(cluster.native, user="admin", password=PASSWORD) as mq:
+        yield mq
+
+
+@pytest.fixture
+async def name(admin, provider):
+    """The name of a topic, of a group that may use it, and of a client in that group."""
+    name = f"team-{next(_numbers)}"
+    await admin.topics.create(name, partitions=1)
+    await admin.users.add(f"oidc:corp:group:{name}", publish=name, consume=name, groups=name)
+    provider.groups[name] = [name]
+    return name
+
+
+@pytest.fixture
+def eager_renewals(monkeypatch):
+    monkeypatch.setattr(token_cache, "RENEWAL_SHARE", 0.0001)
+
+
+async def outcome_of(awaitable) -> str:
+    try:
+        await awaitable
+    except CorgiError as error:
+        return error.code
+    return "ok"
+
+
+async def logins(admin) -> float:
+    return (await admin.status())[0].counters["logins"]
+
+
+async def test_rights_are_those_of_the_subject_and_its_groups(cluster, provider, admin, name):
+    await admin.topics.create(f"{name}-own", partitions=1)
+    await admin.users.add(f"oidc:corp:user:{name}", publish=f"{name}-own")
+    async with corgi.connect(cluster.native, token=provider.token(name, name, "unknown")) as mq:
+        await mq.publish(name, b"by the group")
+        await mq.publish(f"{name}-own", b"by the subject")
+        assert await outcome_of(mq.users.add("eve")) == "permission-denied"
+        me = await mq.whoami()
+    assert (me.user, me.method) == (f"oidc:corp:user:{name}", "provider")
+    roles = {claim.claim: claim.roles[:1] for claim in me.claims}
+    assert roles == {
+        f'sub = "{name}"': (f"publish {name}-own",),
+        f'groups = "{name}"': (f"publish {name}",),
+        'groups = "unknown"': (),
+    }
+
+
+@pytest.mark.parametrize("subject", ["admin", "nobody"])
+async def test_subject_has_no_rights_by_default(cluster, provider, name, subject):
+    many_groups = [f"group-{number}" for number in range(700)]
+    async with corgi.connect(cluster.native, token=provider.token(subject, *many_groups)) as mq:
+        assert not (await mq.whoami()).permissions
+        assert await outcome_of(mq.publish(name, b"x")) in ("permission-denied", "unknown-topic")
+
+
+async def test_administrator_group_is_audited_with_the_persons_name(cluster, provider, admin, name):
+    await admin.users.grant(f"oidc:corp:group:{name}", admin=True)
+    async with corgi.connect(cluster.native, token=provider.token("f81d", name, preferred_username="ada")) as mq:
+        await mq.users.add(f"{name}-local")
+    [entry] = await admin.users.audit(1)
+    assert (entry.user, entry.person, entry.subject) == ("oidc:corp:user:f81d", "ada", f"{name}-local")
+
+
+async def test_outside_name_takes_no_password_or_token(admin, name):
+    entry = f"oidc:corp:group:{name}"
+    assert await outcome_of(admin.users.set_password(entry, "secret")) == "invalid-argument"
+    assert await outcome_of(admin.tokens.create(entry)) == "invalid-argument"
+
+
+@pytest.mark.parametrize(
+    ("claims", "cause"),
+    [({"exp": 1}, "has expired"), ({"nbf": 2**35}, "not valid yet"), ({"aud": "shop"}, "audience 'shop'")],
+)
+async def test_refusal_is_logged_with_its_cause_and_without_the_token(cluster, provider, claims, cause):
+    token = provider.token("ada", **claims)
+    with pytest.raises(CorgiError, match=f"{cause}.*authentication-failed"):
+        await corgi.connect(cluster.native, token=token)
+    log = cluster.nodes[0].log
+    await eventually(lambda: cause in log.read_text())
+    assert token.rpartition(".")[2] not in log.read_text()
+
+
+async def test_session_ends_with_its_token(cluster, provider, name):
+    tokens = [provider.token(name, name)]
+    async with corgi.connect(cluster.native, token=lambda: tokens[-1]) as mq:
+        await mq.publish(name, b"x")
+    for lifetime_s in (1, 4, 16):  # a slow machine needs longer to log in
+        try:
+            mq = await corgi.connect(cluster.native, token=provider.token(name, exp=time.time() + lifetime_s))
+        except CorgiError:
+            continue
+        await eventually(lambda mq=mq: mq.closed)
+        await mq.close()
+        return
+    pytest.fail("no login was fast enough")
+
+
+@pytest.mark.usefixtures("eager_renewals")
+@pytest.mark.parametrize("source", ["client", "file"])
+async def test_token_is_renewed_on_the_open_connection(cluster, provider, admin, name, tmp_path, source):
+    path = tmp_path / "token"
+    path.write_text(provider.token(name, name))
+    token = corgi.TokenFile(path) if source == "file" else corgi.ClientCredentials(provider.token_url, name, SECRET)
+    async with corgi.connect(cluster.native, token=token) as mq:
+        before = await logins(admin)
+        first = (await mq.whoami()).person
+        path.write_text(provider.token(name, name))
+
+        async def is_renewed():
+            return (await mq.whoami()).person != first
+
+        await eventually(is_renewed)
+        await mq.publish(name, b"x")
+        assert await logins(admin) == before
+
+
+@pytest.mark.usefixtures("eager_renewals")
+async def test_renewal_cannot_change_the_subject_and_applies_a_lost_group(cluster, provider, name, caplog):
+    tokens = [provider.token(name, name)]
+    async with corgi.connect(cluster.native, token=lambda: tokens[-1]) as mq:
+        tokens.append(provider.token("other", name))
+        await eventually(lambda: "only by its own subject" in caplog.text)
+        await mq.publish(name, b"the session continues")
+        tokens.append(provider.token(name))
+
+        async def has_no_rights():
+            return not (await mq.whoami()).permissions
+
+        await eventually(has_no_rights)
+
+
+async def test_lockout_ends_a_session_and_refuses_the_next(cluster, provider, admin, name):
+    token = provider.token(name, name)
+    async with corgi.connect(cluster.native, token=token) as mq:
+        await admin.users.lock_out(f"oidc:corp:user:{name}")
+        await eventually(lambda: mq.closed)
+    with pytest.raises(CorgiError, match="locked out"):
+        await corgi.connect(cluster.native, token=token)
+    await admin.users.unlock(f"oidc:corp:user:{name}")
+    async with corgi.connect(cluster.native, token=token) as mq:
+        await mq.publish(name, b"x")
+    assert await outcome_of(admin.users.lock_out("admin")) == "invalid-argument"
+
+
+async def test_revoked_role_of_a_group_ends_at_once(cluster, provider, admin, name):
+    async with corgi.connect(cluster.native, token=provider.token(name, name)) as mq:
+        await mq.publish(name, b"x")
+        await admin.users.revoke(f"oidc:corp:group:{name}", publish=name)
+        assert await outcome_of(mq.publish(name, b"x")) == "permission-denied"
+
+
+async def test_schedule_belongs_to_the_entry_that_permits_it(cluster, provider, admin, name):
+    async with corgi.connect(cluster.native, token=provider.token(name, name)) as mq:
+        await mq.schedules.put("daily", name, b"x", cron="0 0 * * *")
+    [schedule] = await admin.schedules.list(name)
+    assert schedule.owner == f"oidc:corp:group:{name}"
+
+
+async def test_restarted_node_accepts_tokens_and_local_users_while_the_provider_is_down(cluster, provider, name):
+    token = provider.token(name, name)
+    await (await corgi.connect(cluster.native, token=token)).close()
+    await eventually((cluster.nodes[0].folder / "provider-keys" / "corp.json").exists)
+    provider.is_down = True
+    try:
+        await asyncio.to_thread(cluster.kill_at_once, 1)
+        await asyncio.to_thread(cluster.start_nodes, cluster.nodes)
+        for login in ({"token": token}, {"user": "admin", "password": PASSWORD}):
+            async with corgi.connect(cluster.native, **login) as mq:
+                await mq.publish(name, b"x")
+    finally:
+        provider.is_down = False
+
+
+async def test_gateway_passes_a_bearer_token_on(cluster, provider, name):
+    async with gateway_for(cluster.native) as (_, http):
+
+        async def status_with(token):
+            response = await http.get(f"/v1/topics/{name}", headers={"Authorization": f"Bearer {token}"})
+            return response.status_code
+
+        assert await status_with(provider.token(name, name, padding="x" * 8_000)) == 200
+        assert await status_with(provider.token(name, name, exp=1)) == 401
+
+
+def librdkafka_producer(cluster, provider, client):
+    settings = {
+        "bootstrap.servers": cluster.kafka,
+        "security.protocol": "SASL_PLAINTEXT",
+        "sasl.mechanism": "OAUTHBEARER",
+        "sasl.oauthbearer.method": "oidc",
+        "sasl.oauthbearer.client.id": client,
+        "sasl.oauthbearer.client.secret": SECRET,
+        "sasl.oauthbearer.token.endpoint.url": provider.token_url,
+        "enable.idempotence": True,
+    }
+    return Producer(settings)
+
+
+async def test_librdkafka_logs_in_with_its_oidc_settings(cluster, provider, admin, name):
+    producer = librdkafka_producer(cluster, provider, name)
+    producer.produce(name, b"x")
+    assert await asyncio.to_thread(producer.flush, PATIENCE_S) == 0
+    assert [message.value async for message in admin.replay(name)] == [b"x"]
+
+
+def test_command_checks_a_token_against_the_configuration(cluster, provider):
+    def check(token):
+        words = ["user", "check-token", "--config", str(cluster.nodes[0].config), "--output", "json"]
+        command = [sys.executable, "-m", "corgi", *words]
+        return subprocess.run(command, input=token, capture_output=True, text=True, check=False, timeout=PATIENCE_S)
+
+    assert json.loads(check(provider.token("ada", "ops")).stdout)["groups"] == ["oidc:corp:group:ops"]
+    refused = check(provider.token("ada", exp=1))
+    assert refused.returncode != 0
+    assert "has expired" in refused.stdout + refused.stderr
+
+
+@pytest.mark.campaign
+async def test_jobs_continue_through_expiries_a_rotation_and_an_outage(cluster, provider, admin, name, monkeypatch):
+    """It depends on real time: for five minutes, tokens last 30 s."""
+    monkeypatch.setattr(provider, "lifetime_s", 30)
+    monkeypatch.setattr(provider, "key", rsa_key(0))
+    topic = f"{name}-jobs"
+    await admin.topics.create(topic, partitions=1, queues=True)
+    await admin.users.grant(f"oidc:corp:group:{name}", publish=topic, consume=topic)
+    handled = []
+
+    async def handle(job):
+        handled.append(int(job.value))
+
+    producer = librdkafka_producer(cluster, provider, name)
+    async with corgi.connect(cluster.native, token=corgi.ClientCredentials(provider.token_url, name, SECRET)) as mq:
+        worker = asyncio.create_task(mq.consume(topic, handle, group=name, start="earliest"))
+        for tick in range(3_000):
+            provider.key = rsa_key(tick >= 1_000)
+            provider.is_down = 2_000 <= tick < 2_100
+            producer.produce(topic, b"%d" % tick, key=b"%d" % (tick % 7))
+            producer.poll(0)
+            if tick == 50:
+                before = await logins(admin)
+            if tick == 1_999:
+                assert await logins(admin) == before
+            await asyncio.sleep(0.1)
+        assert await asyncio.to_thread(producer.flush, PATIENCE_S) == 0
+        await eventually(lambda: len(handled) >= 3_000)
+        worker.cancel()
+    assert sorted(handled) == list(range(3_000))

@@ -1,0 +1,98 @@
+"""Where a client's tokens come from, and when it asks for the next one."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import corgi
+from corgi.base.errors import CorgiError
+from corgi.client.transport import token_cache
+from corgi.client.transport.endpoint import resolve
+from corgi.client.transport.token_cache import TokenCache
+from identity_provider import SECRET, IdentityProvider
+
+URL = "https://login.example.com/token"
+CLIENT = corgi.ClientCredentials(URL, "billing:eu", "s/cret", scope="a b", audience="corgi")
+
+
+@pytest.mark.parametrize("source", [CLIENT, corgi.TokenFile("/run/token")])
+def test_source_survives_in_the_url(source):
+    assert resolve(resolve("a:1", token=source).url()).token_source == source
+
+
+def test_sources_come_from_the_environment_and_from_profiles(monkeypatch, tmp_path):
+    (tmp_path / "token").write_text("first\n")
+    (tmp_path / "pod.toml").write_text('servers = "a:1"\ntoken_file = "token"\n')
+    assert resolve(profile=tmp_path / "pod.toml").token_source == corgi.TokenFile(str(tmp_path / "token"))
+    assert resolve(profile=tmp_path / "pod.toml", token="fixed").token_source is None
+    for name, value in {"TOKEN_URL": URL, "USER": "billing", "PASSWORD": "secret"}.items():
+        monkeypatch.setenv(f"CORGI_{name}", value)
+    assert resolve().token_source == corgi.ClientCredentials(URL, "billing", "secret")
+
+
+def test_password_of_another_user_is_not_sent_to_the_provider():
+    endpoint = resolve(resolve("a:1", token=CLIENT).url(), user="admin", password="local")
+    assert (endpoint.user, endpoint.token_source) == ("admin", None)
+
+
+def test_callback_replaces_other_credentials():
+    endpoint = resolve("corgi://ada:secret@a:1", token=str)
+    assert (endpoint.user, endpoint.token, endpoint.token_source, endpoint.url()) == ("", "", str, "corgi://a:1")
+
+
+@pytest.mark.parametrize(
+    ("url", "cause"),
+    [
+        ("corgi://id:secret@a:1?token_url=http://login.example.com", "https://"),
+        (f"corgi://a:1?token_url={URL}", "incomplete"),
+        ("corgi://id:secret@a:1?scope=a", "incomplete"),
+        ("corgi://id:secret@a:1?token_file=token", "both a token and a user"),
+    ],
+)
+def test_unusable_settings_are_refused(url, cause):
+    with pytest.raises(CorgiError, match=cause):
+        resolve(url)
+
+
+def test_client_credentials_grant():
+    with IdentityProvider() as provider:
+        assert corgi.ClientCredentials(provider.token_url, "a:b", SECRET, scope="read")().count(".") == 2
+        assert provider.last_form == {"grant_type": "client_credentials", "scope": "read"}
+        with pytest.raises(CorgiError, match=r"invalid_client.*authentication-failed"):
+            corgi.ClientCredentials(provider.token_url, "a", "wrong")()
+        provider.responses["/token"] = (307, {"Location": f"{provider.issuer}/elsewhere"}, b"")
+        with pytest.raises(CorgiError, match=r"status 307.*unreachable"):
+            corgi.ClientCredentials(provider.token_url, "a", SECRET)()
+        assert provider.requests["/elsewhere"] == 0
+    assert "s/cret" not in repr(CLIENT)
+
+
+async def test_connections_share_one_request():
+    asked = []
+
+    async def source():
+        asked.append(None)
+        return "first"
+
+    tokens = TokenCache(source)
+    assert await asyncio.gather(*[tokens.current() for _ in range(3)]) == ["first"] * 3
+    assert len(asked) == 1
+
+
+async def test_last_token_is_used_while_the_source_fails_until_it_expires(monkeypatch):
+    monkeypatch.setattr(token_cache, "RETRY_S", 0)
+    monkeypatch.setattr(token_cache, "RENEWAL_SHARE", 0)
+    monkeypatch.setattr(token_cache, "LOGIN_PATIENCE_S", None)
+    issued = ["second", "first"]
+    tokens = TokenCache(issued.pop)
+    tokens.accepted(await tokens.current(), 3_600_000)
+    assert await tokens.current() == "second"
+    assert await tokens.current() == "second"
+    tokens.accepted("second", 1)
+    await asyncio.sleep(0.01)
+    with pytest.raises(CorgiError, match=r"callback failed.*unreachable"):
+        await tokens.current()
+    issued.append("third")
+    assert await tokens.current() == "third"
