@@ -46,6 +46,10 @@ class Shop:
     def stats(self, topic: str = QUEUE) -> corgi.QueueStats:
         return jobs.client_for(self.node.servers).call(lambda mq: mq.queues.stats(topic, group=jobs.GROUP))
 
+    def has_acknowledged(self, offset: int) -> bool:
+        [trace] = jobs.client_for(self.node.servers).call(lambda mq: mq.trace(QUEUE, at=(0, offset)))
+        return any(event.kind == "done" for event in trace.events)
+
     def inspect(self, what: str) -> list[Any]:
         return getattr(self.app.control.inspect(["one@test"], timeout=PATIENCE_S), what)()["one@test"]
 
@@ -85,7 +89,7 @@ def test_each_task_starts_once_after_a_restart_of_the_cluster(shop: Shop, pool: 
     names = [str(number) for number in range(5)]
     results = [shop.send("note_late" if int(name) % 2 else "note", name) for name in names]
     with worker(shop.app, pool, 1, PREFETCH) as process:
-        eventually_sync(lambda: shop.starts() and shop.stats().running == 4)
+        eventually_sync(lambda: shop.starts() and shop.has_acknowledged(0) and shop.stats().running == len(names))
         with shop.node.down():
             shop.release()  # the running task cannot store its result yet
         assert [result.get(PATIENCE_S) for result in results] == names
@@ -106,7 +110,7 @@ def test_a_paused_worker_drops_the_tasks_that_another_has_taken(shop: Shop, pool
         *_, last = mq.replay(QUEUE)
         mq.publish_many(QUEUE, [last] * (count - 1)).raise_first()
     with worker(shop.app, pool, 1, "--prefetch-multiplier=500") as process:
-        eventually_sync(lambda: shop.starts() and shop.stats().running == count + 3)
+        eventually_sync(lambda: shop.starts() and shop.has_acknowledged(1) and shop.stats().running == count + 4)
         eventually_sync(lambda: len(shop.inspect("scheduled")) == 1)
         eventually_sync(
             lambda: pool == "gevent" or len(shop.inspect("reserved")) > count
