@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 import corgi
-from corgi.base import end_notices
+from corgi.base import end_notices, levels
+from corgi.client.admin.topics import Topics
 from corgi.contrib.jobs import GROUP, endings, ensure_queue, ensure_task_queue, lifecycle
 from corgi.contrib.jobs.names import ended_topic
 
@@ -105,3 +106,17 @@ async def test_new_queue_has_notices_before_its_first_worker(virtual_cluster) ->
         await mq.publish(topic, b"task", headers=TASK)
         await mq.queues.purge_all(topic, group=GROUP)
         assert [notice.header("id") async for notice in mq.replay(ended_topic(topic))] == [b"t1"]
+
+
+async def test_queue_is_created_without_notices_below_their_level(virtual_cluster, monkeypatch) -> None:
+    create = Topics.create
+
+    async def refuse_the_setting(topics, name, **options):
+        if "ended_topic" in options:
+            raise levels.not_active("ended_topic", levels.END_NOTICES)
+        return await create(topics, name, **options)
+
+    monkeypatch.setattr(Topics, "create", refuse_the_setting)
+    async with corgi.connect(virtual_cluster.servers) as mq:
+        await ensure_task_queue(mq, QUEUE)
+        assert [topic.name for topic in await mq.topics.list()] == [QUEUE]
