@@ -171,3 +171,11 @@ def test_groups_that_entra_leaves_out_give_no_rights():
 )
 def test_oauthbearer_message(message, token):
     assert bearer_token_in(message) == token
+
+
+def test_oversized_oauthbearer_message_is_not_parsed():
+    assert bearer_token_in(b"n,,\x01auth=Bearer a\x01" + b"k=v\x01" * TOKEN_BYTES_MAX + b"\x01") is None
+
+
+def test_oauthbearer_message_has_one_token():
+    assert bearer_token_in(b"n,,\x01auth=Bearer a\x01auth=Bearer b\x01\x01") is None

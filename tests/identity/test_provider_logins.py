@@ -183,6 +183,15 @@ async def test_lockout_ends_a_session_and_refuses_the_next(cluster, provider, ad
     assert await outcome_of(admin.users.lock_out("admin")) == "invalid-argument"
 
 
+async def test_lockout_outlasts_the_removal_of_the_subjects_user(cluster, provider, admin, name):
+    subject = f"oidc:corp:user:{name}"
+    await admin.users.add(subject)
+    await admin.users.lock_out(subject)
+    await admin.users.remove(subject)
+    with pytest.raises(CorgiError, match="locked out"):
+        await corgi.connect(cluster.native, token=provider.token(name, name))
+
+
 async def test_revoked_role_of_a_group_ends_at_once(cluster, provider, admin, name):
     async with corgi.connect(cluster.native, token=provider.token(name, name)) as mq:
         await mq.publish(name, b"x")

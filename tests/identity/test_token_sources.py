@@ -96,3 +96,10 @@ async def test_last_token_is_used_while_the_source_fails_until_it_expires(monkey
         await tokens.current()
     issued.append("third")
     assert await tokens.current() == "third"
+
+
+@pytest.mark.parametrize(("lifetime_ms", "code"), [(0, "authentication-failed"), (60_000, "unreachable")])
+async def test_refusal_is_final_for_a_token_of_corgi(lifetime_ms, code):
+    tokens = TokenCache(lambda: "token")
+    tokens.accepted(await tokens.current(), lifetime_ms)
+    assert tokens.for_redial(CorgiError("authentication-failed", "the token was revoked")).code == code

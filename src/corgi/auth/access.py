@@ -184,30 +184,23 @@ class Access:
 
     def may(self, user: str, operation: Operation, kind: Kind, name: str) -> bool:
         """Return whether the user may perform the operation on the resource."""
-        return bool(self.operations(user, kind, name) >> operation & 1)
+        return bool(self.joint_operations((user,), kind, name) >> operation & 1)
 
     def operations(self, user: str, kind: Kind, name: str) -> int:
         """Return a bit mask of the operations that the user may perform on the resource."""
-        if user in self.superusers:
-            return EVERYTHING
-        found = self._bits(user, kind, name)
-        if kind == Kind.TOPIC and self.consumer_of(user, name):
-            found |= _OF_LETTERS
-        elif kind == Kind.GROUP and name.endswith(_REDRIVES) and user in self._derived_for:
-            tracked = name.removesuffix(_REDRIVES)
-            found |= _READS if (kind, name) not in self._namespaces and self._reads(user, kind, tracked) else 0
-        return found & ~(found >> _DENIED) & EVERYTHING
+        return self.joint_operations((user,), kind, name)
 
-    def joint_operations(self, users: Sequence[str], kind: Kind, name: str) -> int:
-        """Like ``operations``, for somebody who has the rules of several users. A denial for any of them counts."""
+    def joint_operations(self, users: tuple[str, ...], kind: Kind, name: str) -> int:
+        """Like ``operations``, for somebody who has the rules of several users as if they were those of one."""
         if not self.superusers.isdisjoint(users):
             return EVERYTHING
-        allowed = 0
-        denied = 0
-        for user in users:
-            allowed |= self.operations(user, kind, name)
-            denied |= self._bits(user, kind, name) >> _DENIED
-        return allowed & ~denied
+        found = self._bits(users, kind, name)
+        if kind == Kind.TOPIC and self.consumer_of(users, name):
+            found |= _OF_LETTERS
+        elif kind == Kind.GROUP and name.endswith(_REDRIVES) and not self._derived_for.isdisjoint(users):
+            tracked = name.removesuffix(_REDRIVES)
+            found |= _READS if (kind, name) not in self._namespaces and self._reads(users, kind, tracked) else 0
+        return found & ~(found >> _DENIED) & EVERYTHING
 
     def holder(self, kind: Kind, name: str) -> str:
         """Return the present or removed user with the innermost namespace that contains the name, or ""."""
@@ -220,29 +213,30 @@ class Access:
         """Return the users in whose namespaces other users have got one since ``before``."""
         return {before.holder(Kind(kind), user) for kind, user in self._namespaces.keys() - before._namespaces.keys()}
 
-    def consumer_of(self, user: str, name: str) -> Consumer | None:
-        """Return the topic and group that the user may read, if ``name`` is their retry or dead-letter topic."""
-        if user not in self._derived_for or not holds_letters(name):
+    def consumer_of(self, users: tuple[str, ...], name: str) -> Consumer | None:
+        """Return the topic and group that the users may read, if ``name`` is their retry or dead-letter topic."""
+        if self._derived_for.isdisjoint(users) or not holds_letters(name):
             return None
-        rules, source = (*self.rules_of(user), *self.rules_of(ANYBODY)), self._source_of(name)
+        rules = [rule for user in (*users, ANYBODY) for rule in self.rules_of(user)]
+        source = self._source_of(name)
         topics, groups = ([rule.name for rule in rules if rule.kind == kind] for kind in (Kind.TOPIC, Kind.GROUP))
         for topic, group in owners_of(name, topics, groups):
             if source not in (None, topic):
                 continue
-            if self._reads(user, Kind.TOPIC, topic) and self._reads(user, Kind.GROUP, group):
+            if self._reads(users, Kind.TOPIC, topic) and self._reads(users, Kind.GROUP, group):
                 return Consumer(topic, group)
         return None
 
-    def writes_as_consumer(self, user: str, name: str) -> bool:
-        """Return whether the user may write to this topic only because it consumes, and may not write to its source."""
-        consumer = self.consumer_of(user, name)
-        if consumer is None or self._bits(user, Kind.TOPIC, name) >> Operation.WRITE & 1:
+    def writes_as_consumer(self, users: tuple[str, ...], name: str) -> bool:
+        """Return whether the users may write to this topic only as consumers, and may not write to its source."""
+        consumer = self.consumer_of(users, name)
+        if consumer is None or self._bits(users, Kind.TOPIC, name) >> Operation.WRITE & 1:
             return False
-        return not self.may(user, Operation.WRITE, Kind.TOPIC, consumer.topic)
+        return not self.joint_operations(users, Kind.TOPIC, consumer.topic) >> Operation.WRITE & 1
 
-    def names_group(self, user: str, group: str) -> bool:
-        """Return whether a rule lets the user read this consumer group by its exact name, and not by a pattern."""
-        bits = [index.literal.get(group, 0) for index in self._of(user, Kind.GROUP)]
+    def names_group(self, users: tuple[str, ...], group: str) -> bool:
+        """Return whether a rule lets the users read this consumer group by its exact name, and not by a pattern."""
+        bits = [index.literal.get(group, 0) for user in users for index in self._of(user, Kind.GROUP)]
         return group != ANY_NAME and any(one >> Operation.READ & 1 for one in bits)
 
     def may_somewhere(self, user: str, operation: Operation, kind: Kind) -> bool:
@@ -251,16 +245,17 @@ class Access:
         names.append(f"{user}.{_IMPOSSIBLE}")
         return user in self.superusers or any(self.may(user, operation, kind, name) for name in names)
 
-    def _reads(self, user: str, kind: Kind, name: str) -> bool:
-        found = self._bits(user, kind, name)
+    def _reads(self, users: tuple[str, ...], kind: Kind, name: str) -> bool:
+        found = self._bits(users, kind, name)
         return bool((found & ~(found >> _DENIED)) >> Operation.READ & 1)
 
-    def _bits(self, user: str, kind: Kind, name: str) -> int:
+    def _bits(self, users: tuple[str, ...], kind: Kind, name: str) -> int:
         found = 0
-        for index in self._of(user, kind):
-            found |= index.bits_for(name)
-        if kind in NAMESPACES and name != user and name.startswith(user) and self.holder(kind, name) == user:
-            found |= self._namespaces[kind, user]
+        for user in users:
+            for index in self._of(user, kind):
+                found |= index.bits_for(name)
+            if kind in NAMESPACES and name != user and name.startswith(user) and self.holder(kind, name) == user:
+                found |= self._namespaces[kind, user]
         return found
 
     def _of(self, user: str, kind: Kind) -> list[_RuleIndex]:

@@ -22,7 +22,8 @@ NAME_BYTES_MAX = 255
 OAUTHBEARER = "OAUTHBEARER"
 ANY_HASH = PLAIN  # like PLAIN, it accepts a credential of either SCRAM mechanism
 _NONCE = re.compile(r"[\x21-\x2b\x2d-\x7e]{1,1024}")  # printable ASCII except the comma
-_BEARER = re.compile(rb"n,,\x01(?:[^\x01]+\x01)*?auth=(?i:bearer) +([^\x01 ]+)\x01(?:[^\x01]+\x01)*\x01")
+_BEARER_MESSAGE_BYTES_MAX = 2 * TOKEN_BYTES_MAX
+_BEARER = re.compile(rb"auth=(?i:bearer) +([^ ]+)")
 _ESCAPES = {"=2C": ",", "=3D": "="}
 _NO_BINDING = ("n", "y")
 _WRONG = "the user or the password is wrong"
@@ -91,7 +92,13 @@ def begin(mechanism: str, credentials: Credentials, runtime: SaslRuntime) -> Exc
 
 def bearer_token_in(message: bytes) -> bytes | None:
     """Return the token of an OAUTHBEARER message. Return None if it is malformed, or asks to act as somebody."""
-    match = _BEARER.fullmatch(message)
+    if len(message) > _BEARER_MESSAGE_BYTES_MAX or not message.endswith(b"\x01\x01"):
+        return None
+    header, *pairs = message[:-2].split(b"\x01")
+    authorizations = [pair for pair in pairs if pair.startswith(b"auth=")]
+    if header != b"n,," or len(authorizations) != 1:
+        return None
+    match = _BEARER.fullmatch(authorizations[0])
     return None if match is None else match[1]
 
 

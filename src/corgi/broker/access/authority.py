@@ -162,29 +162,27 @@ class Caller:
         """Return whether the caller's records in this retry or dead-letter topic must be marked (``letters``)."""
         if self.unfiltered:
             return False
-        access = self._authority.policy.access
-        return any(access.writes_as_consumer(entry, topic) for entry in self.entries) and not self.publisher_of(topic)
+        return self._authority.policy.access.writes_as_consumer(self.entries, topic)
 
     def publisher_of(self, topic: str) -> str:
         """Return the first of its entries that may publish to a topic, and not only as a consumer, or else ""."""
         access = self._authority.policy.access
+        if access.writes_as_consumer(self.entries, topic):
+            return ""
         for entry in self.entries:
-            if access.may(entry, Operation.WRITE, Kind.TOPIC, topic) and not access.writes_as_consumer(entry, topic):
+            may_write = access.may(entry, Operation.WRITE, Kind.TOPIC, topic)
+            if may_write and not access.writes_as_consumer((entry,), topic):
                 return entry
         return ""
 
     def consumer_of(self, topic: str) -> Consumer | None:
         """Return the topic and group that it may read, if ``topic`` is their retry or dead-letter topic."""
-        access = self._authority.policy.access
-        return next(filter(None, [access.consumer_of(entry, topic) for entry in self.entries]), None)
+        return self._authority.policy.access.consumer_of(self.entries, topic)
 
     def permits_letter_topic(self, request: str, name: str, *, reserve: bool = False) -> bool:
         """Like ``permits``, for a request that may cause a retry or dead-letter topic to be created."""
         letters, access = self._authority.letters, self._authority.policy.access
-        if self.unchecked:
-            return True
-        consumer = next((entry for entry in self.entries if access.consumer_of(entry, name)), self.principal.user)
-        if letters.admits(access, consumer, name, reserve=reserve):
+        if self.unchecked or letters.admits(access, self.entries, name, reserve=reserve):
             return True
         on_cluster = self.has(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME)
         return on_cluster or self.permits(request, Operation.CREATE, Kind.TOPIC, name)
@@ -221,10 +219,7 @@ class Caller:
     def _granted(self, kind: Kind, name: str) -> int:
         if self._authority.locked:
             return 0
-        access = self._authority.policy.access
-        if self.principal.outside is None:
-            return access.operations(self.principal.user, kind, name)
-        return access.joint_operations(self.entries, kind, name)
+        return self._authority.policy.access.joint_operations(self.entries, kind, name)
 
     def _scope(self, kind: Kind, name: str) -> int:
         queue = self.queue
@@ -264,6 +259,7 @@ class Authority:
         self._timers_set = 0
         self._logins = RateLimitedLog(host)
         self._attempts = Attempts()
+        self._verifying: set[Caller] = set()  # those with a token that is being checked
         self._connections: dict[str, int] = {}  # by user
         self._paid_at: dict[str, float] = {}  # when each user's past traffic will be within its quota
 
@@ -371,6 +367,9 @@ class Authority:
 
         Raises CorgiError. A refusal is recorded as a failed login.
         """
+        if caller in self._verifying:  # or one connection could fill the queue that all logins share
+            raise CorgiError("overloaded", "the connection's previous token is still being checked")
+        self._verifying.add(caller)
         user = ""
         try:
             identity = await self.verify(token)
@@ -382,6 +381,8 @@ class Authority:
             if error.code == "authentication-failed":
                 self.denials.record(Denial(user, caller.address, request, LOGIN, "", error.message))
             raise
+        finally:
+            self._verifying.discard(caller)
         return max(1, int(identity.expires_ms - self._host.timekeeper.bounds_ms()[1]))
 
     def principal_of(self, token: bytes, mode: Mode) -> Principal | None:

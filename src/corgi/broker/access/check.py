@@ -74,7 +74,8 @@ class Check:
             self.require(Operation.WRITE, Kind.TRANSACTIONAL_ID, name)
 
     def generated(self, name: str) -> bool:
-        return name.startswith(generated_name_prefix(self.caller.principal.user))
+        is_known = bool(self.caller.entries)  # anybody may be able to get a token from a provider
+        return is_known and name.startswith(generated_name_prefix(self.caller.principal.user))
 
     def topic(self, operation: Operation, name: str) -> None:
         """Require an operation on a topic by name. The topic need not exist."""

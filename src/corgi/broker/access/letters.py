@@ -47,17 +47,17 @@ class LetterTopics:
         topics = [self._host.meta.topics.get(name) for name in (*beside, message.name)]
         return not config and message.partitions <= max([one.partitions for one in topics if one], default=0)
 
-    def admits(self, access: Access, user: str, name: str, *, reserve: bool) -> bool:
-        """Return whether the user may cause the topic to be created. With ``reserve``, it counts from now on."""
-        consumer = None if name in self._host.meta.topics.by_name else access.consumer_of(user, name)
-        if consumer is None or access.names_group(user, consumer.group):
+    def admits(self, access: Access, users: tuple[str, ...], name: str, *, reserve: bool) -> bool:
+        """Return whether the users may cause the topic to be created. With ``reserve``, it counts from now on."""
+        consumer = None if name in self._host.meta.topics.by_name else access.consumer_of(users, name)
+        if consumer is None or access.names_group(users, consumer.group):
             return True
         now, prefix = self._host.clock.now(), d.name_prefix(consumer.topic)
         self._reserved = {one: until for one, until in self._reserved.items() if until > now}
         others = {one for one in (*self._existing(), *self._reserved) if one != name and one.startswith(prefix)}
         if len(others) >= LETTER_TOPICS_MAX:
-            own = filter(None, [access.consumer_of(user, one) for one in others])
-            counted = [one for one in own if one.topic == consumer.topic and not access.names_group(user, one.group)]
+            own = filter(None, [access.consumer_of(users, one) for one in others])
+            counted = [one for one in own if one.topic == consumer.topic and not access.names_group(users, one.group)]
             if len(counted) >= LETTER_TOPICS_MAX:
                 return False
         if reserve:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from corgi.auth.access import ANONYMOUS, ANYBODY, CLUSTER_NAME, Kind, Operation
 from corgi.auth.credentials import HASHES, parse_credential
 from corgi.auth.policy import record_of, rule_of
+from corgi.auth.providers import lockout_of
 from corgi.auth.roles import NAME_CHARACTERS_MAX
 from corgi.auth.security import check_user_name
 from corgi.auth.tokens import SECRET_BYTES
@@ -74,7 +75,8 @@ class Changes:
         audited = [edit for edit in edits if not (edit.token and edit.token.topic and self._is_own_token(caller, edit))]
         users = self._authority.directory.users
         owners = [Edit("update-user", edit.token.user) for edit in edits if edit.token and edit.token.user in users]
-        change = Change((*owners, *edits), keep_admin=self._needs_admin())  # ``owners`` fail if one was just removed
+        all_edits = (*owners, *edits, *self._kept_lockouts(edits))  # ``owners`` fail if one was just removed
+        change = Change(all_edits, keep_admin=self._needs_admin())
         level = self._host.groups[META_GROUP].level
         if any(edit.action == "end-sessions" for edit in edits):
             self._host.require_level(level, levels.OWNERS, "ending sessions")
@@ -82,6 +84,12 @@ class Changes:
             change = replace(change, session=Owner(caller.principal.user, caller.connected_at))
         written = self._submit(caller, change, list(map(entry_of, audited)), timeout_s)
         return self._host.driver.start(self._complete(caller, edits, written, has_owners=level >= levels.OWNERS))
+
+    def _kept_lockouts(self, edits: Sequence[Edit]) -> list[Edit]:
+        """Return edits that lock removed subjects out again. Otherwise they would regain the rights of their groups."""
+        removed = [edit.user for edit in edits if edit.action == "remove-user"]
+        locked = filter(self._authority.policy.is_locked_out, removed)
+        return [Edit("grant", rules=(record_of(lockout_of(name)),)) for name in locked]
 
     async def _complete(
         self, caller: Caller, edits: list[Edit], written: Future[None], *, has_owners: bool

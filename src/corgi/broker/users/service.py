@@ -114,7 +114,7 @@ class Users(Service):
         if policy.files.native != "required" or user.name in policy.access.superusers:
             return ""
         permitted = policy.access.may(user.name, Operation.WRITE, Kind.TOPIC, found.name)
-        if permitted and not policy.access.writes_as_consumer(user.name, found.name):
+        if permitted and not policy.access.writes_as_consumer((user.name,), found.name):
             return ""
         return "its owner may no longer publish to the topic"
 

@@ -32,7 +32,7 @@ class TokenCache:
         self._expires_at = inf
         self._due_at = -inf
         self._failure: CorgiError | None = None
-        self._has_logged_in = False
+        self._has_logged_in = False  # with a provider's token
         self._refreshing: asyncio.Task[None] | None = None
 
     @property
@@ -53,7 +53,7 @@ class TokenCache:
 
     def accepted(self, token: str, lifetime_ms: int) -> None:
         """Record that a node has accepted a token. A lifetime of 0 means that it needs no renewal."""
-        self._has_logged_in = True
+        self._has_logged_in = lifetime_ms > 0
         if token == self._token and lifetime_ms and not self._is_accepted:
             self._is_accepted = True
             now = self._loop.time()
@@ -61,7 +61,7 @@ class TokenCache:
             self._due_at = now + RENEWAL_SHARE * lifetime_ms / 1000
 
     def for_redial(self, error: CorgiError) -> CorgiError:
-        """Return the error of a failed login. Once a login has succeeded, the client keeps trying with newer tokens."""
+        """Return the error of a failed login. Once a provider's token was accepted, the client tries newer ones."""
         if not self._has_logged_in or error.code not in ("authentication-failed", "invalid-configuration"):
             return error
         return CorgiError("unreachable", f"the login failed: {error.message}")
