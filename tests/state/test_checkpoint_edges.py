@@ -129,10 +129,12 @@ def test_reset_reopens_and_fences_earlier_deliveries() -> None:
     driver, write = settling()
     write(done=((0, 5),), tries=((6, 9, 1),))
     assert write(reset=0) == "ok"
-    assert (driver.machine.settled.find(SET), list(driver.machine.settled.changed.reset)) == (Settled(resets=1), [SET])
+    created_ms = driver.machine.settled.find(SET).created_ms
+    assert driver.machine.settled.find(SET) == Settled(resets=1, created_ms=created_ms)
+    assert list(driver.machine.settled.changed.reset) == [SET]
     assert [write(done=((0, 1),), resets=resets) for resets in (0, 1)] == ["consumer-fenced", "ok"]
     write(reset=99)
-    assert driver.machine.settled.find(SET) == Settled(10, resets=2)
+    assert driver.machine.settled.find(SET) == Settled(10, resets=2, created_ms=created_ms)
 
 
 def test_only_stored_messages_can_be_reopened() -> None:

@@ -155,6 +155,20 @@ def with_cancelled_leases(level: levels.Level = levels.SETTLEMENT_FIELDS) -> App
     return group
 
 
+@pytest.mark.parametrize("level", [levels.STEERED_JOBS, levels.LETTER_CLAIMS])
+def test_creation_time_is_in_snapshots_from_level_6(level: levels.Level) -> None:
+    group = Applied()
+    group.apply(CommandKind.FEATURE_LEVEL, encode_feature_level(level))
+    group.settle(Settlement(((0, 1),)))
+    restorer = Restorer(GroupId(1), 2)
+    capture = Capture(group.machine)
+    for kind, buffers in capture.sections():
+        restorer.take(kind, b"".join(map(bytes, buffers)))
+    capture.end()
+    restorer.finish()
+    assert restorer.state.settled.find(KEY).created_ms == (1000 if level == levels.LETTER_CLAIMS else 0)
+
+
 def test_cancelled_leases_are_in_snapshots_and_fingerprints() -> None:
     group = with_cancelled_leases()
     restorer = Restorer(GroupId(1), 2)

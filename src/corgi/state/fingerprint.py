@@ -58,7 +58,7 @@ def fingerprint(state: GroupState) -> str:
 def _plain(thing: object) -> object:
     """Convert ``thing`` recursively to types that can be encoded."""
     match thing:
-        case Settled(floor, pieces, tries, workers, controls, resets, cancelled):
+        case Settled(floor, pieces, tries, workers, controls, resets, cancelled, created_ms):
             bits = [(number, piece.to_bytes(PIECE // 8, "little")) for number, piece in sorted(pieces.items())]
             return (
                 floor,
@@ -68,6 +68,7 @@ def _plain(thing: object) -> object:
                 controls,
                 resets,
                 *sorted(cancelled.items()),
+                *([created_ms] if created_ms else []),
             )
         case Directory():
             return [_plain(part) for part in msgspec.structs.astuple(thing)]

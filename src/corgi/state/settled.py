@@ -75,6 +75,8 @@ class Settled(NamedTuple):
     ``workers`` maps each session that may have messages in flight to its session timeout in ms. ``resets`` counts
     the resets from feature level 4 on. ``cancelled`` maps each job that was cancelled under a session lease to the
     holder number of its worker (level 6). An entry can outlast its lease, until the next cancellation.
+    ``created_ms`` is the elapsed time of its first record, which tells it from the set of a deleted group with the same
+    name. It is 0 for a set from before level 6, and for a standby's copy.
     """
 
     floor: Offset = Offset(0)
@@ -84,6 +86,7 @@ class Settled(NamedTuple):
     controls: Controls = NO_CONTROLS
     resets: int = 0
     cancelled: Mapping[int, int] = NOTHING
+    created_ms: int = 0
 
     def has(self, offset: int) -> bool:
         """Return whether this offset is settled."""
@@ -404,7 +407,7 @@ class SettledSets:
         if present is None:
             if len(self.by_partition.get((key.topic, key.partition), ())) >= SETS_MAX:
                 raise CorgiError("overloaded", f"a partition can have at most {SETS_MAX} consumer groups")
-            present = Settled(Offset(log.start if settlement.start < 0 else min(settlement.start, log.end)))
+            present = _new_set(settlement, log, level, elapsed_ms)
         locks = (
             _deleted_locks(present.tries, settlement, log.start, elapsed_ms) if level >= levels.FENCED_WRITES else []
         )
@@ -466,12 +469,19 @@ class SettledSets:
                 self.put(key, settled._replace(tries=tries))
 
 
+def _new_set(settlement: Settlement, log: PartitionLog, level: Level, elapsed_ms: int) -> Settled:
+    floor = Offset(log.start if settlement.start < 0 else min(settlement.start, log.end))
+    if level < levels.LETTER_CLAIMS:
+        return Settled(floor)
+    return Settled(floor, created_ms=elapsed_ms)
+
+
 def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level = levels.NEWEST) -> Settled:
     """Return the set after a settlement. Raises CorgiError if the settlement is invalid."""
     deadlines = len(settlement.tries) + len(settlement.given) + len(settlement.leased)
     if max(len(settlement.done), deadlines, len(settlement.reopened)) > RANGES_MAX:
         raise CorgiError("invalid-argument", f"a settlement can have at most {RANGES_MAX} ranges")
-    floor, pieces, tries, workers, controls, resets, cancelled = settled
+    floor, pieces, tries, workers, controls, resets, cancelled, created_ms = settled
     if settlement.done or settlement.reopened:
         changed = dict(pieces)
         _add_done(settled, settlement, changed, end)
@@ -485,7 +495,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
         if len(present) > limit:
             raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
         workers = present or NOTHING
-    return Settled(floor, pieces, tries, workers, controls, resets, cancelled)
+    return Settled(floor, pieces, tries, workers, controls, resets, cancelled, created_ms)
 
 
 def assigned(settled: Settled, first: int, end: int, bits: int | None) -> Settled:

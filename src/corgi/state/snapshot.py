@@ -174,10 +174,11 @@ class _Settled(msgspec.Struct, frozen=True, array_like=True):
     resets: int = 0  # in the first section; since levels.FENCED_WRITES
 
 
-class _SettledWithCancelled(_Settled, frozen=True, array_like=True):
-    """A part with ``Settled.cancelled``, since levels.SETTLEMENT_FIELDS. Every part decodes as this type."""
+class _SettledOfLevel6(_Settled, frozen=True, array_like=True):
+    """A part with the fields that feature level 6 added. Every part decodes as this type."""
 
     cancelled: Sequence[tuple[int, int]] = ()
+    created_ms: int = 0
 
 
 class _Transactions(msgspec.Struct, frozen=True, array_like=True):
@@ -348,9 +349,11 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, section, resets=settled.resets))]
     for first in range(0, len(workers), PIECE):
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), (), workers[first : first + PIECE]))]
+    if settled.created_ms:
+        yield SectionKind.SETTLED, [_encode(_SettledOfLevel6(key, settled.floor, (), created_ms=settled.created_ms))]
     cancelled = iter(settled.cancelled.items())
     while leases := list(islice(cancelled, PIECE)):
-        yield SectionKind.SETTLED, [_encode(_SettledWithCancelled(key, settled.floor, (), cancelled=leases))]
+        yield SectionKind.SETTLED, [_encode(_SettledOfLevel6(key, settled.floor, (), cancelled=leases))]
     if settled.controls != NO_CONTROLS:
         keys = settled.controls.paused_keys
         for first in range(0, max(len(keys), 1), PAUSED_KEYS):
@@ -530,7 +533,7 @@ class Restorer:
     def _take_coordinators(self, terms: list[CoordinatorTerm]) -> None:
         self.state.cursors.coordinators.record(terms)
 
-    def _take_settled(self, section: _SettledWithCancelled) -> None:
+    def _take_settled(self, section: _SettledOfLevel6) -> None:
         present = self.state.settled.find(section.key) or Settled(Offset(section.floor), resets=section.resets)
         pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
         pieces.update({number: int.from_bytes(bits, "little") if bits else FULL for number, bits in section.pieces})
@@ -540,7 +543,8 @@ class Restorer:
             keys = controls.paused_keys + section.controls.paused_keys
             controls = msgspec.structs.replace(section.controls, paused_keys=keys)
         cancelled = {**present.cancelled, **dict(section.cancelled)} if section.cancelled else present.cancelled
-        settled = Settled(present.floor, pieces, tries, workers, controls, present.resets, cancelled)
+        created_ms = present.created_ms or section.created_ms
+        settled = Settled(present.floor, pieces, tries, workers, controls, present.resets, cancelled, created_ms)
         self.state.settled.put(section.key, settled)
 
     def _take_timers(self, section: TimerSection) -> None:
@@ -642,7 +646,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.TIMERS: (TimerSection, Restorer._take_timers),
     SectionKind.DEDUP_IDS: (DedupSection, Restorer._take_dedup_ids),
     SectionKind.SCHEDULES: (list[Schedule], Restorer._take_schedules),
-    SectionKind.SETTLED: (_SettledWithCancelled, Restorer._take_settled),
+    SectionKind.SETTLED: (_SettledOfLevel6, Restorer._take_settled),
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
     SectionKind.TRANSACTIONS: (_Transactions, Restorer._take_transactions),

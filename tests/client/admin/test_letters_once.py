@@ -88,6 +88,15 @@ async def test_reopened_message_that_fails_again_has_a_new_letter(mq, name, redr
     assert await count(mq, dead) == 2
 
 
+async def test_message_that_fails_again_after_its_group_was_deleted_has_a_new_letter(mq, name):
+    dead = await topics_apart(mq, name, queues=True)
+    await reject(mq, name)
+    await mq.dead_letters(name, **G).drop()
+    await mq.groups.delete("g")
+    await reject(mq, name)
+    assert await count(mq, dead) == 2
+
+
 async def test_worker_that_dies_between_the_writes_leaves_one_letter(mq, name, monkeypatch):
     dead = await topics_apart(mq, name)
 

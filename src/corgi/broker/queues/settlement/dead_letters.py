@@ -298,6 +298,8 @@ class DeadLetters:
         settled = group.machine.settled.find(key) if group.held else None
         kind = "redrive" if topic.name == part.log.settings.redrive_of(key.group)[0] else f"dead/{topic.topic}"
         name = f"{kind}/{key.topic}/{key.partition}/{offset}/{settled.resets if settled else 0}/{key.group}"
+        if settled is not None and settled.created_ms:  # a deleted consumer group's letters do not count
+            name = f"{settled.created_ms}/{name}"
         return blake2b(name.encode(), digest_size=dedup.ID_BYTES).digest()
 
     def _encode(self, job: _Job, source: Topic, topic: Topic, letters: Sequence[_Letter]) -> list[_Append]:
