@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 from steering_support import G, fail_over, jobs_in, topic_with
@@ -10,6 +11,9 @@ from steering_support import G, fail_over, jobs_in, topic_with
 import corgi
 from corgi._internal import finish_running, keep_running
 from corgi.broker.service import end_notices
+from corgi.client.publish.timers import timer_parts
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.wire.delay_messages import CancelTimer, CancelTimerReply
 
 
 async def queue_with_notices(mq, name, *jobs, **settings):
@@ -104,6 +108,38 @@ async def test_purge_across_a_failover_omits_no_notice(mq, name, virtual_cluster
     assert not purge.done()
     await purge
     assert {job for _, job, _ in await notices_of(mq, name)} == {f"{name}/0@{offset}" for offset in range(60)}
+
+
+@pytest.mark.parametrize("scope", ["key", "topic"])
+async def test_purged_job_with_a_timed_lease_has_a_notice(mq, name, scope):
+    await queue_with_notices(mq, name, ("a", b"job"))
+    await mq.leases.receive(name, lease="30s", wait="5s", **G)
+    await (mq.queues.purge(name, "a", **G) if scope == "key" else mq.queues.purge_all(name, **G))
+    assert await notices_of(mq, name) == [("purged", f"{name}/0@0", b"job")]
+
+
+@pytest.mark.parametrize("dead_letters", [False, True])
+async def test_job_past_its_own_expiry_time_has_a_notice(mq, name, dead_letters):
+    await queue_with_notices(mq, name, queue_dead_letters=dead_letters)
+    await mq.publish(name, b"job", key="a", expires="1s")
+    await asyncio.sleep(5)
+    assert await mq.leases.receive(name, wait="5s", **G) == []
+    assert await notices_of(mq, name) == [("expired", f"{name}/0@0", b"job")]
+    assert (await mq.queues.stats(name, **G)).ready == 0
+
+
+async def test_late_cancellation_writes_no_notice_for_a_timers_successor(mq, name):
+    await queue_with_notices(mq, name)
+    timer = await mq.publish(name, b"first", key="a", delay="1h", timer_id="reminder")
+    route = await route_of(mq._shell, name)
+    send = partial(ask_for, mq._shell, kind=CancelTimerReply, group=route.groups[0])
+    _, _, id_ = timer_parts(timer.id)
+    offset = (await send(CancelTimer(id_, route.topic, 0, find=True))).offset
+    cancellation = CancelTimer(id_, route.topic, 0, offset=offset)
+    await send(cancellation)
+    await mq.publish(name, b"second", key="a", delay="1h", timer_id="reminder")
+    await send(cancellation)
+    assert [value for _, _, value in await notices_of(mq, name)] == [b"first"]
 
 
 async def test_job_ends_although_its_ended_topic_is_missing(mq, name):

@@ -174,7 +174,7 @@ class DelayRequests(Service):
             offset = timer.offset
         if message.find:
             return d.CancelTimerReply(OK, "", offset)
-        await self._notices.write_for_timers(group, message.topic, [message.id], CANCELLED)
+        await self._notices.write_for_timers(group, message.topic, [message.id], CANCELLED, before=offset + 1)
         outcome = await self._end_named(message, group, offset, claim=True)
         if outcome.error == _CLAIMS_FULL:
             outcome = await self._end_named(message, group, offset, claim=False)

@@ -221,7 +221,7 @@ class Services:
             self.end_notices,
         )
         self.retention = Retention(node, node.timekeeper.settled_ms, boundaries, self.limits.hold)
-        self.expiry = Expiry(node, self.led_partitions, letters)
+        self.expiry = Expiry(node, self.led_partitions, letters, self.end_notices)
         self.rate_shares = RateShares(node, self.led_partitions, self.queries)
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)
         self.revocations = Revocations(node)

@@ -119,7 +119,7 @@ class Management(Service):
                 await self._revocations.revoke(consumers, None)
                 if not message.leased:
                     in_flight = consumers.dispatch.in_flight.before(message.before)
-                    await purge_leased(self._led, consumers, in_flight, message.by)
+                    await purge_leased(self._led, self._notices, consumers, in_flight, message.by)
                 return await self._purge_messages(consumers, message)
 
     def _end_of(self, part: Partition, *, timers: bool) -> Offset:

@@ -45,7 +45,7 @@ async def purge_timers(host: ServiceHost, notices: EndNotices, part: Partition, 
         batch = [timer for timer in timers[first : first + CANCELLED_TOGETHER] if timer.id in pending]
         if not batch:
             continue
-        await notices.write_for_timers(part.group, part.log.topic, [timer.id for timer in batch], PURGED)
+        await notices.write_for_timers(part.group, part.log.topic, [timer.id for timer in batch], PURGED, before=before)
         if await _cancel(host, part, batch):
             cancelled += len(batch)
         else:

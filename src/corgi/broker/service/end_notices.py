@@ -86,8 +86,13 @@ class EndNotices:
             return list(ranges)
         return [(first, min(end, Offset(stop))) for first, end in ranges if first < stop]
 
-    async def write_for_timers(self, home: GroupId, topic: TopicId, ids: Iterable[bytes], reason: str) -> None:
-        """Write the notices of a topic's pending timers, if they are wanted. This node must lead the Paxos group."""
+    async def write_for_timers(
+        self, home: GroupId, topic: TopicId, ids: Iterable[bytes], reason: str, *, before: int | None = None
+    ) -> None:
+        """Write the notices of a topic's pending timers, if they are wanted. This node must lead the Paxos group.
+
+        Timers from the offset ``before`` in `__delay` on are left out, because a name may have been used again.
+        """
         if not self.are_wanted(topic):
             return
         group = self._host.groups[home]
@@ -99,6 +104,8 @@ class EndNotices:
         writer = _Writer(self._host, topic, reason)
         messages = _TimerMessages()
         for offset, id_ in sorted(timers):
+            if before is not None and offset >= before:
+                break
             record = await reader.record_at(offset)
             value = None if record is None else record[1]
             if record is None or value is None or head_of(value)[1] != topic:

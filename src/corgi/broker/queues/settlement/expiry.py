@@ -11,13 +11,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from corgi.base.end_notices import EXPIRED
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED
 from corgi.base.ids import Offset
 from corgi.base.settlements import Cause
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
+from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.waits import error_number_of
 from corgi.state.settled import Settlement, ranges_of
 
 COMMAND_MESSAGES_MAX = 2_000
@@ -27,10 +30,12 @@ REASON = b"expired: no worker received it before its expiry time"
 class Expiry:
     """Empties ``Expired.offsets``."""
 
-    def __init__(self, host: ServiceHost, led: LedPartitions, letters: DeadLetters) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, letters: DeadLetters, notices: EndNotices) -> None:
         self._host = host
         self._led = led
         self._letters = letters
+        self._notices = notices
+        self._notified: dict[GroupConsumers, set[Offset]] = {}  # the messages of a failed write have their notices
         self._writing: set[GroupConsumers] = set()
         self._failed: list[GroupConsumers] = []  # they continue at the next tick
         led.when_expired.append(self._write)
@@ -38,10 +43,29 @@ class Expiry:
 
     def _write(self, work: GroupConsumers) -> None:
         expired = work.dispatch.expired.offsets
-        if work in self._writing or work.part.ended or not expired:
+        if work in self._writing:
+            return
+        notified = self._notified.pop(work, set())
+        if work.part.ended or not expired:
             return
         self._writing.add(work)
         offsets = expired[:COMMAND_MESSAGES_MAX]
+        if self._notices.are_wanted(work.part.log.topic, work.name):
+            self._host.driver.spawn(self._notify_and_settle(work, offsets, notified))
+        else:
+            self._settle(work, offsets)
+
+    async def _notify_and_settle(self, work: GroupConsumers, offsets: Sequence[Offset], notified: set[Offset]) -> None:
+        part = work.part
+        notices = self._notices.write_for_messages(part.group, part.log, work.name, set(offsets) - notified, EXPIRED)
+        error = await error_number_of(notices)
+        if error or part.ended:
+            self._written(work, offsets, error)
+        else:
+            self._notified[work] = set(offsets)
+            self._settle(work, offsets)
+
+    def _settle(self, work: GroupConsumers, offsets: Sequence[Offset]) -> None:
         if work.part.log.settings.queue_dead_letters:
             tries = work.dispatch.settled.tries
             self._letters.bury(work.part, work.name, offsets, tries, partial(self._buried, work, offsets), REASON)
@@ -62,6 +86,7 @@ class Expiry:
     def _written(self, work: GroupConsumers, offsets: Sequence[Offset], error: int, _text: str = "") -> None:
         if work.part.ended:
             self._writing.discard(work)
+            self._notified.pop(work, None)
         elif error:
             self._failed.append(work)
         else:

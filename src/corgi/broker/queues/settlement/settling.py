@@ -221,7 +221,7 @@ class Settling(Service):
         async def take_back() -> None:
             stale.update(await self._revocations.revoke(work, frozenset(message.done)))
             if not part.ended:
-                await purge_leased(self._led, work, message.done, message.worker)
+                await purge_leased(self._led, self._notices, work, message.done, message.worker)
 
         def revoked(outcome: Future[int]) -> None:
             if error := outcome.result():
