@@ -280,7 +280,7 @@ async def test_jobs_continue_through_expiries_a_rotation_and_an_outage(cluster, 
 
     producer = librdkafka_producer(cluster, provider, name)
     async with corgi.connect(cluster.native, token=corgi.ClientCredentials(provider.token_url, name, SECRET)) as mq:
-        worker = asyncio.create_task(mq.consume(topic, handle, group=name, start="earliest"))
+        worker = asyncio.create_task(mq.run(handle, topic, group=name, start="earliest"))
         for tick in range(3_000):
             provider.key = rsa_key(tick >= 1_000)
             provider.is_down = 2_000 <= tick < 2_100

@@ -11,5 +11,11 @@
       <artifactId>kafka-clients</artifactId>
       <version>4.3.1</version>
     </dependency>
+    <!-- The client's OAUTHBEARER login needs it, but does not declare it. -->
+    <dependency>
+      <groupId>org.bitbucket.b_c</groupId>
+      <artifactId>jose4j</artifactId>
+      <version>0.9.6</version>
+    </dependency>
   </dependencies>
 </project>
