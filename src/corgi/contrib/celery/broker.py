@@ -131,12 +131,10 @@ class Broker:
 
     async def delete_queue(self, mq: Corgi, queue: str) -> None:
         await self.unbind(mq, lambda _, bound, __: bound == queue)
-        for topic in (self.cluster.queue(queue), ended_topic(self.cluster.queue(queue))):
-            try:
-                await mq.topics.delete(topic)
-            except CorgiError as error:
-                if error.code != "unknown-topic":
-                    raise
+        topic = self.cluster.queue(queue)
+        await _delete_topic(mq, topic, unless=("unknown-topic",))
+        # A user who may delete the queue may lack the right for its notices, which expire by themselves.
+        await _delete_topic(mq, ended_topic(topic), unless=("unknown-topic", "permission-denied"))
 
     async def exchange_kind(self, mq: Corgi, exchange: str) -> str | None:
         if self.routes.kind(exchange) is None:
@@ -335,3 +333,12 @@ def _options(message: Envelope) -> dict[str, Any]:
         with suppress(TypeError, ValueError):
             options["expires"] = max(int(properties["expiration"]), 1) / 1000
     return options
+
+
+async def _delete_topic(mq: Corgi, topic: str, *, unless: tuple[str, ...]) -> None:
+    """Delete a topic, and ignore the errors with the codes ``unless``."""
+    try:
+        await mq.topics.delete(topic)
+    except CorgiError as error:
+        if error.code not in unless:
+            raise
