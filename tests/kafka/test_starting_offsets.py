@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 import corgi
-from corgi.base.errors import BY_CODE
+from corgi.base.errors import CorgiError
 from corgi.broker.consumers.classic.commits import ClassicCommits
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S, eventually
@@ -52,14 +52,13 @@ def first_value(servers, protocol="classic"):
 
 @pytest.mark.parametrize(("error", "protocol"), [("not-leader", "consumer"), ("timeout", "classic")])
 async def test_consumer_starts_after_its_offset_requests_fail(servers, monkeypatch, error, protocol):
-    errors = [BY_CODE[error].number] * FAILURES
+    errors = [error] * FAILURES
     fetch = ClassicCommits.fetch
 
-    def fail_first(self, client, name, units, patience_s, done, *member):
+    async def fail_first(*arguments):
         if errors:
-            done(errors.pop(), {})
-        else:
-            fetch(self, client, name, units, patience_s, done, *member)
+            raise CorgiError(errors.pop())
+        return await fetch(*arguments)
 
     monkeypatch.setattr(ClassicCommits, "fetch", fail_first)
     assert await asyncio.to_thread(first_value, servers, protocol) == b"first"
@@ -79,8 +78,13 @@ async def test_next_owner_waits_for_a_transaction_with_the_first_commit(servers,
 
     await asyncio.to_thread(process_and_leave)
     lookups = []
-    find = ClassicCommits._find
-    monkeypatch.setattr(ClassicCommits, "_find", lambda *arguments: lookups.append(find(*arguments)))
+    fetch = ClassicCommits.fetch
+
+    async def observed(*arguments):
+        lookups.append(await fetch(*arguments))
+        return lookups[-1]
+
+    monkeypatch.setattr(ClassicCommits, "fetch", observed)
     received = asyncio.create_task(asyncio.to_thread(first_value, servers))
     await eventually(lambda: lookups)
     await asyncio.to_thread(producer.commit_transaction, PATIENCE_S)

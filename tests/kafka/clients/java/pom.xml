@@ -11,7 +11,12 @@
       <artifactId>kafka-clients</artifactId>
       <version>4.3.1</version>
     </dependency>
-    <!-- The client's OAUTHBEARER login needs it, but does not declare it. -->
+    <!-- The client's OAUTHBEARER login needs these, but does not declare them. -->
+    <dependency>
+      <groupId>com.fasterxml.jackson.core</groupId>
+      <artifactId>jackson-databind</artifactId>
+      <version>2.21.2</version>
+    </dependency>
     <dependency>
       <groupId>org.bitbucket.b_c</groupId>
       <artifactId>jose4j</artifactId>
