@@ -114,8 +114,13 @@ class Prepared:
         batch = encode_record(key, _encode(record), self._host.wall_ms())
         body = encode_data([(TRANSACTIONS, int(group), batch)], [guard_record_at(key, ABSENT)])
         patience_s = timeout_s(message.timeout_ms)
-        if await unless_overtaken(self._write(group, body, patience_s)):
-            if self._is_handed_over(group, message):  # the freeze has overtaken it
+        written = self._write(group, body, patience_s)
+        if await unless_overtaken(written):
+            if self._is_handed_over(group, message):
+                # The freeze has overtaken it. Its producer will not settle it, and the promotion would wait for that.
+                version = written.result().appends[0].base_offset
+                rollback = _settling(group, key, record, version, self._host.wall_ms(), commit=False)
+                await unless_overtaken(self._write(group, rollback, patience_s))
                 raise CorgiError("topic-frozen")
         else:  # the ID exists: a retry, or a different message
             stored = await self._queries.query_one(RECORD, group, key, patience_s)
