@@ -104,6 +104,17 @@ def test_commands_that_the_new_leader_has_are_not_resent(harness: Harness) -> No
     assert harness.take(NEW) == []
 
 
+def test_forward_in_a_ballot_that_had_already_ended_is_sent_to_its_successor(harness: Harness) -> None:
+    """A recovering node can apply a leader's epoch record before it hears of that leader."""
+    harness.submit("a")
+    harness.take(OLD)
+    assert not harness.proposals.retry_forwards(NEW, 0.0), "the old leader may still have it chosen"
+    harness.proposals.new_leader(NEW)
+    assert counters(harness.take(OLD)) == [1]
+    assert harness.proposals.retry_forwards(NEW, 0.0)
+    assert counters(harness.take(NEW)) == [1]
+
+
 def test_a_forward_without_outcome_is_sent_again_after_a_while(harness: Harness) -> None:
     harness.submit("a")
     harness.take(OLD, now=1.0)

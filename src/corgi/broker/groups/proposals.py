@@ -103,6 +103,7 @@ class Proposals:
         self.queue = self._make_queue(())
         self._soonest = float("inf")
         self._turn = 0
+        self._applied_ballot = Ballot(0)  # of the last epoch record that was applied
         self._settled_early_to = 0  # commands up to this counter were unsettled when one was settled out of order
         self.fence = Ballot(0)  # the oldest ballot that fences a queued command, or 0; see ``depose``
         self.due_at = 0.0  # the queued commands need no value of their own before this time
@@ -296,6 +297,7 @@ class Proposals:
 
     def new_leader(self, ballot: Ballot) -> None:
         """Resubmit the commands sent to older leaders, now that the epoch record of ``ballot`` is applied."""
+        self._applied_ballot = ballot
         overtaken = [pending for pending in self._unsettled.values() if 0 < pending.ballot < ballot]
         self._again([pending for pending in overtaken if not pending.fence])
         self._fail_fenced([pending for pending in overtaken if pending.fence])
@@ -328,12 +330,16 @@ class Proposals:
 
         A connection loses nothing while it is up, so a slow command is more likely late than lost. Its timeout doubles
         with each resend, and allows for a slow disk writing everything in flight. If the leader is ``linked``, perhaps
-        by a new connection, commands sent on a broken one are resent without waiting.
+        by a new connection, commands sent on a broken one are resent without waiting. So are those that went out in a
+        ballot that had already ended, because this node applied an epoch record before it heard of that leader.
         """
         if not ballot:
             return False  # commands without a ballot are still queued
         written_s = self.bytes_given / SLOW_BYTES_S
-        doubtful = [
+        ended_below = min(ballot, self._applied_ballot)
+        misdirected = [pending for pending in self._unsettled.values() if 0 < pending.ballot < ended_below]
+        doubtful = [pending for pending in misdirected if not pending.fence]
+        doubtful += [
             pending
             for pending in self._unsettled.values()
             if pending.ballot == ballot

@@ -63,7 +63,7 @@ def cancel_without_settling() -> Patch:
 
 def sweep_live_ids() -> Patch:
     make_space = DedupIds._make_space
-    return DedupIds, "_make_space", lambda self, forgotten_ms, level: make_space(self, forgotten_ms + YEAR_MS, level)
+    return DedupIds, "_make_space", lambda self, forgotten_ms, *rest: make_space(self, forgotten_ms + YEAR_MS, *rest)
 
 
 def remember_the_next_offset() -> Patch:
