@@ -102,8 +102,10 @@ class Migration:
             self._local_groups.update_neighbours()
         if group.held:
             return
-        if group.id == META_GROUP:  # raising the level changes nothing in `__meta`, so no MetaUpdate reports it
-            self._ctx.meta.level = max(self._ctx.meta.level, announcement.level)
+        if group.id == META_GROUP and announcement.level > self._ctx.meta.level:
+            # Raising the level changes nothing in `__meta`, so no MetaUpdate reports it.
+            self._ctx.meta.level = announcement.level
+            self._applier.meta_changed()
         self.follow(group)
         if before is None or announcement.ballot > before.ballot:
             group.proposals.new_leader(announcement.ballot)
