@@ -157,7 +157,8 @@ async def test_deduplication_ids_carry_their_remaining_window(mq):
     receipt = await mq.publish("jobs", b"long", dedup_id="b", dedup_for="100s")
     await asyncio.sleep(30)
     [item] = await reader.read(fresh=True)
-    [(_, _, left_ms, stored_ms, offset)] = job_state.DEDUP_ID.iter_unpack(item.rows)
+    ended, (left_ms, stored_ms, offset) = sorted(row[2:] for row in job_state.DEDUP_ID.iter_unpack(item.rows))
+    assert ended[0] <= 0, "an ID that has ended, or was freed, ends on the standby too"
     assert (round(left_ms, -4), stored_ms, offset) == (70_000, receipt.timestamp, 1)
 
 

@@ -24,7 +24,6 @@ from corgi.auth.credentials import (
     Derivation,
     credential_of,
 )
-from corgi.auth.providers import PREFIX
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, endpoint_of, run
 from corgi.cli.exit_codes import Exit
@@ -124,6 +123,8 @@ def add(
     no_password
         The user logs in only by token or certificate.
     """
+    from corgi.auth.providers import PREFIX
+
     if ask_password and no_password:
         raise CorgiError("invalid-argument", "--ask-password and --no-password exclude each other")
     is_outside = name.startswith(PREFIX) and (":user:" in name or ":group:" in name) and not ask_password
