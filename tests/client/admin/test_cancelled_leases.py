@@ -149,7 +149,7 @@ async def extend_during_cancel(monkeypatch, mq, topic, receipt):
             patch.setattr(self._host, "submit", partial(self._host.submit, wait_s=1.0))
             settled = self._host.driver.start(settle(self, *arguments))
         submitted.append(True)
-        await settled
+        return await settled
 
     monkeypatch.setattr(Cancellations, "_settle", slow_settle)
     cancel = asyncio.create_task(mq.jobs.cancel(f"{topic}/0@0", **G))
