@@ -158,4 +158,4 @@ class Cell:
         return self._list(task_id=self._team.identity(name)[0])
 
     def _list(self, **filters: str) -> list[corgi.Job]:
-        return self._ask(lambda mq: mq.jobs.list(self._team.topic, group=GROUP, **filters)).items
+        return self._ask(lambda mq: mq.jobs.list(self._team.topic, group=GROUP, **{"state": None, **filters})).items

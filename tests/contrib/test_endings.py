@@ -71,7 +71,7 @@ async def test_retry_that_missed_the_cancellation_is_cancelled(virtual_cluster) 
             await running.ack()
             await asyncio.sleep(10)
         assert application.ended == [("t1", "cancelled")]
-        assert not (await mq.jobs.list(QUEUE, group=GROUP, task_id="t1")).items
+        assert not (await mq.jobs.list(QUEUE, group=GROUP, state=None, task_id="t1")).items
 
 
 async def test_cancelled_task_ends_if_its_worker_stops(virtual_cluster) -> None:

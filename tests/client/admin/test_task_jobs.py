@@ -153,13 +153,13 @@ async def test_task_id_must_match_exactly(mq, name):
     for task_id in ("1", "10", "11"):
         await send_task(mq, name, task_id)
     await send_task(mq, name, "1", delay="1h")
-    jobs = (await mq.jobs.list(name, task_id="1", **G)).items
+    jobs = (await mq.jobs.list(name, state=None, task_id="1", **G)).items
     assert [(job.state, job.task_id, job.task_name) for job in jobs] == [
         ("delayed", "1", "mail"),
         ("ready", "1", "mail"),
     ]
     await mq.jobs.cancel("1", topic=name, **G)
-    assert not (await mq.jobs.list(name, task_id="1", **G)).items
+    assert not (await mq.jobs.list(name, state=None, task_id="1", **G)).items
     assert {job.task_id for job in await jobs_in(mq, name, "ready")} == {"10", "11"}
 
 

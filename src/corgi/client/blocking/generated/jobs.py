@@ -20,7 +20,7 @@ class Jobs:
         topic: str,
         *,
         group: str,
-        state: JobState | None = None,
+        state: JobState | None,
         after: str | None = None,
         limit: int = 100,
         task_id: str | None = None,
@@ -33,8 +33,8 @@ class Jobs:
         Args:
             topic: The topic.
             group: The consumer group.
-            state: "ready", "running", "retrying" or "delayed". A prefetched job is not running yet. Only
-                `task_id` needs no state.
+            state: "ready", "running", "retrying" or "delayed". A prefetched job is not running yet. With
+                `task_id`, None means any state.
             after: The `next` of the previous page.
             limit: The maximum number of jobs, up to 1,000.
             task_id: Only the jobs of the task with this ID. The nodes search the topic, and the result is one page.

@@ -18,7 +18,7 @@ async def jobs(visit: Visit) -> Result:
     state: Any = visit.query["state"] or STATES[0]
     task = visit.query["task"].strip() or None
     listing = partial(visit.mq.jobs.list, topic, group=group, limit=ROWS)
-    by_id = [] if task is None or after else (await listing(task_id=task)).items
+    by_id = [] if task is None or after else (await listing(state=None, task_id=task)).items
     if by_id:  # show the state that the task is in
         if all(job.state != state for job in by_id):
             state = by_id[0].state
