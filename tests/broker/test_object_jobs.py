@@ -25,13 +25,13 @@ def test_request_gets_an_answer(branches, is_deposed) -> None:
 
     async def request():
         try:
-            await jobs.together([branch() for _ in range(branches)])
+            await jobs.together([branch] * branches)
             await jobs.pause()
         finally:
             closed.append(True)
         return "done"
 
-    answer = jobs.start(request())
+    answer = jobs.start(request)
     turns.pop()()
     host.is_leading = not is_deposed
     while turns:

@@ -7,6 +7,7 @@ the group's. Only an operator's request declares it lost.
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import partial
 from itertools import islice
 
 from corgi.base.errors import CorgiError
@@ -83,7 +84,7 @@ class Audit:
         )
         slots = list(islice(absent, RECHECKED_MAX))
         names = [name_in(claim.machine, slot) for slot in slots]
-        answers = await claim.jobs.together([claim.store.get(name, Span(0, 1)) for name in names])
+        answers = await claim.jobs.together([partial(claim.store.get, name, Span(0, 1)) for name in names])
         for slot, name, answer in zip(slots, names, answers, strict=True):
             trouble = troubles.pop((group, slot), None)
             if trouble is not None and not isinstance(answer, bytes):  # its backoff stays, or readers would starve
@@ -118,7 +119,8 @@ class Audit:
         faults: dict[Slot, Fault] = {}
         unreadable = 0
         for batch in inventory.in_batches(slots):
-            results = await claim.jobs.together([inventory.read_whole(claim, claim.store, slot) for slot in batch])
+            reads = [partial(inventory.read_whole, claim, claim.store, slot) for slot in batch]
+            results = await claim.jobs.together(reads)
             self.checked += len(batch)
             for slot, result in zip(batch, results, strict=True):
                 if not isinstance(result, Fault):

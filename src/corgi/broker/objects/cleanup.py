@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 
 from corgi.base.errors import CorgiError
@@ -84,7 +85,7 @@ class Cleanup:
         deleted = 0
         for first in range(0, len(names), DELETIONS_MAX):
             some = names[first : first + DELETIONS_MAX]
-            results = await claim.jobs.together(map(store.delete, some))
+            results = await claim.jobs.together([partial(store.delete, name) for name in some])
             for name, result in zip(some, results, strict=True):
                 del self.queued[name]
                 if result is None:

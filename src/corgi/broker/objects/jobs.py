@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,6 +13,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import end_of_iteration, failure_of
 
 T = TypeVar("T")
+Job = Callable[[], Awaitable[T]]  # called when the job begins, so that a stopped node leaves no coroutine unstarted
 
 
 class Jobs:
@@ -23,11 +23,11 @@ class Jobs:
         self._host = host
         self._is_alive = is_alive
 
-    def start(self, job: Coroutine[Any, None, T]) -> Future[T]:
+    def start(self, job: Job[T]) -> Future[T]:
         """Run a job, from the end of this event loop iteration."""
         return self._host.driver.start(self._while_alive(job))
 
-    def spawn(self, job: Coroutine[Any, None, None]) -> None:
+    def spawn(self, job: Job[None]) -> None:
         """Start a job that nothing awaits."""
         _ = self.start(job)
 
@@ -35,16 +35,16 @@ class Jobs:
         """Continue in the next iteration of the event loop."""
         return end_of_iteration(self._host)
 
-    async def together(self, jobs: Iterable[Coroutine[Any, None, T]]) -> list[T | CorgiError]:
+    async def together(self, jobs: Iterable[Job[T]]) -> list[T | CorgiError]:
         """Run jobs at the same time, and return their results or errors in order."""
         futures = [self.start(job) for job in jobs]
         await failure_of(all_done(futures))
         return [future.error if isinstance(future.error, CorgiError) else future.result() for future in futures]
 
-    async def _while_alive(self, job: Coroutine[Any, None, T]) -> T:
-        with closing(job), self._host.driver.only_while(self._refusal):
+    async def _while_alive(self, job: Job[T]) -> T:
+        with self._host.driver.only_while(self._refusal):
             await self.pause()
-            return await job
+            return await job()
 
     def _refusal(self) -> CorgiError | None:
         if self._is_alive():

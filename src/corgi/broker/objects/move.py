@@ -10,6 +10,7 @@ been verified there, and no other object has been committed since.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
@@ -102,7 +103,7 @@ class Move:
         self.remaining = len(slots)
         for count, batch in enumerate(inventory.in_batches(slots), 1):
             self._check_wanted()
-            results = await self._claim.jobs.together(map(self._copy, batch))
+            results = await self._claim.jobs.together([partial(self._copy, item) for item in batch])
             for slot, result in zip(batch, results, strict=True):
                 if result is not None and slot in (await inventory.referenced(self._claim)):
                     raise result
@@ -165,7 +166,7 @@ async def check_distinct(host: ServiceHost, stores: ObjectStores, claim: Claim, 
         probe = f"{folder_of(claim.prefix, claim.group.id)}/probe-{host.random.getrandbits(64):016x}"
         store = Requests(stores.at(target))
         await store.put(probe, b"?")
-        (found,) = await claim.jobs.together([claim.store.has(probe)])  # the old store may be gone
+        (found,) = await claim.jobs.together([partial(claim.store.has, probe)])  # the old store may be gone
         await store.delete(probe)
         is_same = found is True
     if is_same:

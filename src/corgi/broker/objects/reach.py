@@ -8,6 +8,8 @@ Invariant: a node never stores its marker in a location that lacks the evidence 
 
 from __future__ import annotations
 
+from functools import partial
+
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
@@ -62,7 +64,7 @@ class Probe:
             self._running = True
             self._probed = proven
             self._probe_at = now + (UNPROVEN_PROBE_S if self._awaits_uploads(places) else PROBE_S)
-            self._jobs.start(self._probe(places)).when_done(self._ended)
+            self._jobs.start(partial(self._probe, places)).when_done(self._ended)
 
     def _awaits_uploads(self, places: dict[str, list[Machine]]) -> bool:
         is_in_use = any(uses_objects(machine) for machines in places.values() for machine in machines)
@@ -85,7 +87,7 @@ class Probe:
 
     async def _probe(self, places: dict[str, list[Machine]]) -> str:
         """Return the first problem of a location that is in use. A move reports the problems of its target."""
-        results = await self._jobs.together([self._visit(*place) for place in places.items()])
+        results = await self._jobs.together([partial(self._visit, *place) for place in places.items()])
         for machines, result in zip(places.values(), results, strict=True):
             if isinstance(result, CorgiError):
                 self.soon()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable
+from functools import partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
@@ -17,7 +18,7 @@ from corgi.broker.groups.object_downloads import Harm
 from corgi.broker.objects import inventory, rules
 from corgi.broker.objects.audit import Audit
 from corgi.broker.objects.evidence import cluster_prefix, name_in
-from corgi.broker.objects.jobs import Requests
+from corgi.broker.objects.jobs import Job, Requests
 from corgi.broker.objects.move import check_distinct
 from corgi.broker.objects.service import ObjectStorage
 from corgi.broker.objects.steward import Steward
@@ -61,7 +62,7 @@ class StoreRequests(Service):
     def _describe(self, client: ClientSession, message: DescribeStore) -> Awaitable[DescribeStoreReply]:
         steward = self._steward(message.group)
         audit = self._audit(steward, message) if message.ticket else None
-        return _as_job(steward, self._description(steward, audit))
+        return _as_job(steward, partial(self._description, steward, audit))
 
     def _audit(self, steward: Steward, message: DescribeStore) -> Audit:
         audits = steward.audits
@@ -72,7 +73,7 @@ class StoreRequests(Service):
                     raise CorgiError("overloaded", f"{AUDITS_MAX} verifications of the object store are running")
                 del audits[oldest]
             audit = audits[message.ticket] = Audit(steward.claim, self._storage.cache, checksums=message.checksums)
-            steward.claim.jobs.start(audit.run()).when_done(lambda ended: audit.finish(ended.error))
+            steward.claim.jobs.start(audit.run).when_done(lambda ended: audit.finish(ended.error))
         return audits[message.ticket]
 
     async def _description(self, steward: Steward, audit: Audit | None) -> DescribeStoreReply:
@@ -125,7 +126,7 @@ class StoreRequests(Service):
         self._host.require_level(steward.claim.group.level, levels.OWNED_STORE, "changes to the object store")
         if not cluster_prefix(self._host.options):
             raise CorgiError("store-unusable", "an embedded broker has no object store")
-        return _as_job(steward, self._changed(steward, message))
+        return _as_job(steward, partial(self._changed, steward, message))
 
     async def _changed(self, steward: Steward, message: ChangeStore) -> ChangeStoreReply:
         claim = steward.claim
@@ -178,7 +179,7 @@ class StoreRequests(Service):
         await self._storage.location.move_to(target)
 
 
-async def _as_job(steward: Steward, request: Coroutine[Any, None, T]) -> T:
+async def _as_job(steward: Steward, request: Job[T]) -> T:
     """Run a request for as long as this node leads the Paxos group."""
     try:
         return await steward.claim.jobs.start(request)

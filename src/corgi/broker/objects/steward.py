@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import inf
 
 from corgi.base.ids import Slot
@@ -81,7 +82,7 @@ class Steward:
             self._run("check", claim.check)
         if now >= self._recheck_at and self._values.objects.troubles:
             self._recheck_at = inf
-            claim.jobs.spawn(self._recheck())
+            claim.jobs.spawn(self._recheck)
 
     async def _recheck(self) -> None:
         try:
@@ -92,7 +93,7 @@ class Steward:
     def start_move(self, now: float) -> None:
         if self.move is None and self.must_move and now >= self._move_at:
             self.move = Move(self._host, self._stores, self.claim, self._values.withheld)
-            self.claim.jobs.spawn(self._run_move(self.move))
+            self.claim.jobs.spawn(partial(self._run_move, self.move))
 
     async def _run_move(self, move: Move) -> None:
         failure = await failure_of(move.run())
@@ -109,7 +110,7 @@ class Steward:
         has_uploaded = self.claim.machine.objects.last or self.claim.ownership.has_record
         if has_uploaded and now >= max(self.sweep_at, self.claim.retry_at):
             self.sweeping = True
-            self.claim.jobs.spawn(self._run_sweep())
+            self.claim.jobs.spawn(self._run_sweep)
 
     async def _run_sweep(self) -> None:
         failure = await failure_of(self._sweep())
@@ -127,7 +128,7 @@ class Steward:
     def _run(self, kind: str, job: Callable[[], Awaitable[object]]) -> None:
         if kind not in self._running and self._host.clock.now() >= self.claim.retry_at:
             self._running.add(kind)
-            running = self.claim.jobs.start(self._record_result(job))
+            running = self.claim.jobs.start(partial(self._record_result, job))
             running.when_done(lambda _: self._running.remove(kind))
 
     async def _record_result(self, job: Callable[[], Awaitable[object]]) -> None:

@@ -11,6 +11,7 @@ that it is in the cluster's own store (ADR 48).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from corgi.base import levels
 from corgi.base.chunks import directory_of
@@ -221,7 +222,7 @@ class Offloading(Service):
         growth = max(self._backlog_bytes - (self._lowest_backlog or 0), 0)
         self._budget_from = now + backlog.due.run.size / (options.offload_bytes_per_s * (1 + growth / GROWTH_BYTES))
         upload = self._uploads[group.id] = _Upload(steward, Copy(log, backlog.due.run), self._next_slot(steward))
-        steward.claim.jobs.spawn(self._offload(upload))
+        steward.claim.jobs.spawn(partial(self._offload, upload))
 
     async def _offload(self, upload: _Upload) -> None:
         """Upload an object and commit it. As a job of the steward's claim, this ends with the term."""
