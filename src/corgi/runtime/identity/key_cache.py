@@ -18,7 +18,7 @@ from corgi.base.errors import CorgiError
 from corgi.runtime.identity.key_sets import fetch_keys, load_keys, store_keys
 
 FETCH_INTERVAL_S = 2.0
-REFRESH_S = 300.0  # a withdrawn key is accepted for at most this long
+REFRESH_S = 300.0  # how long a withdrawn key stays valid, if the provider is reachable
 
 logger = logging.getLogger("corgi.node")
 
