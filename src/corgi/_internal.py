@@ -18,6 +18,7 @@ from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.transport.provider_http import check_url, request_json
 from corgi.wire.queue_bounds import HOT_MAX
 
 __all__ = [
@@ -32,6 +33,7 @@ __all__ = [
     "as_datetime",
     "between",
     "cached_settings",
+    "check_url",
     "checked_stats",
     "consumer_groups",
     "count_messages",
@@ -43,6 +45,7 @@ __all__ = [
     "keep_running",
     "open_lender",
     "receive_leases",
+    "request_json",
     "retries_of",
     "seconds_in",
     "session_milliseconds",

@@ -33,6 +33,13 @@ def gateway(
     gateway_keys: Path | None = None,
     encrypted_disks: Switch = False,
     refuse_url_session_tokens: Switch = False,
+    sign_in_issuer: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_ISSUER")] = None,
+    sign_in_client_id: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_CLIENT_ID")] = None,
+    sign_in_client_secret_file: Annotated[Path | None, Parameter(env_var="CORGI_SIGN_IN_CLIENT_SECRET_FILE")] = None,
+    sign_in_scope: Annotated[str, Parameter(env_var="CORGI_SIGN_IN_SCOPE")] = "profile",
+    sign_in_audience: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_AUDIENCE")] = None,
+    sign_in_ca_file: Annotated[Path | None, Parameter(env_var="CORGI_SIGN_IN_CA_FILE")] = None,
+    sign_in_redirect_uri: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_REDIRECT_URI")] = None,
     log_format: Literal["text", "json"] = "text",
 ) -> None:
     """Serve the HTTP API, the SQS API and the web console, and print their URL.
@@ -71,10 +78,24 @@ def gateway(
         Declare that the disks of all nodes are encrypted. SQS queues then accept SqsManagedSseEnabled.
     refuse_url_session_tokens
         Refuse SQS URLs that were presigned with a session token, because they reveal the whole token.
+    sign_in_issuer
+        The issuer of an OpenID provider with which people sign in to the console. The nodes must accept its tokens.
+    sign_in_client_id
+        The console's client ID at that provider.
+    sign_in_client_secret_file
+        A file with that client's secret, unless it is a public client. It is read again for each use.
+    sign_in_scope
+        The scopes to request in addition to openid, separated by spaces.
+    sign_in_audience
+        The audience to request for the access token. Auth0 needs it.
+    sign_in_ca_file
+        The PEM file with the provider's CAs. By default, those of the operating system.
+    sign_in_redirect_uri
+        The public URL of the console's /login/callback, if a proxy changes the Host header.
     log_format
         The format of the log on stderr.
     """
-    from corgi.gateway.options import GatewayOptions
+    from corgi.gateway.options import GatewayOptions, SignInOptions
     from corgi.gateway.process import serve_until_stopped
     from corgi.server import logs
     from corgi.server.signals import daemon_signals
@@ -82,6 +103,17 @@ def gateway(
     any_port = listen.endswith(":0")
     address = parse_address(f"{listen[:-1]}1" if any_port else listen, what="--listen")
     endpoint = endpoint_of(cluster)
+    sign_in = None
+    if any((sign_in_issuer, sign_in_client_id, sign_in_client_secret_file, sign_in_audience, sign_in_redirect_uri)):
+        sign_in = SignInOptions(
+            issuer=sign_in_issuer or "",
+            client_id=sign_in_client_id or "",
+            client_secret_file=sign_in_client_secret_file,
+            scope=sign_in_scope,
+            audience=sign_in_audience or "",
+            ca_file=sign_in_ca_file,
+            redirect_uri=sign_in_redirect_uri or "",
+        )
     options = GatewayOptions(
         endpoint.servers,
         address.host,
@@ -100,6 +132,7 @@ def gateway(
         key_file=gateway_keys,
         encrypted_disks=encrypted_disks,
         refuse_url_session_tokens=refuse_url_session_tokens,
+        sign_in=sign_in,
     )
     logs.configure("warning", log_format)
     _raise_file_limit()

@@ -7,11 +7,45 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from corgi import TLS
+from corgi._internal import check_url
 from corgi.base.errors import CorgiError
 from corgi.gateway.root_path import check_root_path
 from corgi.server.address import LOOPBACK, is_loopback
 
 GATEWAY_PORT = 7480
+CALLBACK_PATH = "/login/callback"  # to which an identity provider sends the browser back
+
+
+@dataclass(frozen=True, slots=True)
+class SignInOptions:
+    """The OpenID client with which people sign in to the console.
+
+    Attributes:
+        issuer: The provider's issuer, exactly as in its tokens.
+        client_id: The console's client ID at the provider.
+        client_secret_file: A file with the client's secret. A public client has none.
+        scope: The scopes to request in addition to ``openid``, separated by spaces.
+        audience: The audience to request for the access token.
+        ca_file: The PEM file with the CAs of the provider. By default, those of the operating system.
+        redirect_uri: The public URL of CALLBACK_PATH. By default, it is derived from the request's ``Host``.
+    """
+
+    issuer: str
+    client_id: str
+    client_secret_file: Path | None = None
+    scope: str = "profile"
+    audience: str = ""
+    ca_file: Path | None = None
+    redirect_uri: str = ""
+
+    def __post_init__(self) -> None:
+        """Validate the settings. Raises CorgiError "invalid-argument"."""
+        if not self.issuer or not self.client_id:
+            hint = "set both --sign-in-issuer and --sign-in-client-id"
+            raise CorgiError("invalid-argument", "signing in needs an issuer and a client ID", hint=hint)
+        check_url(self.issuer, "--sign-in-issuer")
+        if self.redirect_uri:
+            check_url(self.redirect_uri, "--sign-in-redirect-uri")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +72,7 @@ class GatewayOptions:
         key_file: The gateway keys, with which it issues and verifies SQS access keys.
         encrypted_disks: The operator declares that the nodes' disks are encrypted, so SQS queues may ask for that.
         refuse_url_session_tokens: Refuse SQS requests whose URL contains a Corgi token as the session token.
+        sign_in: The identity provider that the console offers on its login page.
     """
 
     servers: str
@@ -59,6 +94,7 @@ class GatewayOptions:
     key_file: Path | None = None
     encrypted_disks: bool = False
     refuse_url_session_tokens: bool = False
+    sign_in: SignInOptions | None = None
 
     def __post_init__(self) -> None:
         """Validate the settings. Raises CorgiError "invalid-argument" or "unsafe-listener"."""
@@ -80,6 +116,8 @@ class GatewayOptions:
         for origin in self.allowed_origins:
             _check_origin(origin)
         check_root_path(self.root_path)
+        if self.sign_in is not None and self.sign_in.redirect_uri:
+            _check_redirect_uri(self.sign_in.redirect_uri, self.root_path + CALLBACK_PATH)
 
     @property
     def secure(self) -> bool:
@@ -90,6 +128,14 @@ class GatewayOptions:
     def serves_anonymous(self) -> bool:
         """Whether a request without credentials is passed on to the cluster, which may still refuse it."""
         return self.allow_anonymous or (is_loopback(self.host) and not self.behind_proxy)
+
+
+def _check_redirect_uri(uri: str, path: str) -> None:
+    parts = urlsplit(uri)
+    expected = f"{parts.scheme}://{parts.netloc}{path}"
+    if uri != expected:
+        message = f"the console does not receive sign-ins at {uri!r}"
+        raise CorgiError("invalid-argument", message, hint=f"use --sign-in-redirect-uri {expected}")
 
 
 def _check_origin(origin: str) -> None:
