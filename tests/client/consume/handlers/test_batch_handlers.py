@@ -127,7 +127,7 @@ async def test_rejections_repeat_no_later_message_of_their_key(mq, name, queues,
 
     async def handler(messages):
         for message in messages:
-            seen.append(message.offset)
+            seen.append(int(message.value))
             if message.offset % 3 == 0:
                 message.reject("invalid")
         if then == "stop":
@@ -143,6 +143,56 @@ async def test_rejections_repeat_no_later_message_of_their_key(mq, name, queues,
     assert await dead_values(mq, name) == [0, 3, 6]
     await mq.publish(name, b"9", key="a")
     assert (await calls_of(mq, name, succeed, 1))[0] == [[(9, 1)]]
+
+
+def skipping_handler(handled):
+    """Return a handler as the manual of release 0.5.0 describes it."""
+
+    def handler(messages):
+        failed_keys = set()
+        for message in messages:
+            if message.key in failed_keys:
+                continue
+            if int(message.value) in (1, 4):
+                message.reject("invalid")
+                failed_keys.add(message.key)
+            else:
+                handled.append(int(message.value))
+
+    return handler
+
+
+@both_kinds
+async def test_messages_skipped_after_a_rejection_are_delivered_again(mq, name, queues):
+    handled = []
+
+    async def handler(messages):
+        skipping_handler(handled)(messages)
+
+    await fill(mq, name, "aaaaaab", queues=queues)
+    async with running(mq, name, handler, batch_wait="1s"):
+        await eventually(lambda: len(handled) == 5)
+        await asyncio.sleep(5)
+    assert [number for number in handled if number != 6] == [0, 2, 3, 5]
+    assert await dead_values(mq, name) == [1, 4]
+
+
+async def test_messages_skipped_in_a_thread_are_delivered_again(real_mq, name):
+    handled = []
+    await fill(real_mq, name, "aaaaaa")
+    async with running(real_mq, name, skipping_handler(handled)):
+        await eventually(lambda: len(handled) == 4)
+    assert handled == [0, 2, 3, 5]
+
+
+@both_kinds
+async def test_a_rejection_after_a_bulk_insert_repeats_nothing(mq, name, queues):
+    async def handler(messages):  # calls_of has read every value
+        messages[0].reject()
+
+    await fill(mq, name, "aaa", queues=queues)
+    calls, _ = await calls_of(mq, name, handler, 3)
+    assert len(calls) == 1
 
 
 @both_kinds

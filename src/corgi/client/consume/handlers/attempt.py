@@ -61,7 +61,7 @@ class Attempt:
         self.message: Delivered[Any] | None = None
         self.copy: Delivered[Any] | None = None
         self.batch: list[Delivered[Any]] = []
-        self.copies: list[Delivered[Any]] = []
+        self.copies: Sequence[Delivered[Any]] = []
         self.lease: BatchLease | None = None
         self.timeout: asyncio.Timeout | None = None
         self.revoked = False

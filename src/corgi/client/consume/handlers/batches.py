@@ -5,7 +5,7 @@ A batch in which nothing fails is settled without a function call for each messa
 
 Invariant: no message is acknowledged before the earlier ones of its lane are settled. Those that follow a failed
 message are put back, whatever their own outcome, and lose no attempt. A rejection is final, so those that follow it
-keep their outcomes, which are applied once its dead letter is stored.
+keep their outcomes, which are applied once its dead letter is stored. One that the handler has skipped is put back.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 
-from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
+from corgi.client.consume.delivered import BlockingDelivered, Delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
+from corgi.client.consume.handlers.skips import BatchDelivered, for_thread
 from corgi.client.consume.retry_policy import Rejected, reason_text
 from corgi.client.consume.source import BatchSource
 from corgi.client.trace.context import follow_trace
@@ -28,7 +29,7 @@ from corgi.client.transport.shell import Shell
 V = TypeVar("V")
 BatchHandler = Callable[[list[Delivered[V]]], object]
 BlockingBatchHandler = Callable[[list[BlockingDelivered[V]]], object]
-_WITHHELD: Final = "withheld"  # the verdict of a message that follows one which failed before the call
+_SKIPPED: Final = "skipped"  # the verdict of a message that was not handled, because an earlier one of its lane failed
 
 
 class BatchLimits(NamedTuple):
@@ -43,6 +44,7 @@ class _Outcome(NamedTuple):
 
     message: Delivered[Any]
     verdict: Any
+    was_read: bool
 
 
 @dataclass(slots=True)
@@ -134,8 +136,8 @@ class BatchRunner(HandlerRunner):
         """Call the handler once and settle its messages."""
         lease = attempt.lease = BatchLease(attempt)
         attempt.revoked = False
-        copies: list[Delivered[Any]] = [
-            Delivered(
+        copies = [
+            BatchDelivered(
                 one.topic, one.partition, one.offset, one.timestamp, one.key, one.value, one.headers, one.attempt, lease
             )
             for one in attempt.batch
@@ -158,14 +160,16 @@ class BatchRunner(HandlerRunner):
         if error is None and not [copy for copy in copies if copy.verdict is not None]:
             self._acknowledge(messages)
         else:
-            outcomes = [_Outcome(message, copy.verdict) for message, copy in zip(messages, copies, strict=True)]
+            outcomes = [
+                _Outcome(message, copy.verdict, copy._was_read) for message, copy in zip(messages, copies, strict=True)
+            ]
             for copy in copies:
                 copy.verdict = SETTLED  # see ``HandlerRunner._attempt``
             interrupted = attempt.revoked or self._is_cancelled()
             self._settle_each(outcomes, None if error is None else _Raised(error, interrupted))
         self.notify()  # successors may be ready
 
-    def _screen(self, messages: Sequence[Delivered[Any]], copies: list[Delivered[Any]]) -> list[Delivered[Any]]:
+    def _screen(self, messages: Sequence[Delivered[Any]], copies: list[BatchDelivered]) -> list[BatchDelivered]:
         """Decode the copies, and return those that the handler receives. The others have their verdict already."""
         jobs = []
         failed: set[Hashable] = set()
@@ -173,7 +177,7 @@ class BatchRunner(HandlerRunner):
             if message._suspect and not self._source.holds(message):
                 continue  # its start was refused
             if failed and self._source.lane_of(message) in failed:
-                copy.verdict = _WITHHELD
+                copy.verdict = _SKIPPED
                 continue
             if self._monitor.attempts:
                 copy.verdict = self._remembered_verdict(message)
@@ -197,12 +201,14 @@ class BatchRunner(HandlerRunner):
         stopped: set[Hashable] = set()
         after_rejection: dict[Hashable, list[_Outcome]] = {}
         for outcome in outcomes:
-            message, verdict = outcome
+            message, verdict, was_read = outcome
             lane = source.lane_of(message)
-            if lane in stopped or verdict is _WITHHELD:
+            if lane in after_rejection:
+                is_skipped = verdict is None and raised is None and not was_read
+                after_rejection[lane].append(outcome._replace(verdict=_SKIPPED) if is_skipped else outcome)
+            elif lane in stopped or verdict is _SKIPPED:
+                stopped.add(lane)
                 source.put_back(message)
-            elif lane in after_rejection:
-                after_rejection[lane].append(outcome)
             elif verdict is ACKNOWLEDGED or (verdict is None and raised is None):
                 acknowledged.append(message)
             elif isinstance(verdict, Rejected):
@@ -218,13 +224,13 @@ class BatchRunner(HandlerRunner):
                 stopped.add(lane)
                 failures.append(outcome)
         self._acknowledge(acknowledged)
-        for message, verdict in failures:
+        for message, verdict, _ in failures:
             if later := after_rejection.get(source.lane_of(message)):
                 self._reject_before(message, verdict, later, raised)
             elif verdict is not None:
                 self._fail(message, verdict)
         if raised is not None:
-            self._fail_together([message for message, verdict in failures if verdict is None], raised)
+            self._fail_together([message for message, verdict, _ in failures if verdict is None], raised)
 
     def _reject_before(
         self, message: Delivered[Any], rejection: Rejected, later: Sequence[_Outcome], raised: _Raised | None
@@ -256,4 +262,4 @@ class BatchRunner(HandlerRunner):
 
     @staticmethod
     def _for_thread(jobs: Any) -> object:
-        return list(map(blocking_copy, jobs))
+        return list(map(for_thread, jobs))
