@@ -9,12 +9,14 @@ import subprocess
 import sys
 import time
 
+import httpx
 import pytest
 from confluent_kafka import Producer
 
 import corgi
 from corgi.base.errors import CorgiError
 from corgi.client.transport import token_cache
+from corgi.server.ports import reserve_free
 from gateway.gateway_support import gateway_for
 from identity_provider import PASSWORD, SECRET, IdentityProvider, node_for, rsa_key
 from waiting import PATIENCE_S, eventually
@@ -31,8 +33,14 @@ def provider():
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory, provider):
-    with node_for(provider, tmp_path_factory.mktemp("provider")) as running:
+def metrics_address():
+    with reserve_free(1) as reservation:
+        yield f"127.0.0.1:{reservation.ports[0]}"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory, provider, metrics_address):
+    with node_for(provider, tmp_path_factory.mktemp("provider"), f'metrics_listen = "{metrics_address}"\n') as running:
         yield running
 
 
@@ -230,6 +238,39 @@ async def test_gateway_passes_a_bearer_token_on(cluster, provider, name):
 
         assert await status_with(provider.token(name, name, padding="x" * 8_000)) == 200
         assert await status_with(provider.token(name, name, exp=1)) == 401
+
+
+async def test_quota_of_a_group_applies_to_each_of_its_subjects(cluster, provider, admin, name):
+    await admin.users.add(f"oidc:corp:group:{name}-limited", connections=1)
+
+    def connect(subject):
+        return corgi.connect(cluster.native, token=provider.token(f"{name}-{subject}", name, f"{name}-limited"))
+
+    async with connect("ada"), connect("bob"):
+        second = asyncio.ensure_future(connect("ada"))
+
+        async def is_refused():
+            return (await admin.status())[0].counters.get("connections_over_quota")
+
+        await eventually(is_refused)
+        assert not second.done()
+    await (await second).close()
+
+
+async def test_metrics_take_an_access_token(metrics_address, provider, admin, name):
+    await admin.users.add(f"oidc:corp:user:{name}", monitor=True)
+    async with httpx.AsyncClient(trust_env=False) as http:
+
+        async def status_with(token):
+            response = await http.get(f"http://{metrics_address}/metrics", headers={"Authorization": f"Bearer {token}"})
+            return response.status_code
+
+        assert await status_with(provider.token(name, padding="x" * 10_000)) == 200
+        assert await status_with(provider.token(f"{name}-other", name)) == 403
+        assert await status_with(provider.token(name, exp=1)) == 401
+        assert await status_with(provider.token(name, aud="other")) == 401
+        await admin.users.lock_out(f"oidc:corp:user:{name}")
+        assert await status_with(provider.token(name)) == 401
 
 
 def librdkafka_producer(cluster, provider, client):

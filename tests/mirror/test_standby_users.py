@@ -66,6 +66,21 @@ async def both():
         yield Clusters(brokers, clients)
 
 
+async def test_lockout_follows_with_and_without_a_user_for_the_subject(both):
+    await both.east.users.add("oidc:corp:user:ada", publish="orders")
+    for subject in ("ada", "bob"):
+        await both.east.users.lock_out(f"oidc:corp:user:{subject}")
+
+    async def locked_out():
+        await both.copy()
+        rules = (await UserDirectory(both.west._shell).read(fresh=True)).rules
+        return {rule.user.rpartition(":")[2] for rule in rules if not rule.allow}
+
+    assert await locked_out() == {"ada", "bob"}
+    await both.east.users.unlock("oidc:corp:user:bob")
+    assert await locked_out() == {"ada"}
+
+
 async def test_passwords_roles_quotas_and_removals_follow(both):
     east, west = both.east, both.west
     await west.users.add("local", password=WEST, publish="local")

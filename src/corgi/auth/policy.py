@@ -7,14 +7,22 @@ which copies it. A policy never changes; the node builds a new one when the dire
 from __future__ import annotations
 
 import hmac
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
+from typing import NamedTuple
 
 from corgi.auth.access import ANYBODY, Access, Kind, Operation, Rule
 from corgi.auth.credentials import Credential, parse_credential
 from corgi.auth.providers import OutsideIdentity, lockout_of
 from corgi.auth.security import Decoys, Mode, Security, User
 from corgi.base.directory import USERS_MAX, Directory, RuleRecord, UserRecord
+
+
+class Quotas(NamedTuple):
+    """The limits of a user on each node. 0 means none."""
+
+    connections: int
+    bytes_per_s: int
 
 
 class Policy:
@@ -63,6 +71,13 @@ class Policy:
         """Return the names whose rights an outside identity has: those that are users, or have rules."""
         names = (identity.user, *identity.groups)
         return tuple([name for name in names if name in self.users or self.access.rules_of(name)])
+
+    def quotas_of(self, entries: Iterable[str]) -> Quotas:
+        """Return the lowest quotas that any of these users has."""
+        users = [self.users[name] for name in entries if name in self.users]
+        connections = min([user.connections for user in users if user.connections], default=0)
+        bytes_per_s = min([user.bytes_per_s for user in users if user.bytes_per_s], default=0)
+        return Quotas(connections, bytes_per_s)
 
     def is_locked_out(self, name: str) -> bool:
         """Return whether an operator has locked out this subject of a provider."""

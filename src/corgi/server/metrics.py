@@ -11,7 +11,7 @@ import asyncio
 import errno
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import NamedTuple
@@ -21,6 +21,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
+from corgi.auth.sasl import TOKEN_BYTES_MAX
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import Code, CorgiError
 from corgi.runtime.certificate_times import certificate_times
@@ -28,7 +29,7 @@ from corgi.runtime.tls import NodeTls
 from corgi.server.address import Address
 from corgi.server.metric_catalog import METRICS
 
-REQUEST_BYTES_MAX = 8192
+REQUEST_BYTES_MAX = 8192 + TOKEN_BYTES_MAX
 REQUEST_S = 5.0
 CONNECTIONS_MAX = 16  # concurrent
 STEPS_AT_ONCE, STEPS_S = 200, 0.005  # the limits of one event loop iteration
@@ -47,7 +48,7 @@ Probe = Callable[[], list[str]]  # returns the reasons why the check fails
 _BEARER = re.compile(rb"\r\nauthorization:[ \t]*bearer +(\S+)", re.IGNORECASE)
 
 # Takes a token, a certificate's name, an address and the certificate's issue time. None means: authenticate first.
-MayScrape = Callable[[bytes, str, str, CertificateTimes], bool | None]
+MayScrape = Callable[[bytes, str, str, CertificateTimes], Awaitable[bool | None]]
 
 
 class Sample(NamedTuple):
@@ -108,10 +109,10 @@ class MetricsServer:
         stepped: Callable[[], Iterable[Sample | None]] = tuple,
         probes: Mapping[str, Probe] = {},
         tls: NodeTls | None = None,
-        may_scrape: MayScrape = lambda *_: True,
+        may_scrape: MayScrape | None = None,
     ) -> None:
         self._stepped = stepped
-        self._may_scrape = may_scrape
+        self._may_scrape = may_scrape or _allow
         self._tls = tls or NodeTls()
         self._probes = {path.encode(): probe for path, probe in probes.items()}
         self._registry = CollectorRegistry()
@@ -175,7 +176,7 @@ class MetricsServer:
         if path != b"/metrics":
             return _response(404, b"there is only " + b", ".join([b"/metrics", *self._probes]) + b"\n")
         bearer = _BEARER.search(request)
-        allowed = self._may_scrape(
+        allowed = await self._may_scrape(
             bearer[1] if bearer else b"", certificate or "", address, times or CertificateTimes()
         )
         if allowed is None:
@@ -184,6 +185,10 @@ class MetricsServer:
             return _response(403, b"the user lacks the permission describe on the cluster\n")
         body = generate_latest(self._registry) + await _format_in_steps(iter(self._stepped()))
         return _response(200, body, CONTENT_TYPE_LATEST, head_only=method == b"HEAD")
+
+
+async def _allow(*_: object) -> bool:
+    return True
 
 
 async def _format_in_steps(steps: Iterator[Sample | None]) -> bytes:

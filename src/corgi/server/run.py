@@ -13,10 +13,10 @@ import signal
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from typing import Any, Protocol
 
 from corgi.base import levels
-from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
 from corgi.base.incarnation import Incarnation
 from corgi.broker.node.node import Node
@@ -336,6 +336,7 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
     from corgi.server.job_samples import job_samples
     from corgi.server.metrics import MetricsServer
     from corgi.server.samples import samples
+    from corgi.server.scrapers import may_scrape
 
     def probe(reasons: Callable[[Node], list[str]]) -> Callable[[], list[str]]:
         return lambda: reasons(driver.node) if driver.running else ["the node is starting or has stopped"]
@@ -346,15 +347,12 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
 
     probes = {"/livez": list, "/readyz": probe(unready_reasons), "/safe-to-stop": probe(stop_reasons)}
 
-    def may_scrape(token: bytes, certificate: str, address: str, times: CertificateTimes) -> bool | None:
-        return not driver.running or driver.node.services.users.may_scrape(token, certificate, address, times)
-
     server = MetricsServer(
         lambda: samples(driver) if driver.running else (),
         stepped=lambda: job_samples(driver.node) if driver.running else (),
         probes=probes,
         tls=driver.tls,
-        may_scrape=may_scrape,
+        may_scrape=partial(may_scrape, driver),
     )
     await server.listen(parse_address(config.metrics_listen, what="metrics_listen"))
     try:

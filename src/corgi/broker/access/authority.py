@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple, Protocol
 
 from corgi.auth.access import ANONYMOUS, CLUSTER_NAME, EVERYTHING, Consumer, Kind, Operation
 from corgi.auth.policy import Policy
-from corgi.auth.providers import OutsideIdentity
+from corgi.auth.providers import OutsideIdentity, is_subject
 from corgi.auth.security import OPEN, RECOVERY, Mode, Security
 from corgi.auth.tokens import RECOVERY_PREFIX, digest_of
 from corgi.base.certificate_times import CertificateTimes
@@ -54,6 +54,10 @@ class Principal(NamedTuple):
     def expires_ms(self) -> int:
         proof = self.token or self.outside
         return _NEVER if proof is None else proof.expires_ms
+
+    def entries_in(self, policy: Policy) -> tuple[str, ...]:
+        """Return the users whose rights it has."""
+        return (self.user,) if self.outside is None else policy.entries_of(self.outside)
 
 
 class Connection(Protocol):
@@ -112,15 +116,14 @@ class Caller:
     def refresh(self) -> None:
         """Derive the attributes from the principal and the current policy."""
         policy = self._authority.policy
-        name, method, token, outside = self.principal
-        self.entries = (name,) if outside is None else policy.entries_of(outside)
-        user = policy.users.get(name)
+        _, method, token, _ = self.principal
+        self.entries = self.principal.entries_in(policy)
         self.queue = token if token is not None and token.topic else None
         is_superuser = not policy.access.superusers.isdisjoint(self.entries) and not self._authority.locked
         self.admin = self.queue is None and (method == "recovery" or is_superuser)
         self.unchecked = self.admin or (self.queue is None and self.mode == "off")
         self.unfiltered = self.admin or (self.queue is None and self.mode != "required")
-        self.bytes_per_s = 0 if user is None else user.bytes_per_s
+        self.bytes_per_s = policy.quotas_of(self.entries).bytes_per_s
         self.generation = self._authority.generation
 
     def operations(self, kind: Kind, name: str) -> int:
@@ -278,7 +281,7 @@ class Authority:
                 self.policy = Policy(before.files, directory, self.letters.source_of)
                 self.generation += 1
                 self.locked = False
-                self._paid_at = {name: at for name, at in self._paid_at.items() if name in self.policy.users}
+                self._forget_traffic()
             self._review(before)
 
     @contextmanager
@@ -335,12 +338,11 @@ class Authority:
         if caller.principal.outside is not None:
             self._renew(caller, principal)
             return
-        user, connections = self.policy.users.get(principal.user), self._connections.get(principal.user, 0)
-        if user is not None and 0 < user.connections <= connections:
+        limit = self.policy.quotas_of(principal.entries_in(self.policy)).connections
+        connections = self._connections.get(principal.user, 0)
+        if 0 < limit <= connections:
             self.count("connections_over_quota")
-            raise CorgiError(
-                "quota-exceeded", f"the user {user.name!r} may have {user.connections} connections per node"
-            )
+            raise CorgiError("quota-exceeded", f"the user {principal.user!r} may have {limit} connections per node")
         self._connections[principal.user] = connections + 1
         caller.principal = principal
         caller.refresh()
@@ -384,6 +386,10 @@ class Authority:
         finally:
             self._verifying.discard(caller)
         return max(1, int(identity.expires_ms - self._host.timekeeper.bounds_ms()[1]))
+
+    def outside_principal(self, identity: OutsideIdentity) -> Principal | None:
+        """Return the principal of a verified token, unless it is out of date or locked out."""
+        return None if self._outside_ended(identity) else Principal(identity.user, "provider", outside=identity)
 
     def principal_of(self, token: bytes, mode: Mode) -> Principal | None:
         """Return the principal of a valid token."""
@@ -455,8 +461,19 @@ class Authority:
     def charge(self, user: str, seconds: float) -> tuple[float, float]:
         """Spend this much of a user's quota. Return the current time, and when the user is within its quota again."""
         now = self.now()
+        if user not in self._paid_at and len(self._paid_at) > 2 * len(self._connections) + len(self.policy.users):
+            self._forget_traffic()
         paid_at = self._paid_at[user] = max(self._paid_at.get(user, float("-inf")), now - BURST_S) + seconds
         return now, paid_at
+
+    def _forget_traffic(self) -> None:
+        """Drop the accounts that are paid or belong to removed users. A provider has any number of subjects."""
+        paid = self.now() - BURST_S
+        self._paid_at = {
+            name: paid_at
+            for name, paid_at in self._paid_at.items()
+            if paid_at > paid and (name in self.policy.users or is_subject(name))
+        }
 
     def _review(self, before: Policy) -> None:
         access = self.policy.access

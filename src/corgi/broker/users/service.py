@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from corgi.auth.access import ANYBODY, CLUSTER_NAME, Kind, Operation
 from corgi.auth.policy import record_of
+from corgi.auth.providers import OutsideIdentity
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import Directory, Edit, Owner, TokenRecord, UserRecord
 from corgi.base.errors import OK, CorgiError
@@ -63,14 +64,22 @@ class Users(Service):
                 "corgi user add NAME --admin",
             )
 
-    def may_scrape(self, token: bytes, certificate: str, remote: str, times: CertificateTimes) -> bool | None:
-        """Return whether an HTTP client may read the metrics, or None if it must authenticate first."""
+    def may_scrape(
+        self, token: bytes | OutsideIdentity, certificate: str, remote: str, times: CertificateTimes
+    ) -> bool | None:
+        """Return whether an HTTP client may read the metrics, or None if it must authenticate first.
+
+        ``token`` is one of Corgi's own, or the result of ``authority.verify`` for that of a provider.
+        """
         authority, mode = self.authority, self.authority.policy.files.metrics
         if mode == "off":
             return True
         caller = Caller(authority, _Unguarded(), mode, remote)
         if token:
-            principal = authority.principal_of(token, mode)
+            if isinstance(token, bytes):
+                principal = authority.principal_of(token, mode)
+            else:
+                principal = authority.outside_principal(token)
             if principal is not None and not authority.may_have_expired(principal):
                 caller.principal = principal
         else:
