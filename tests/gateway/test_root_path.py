@@ -5,7 +5,8 @@ import html
 import pytest
 
 from corgi.base.errors import CorgiError
-from corgi.gateway.callers import cookies_of, credentials_of
+from corgi.gateway.callers import credentials_of
+from corgi.gateway.cookies import cookies_of
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.root_path import add_root, check_unambiguous, remove_root
 

@@ -37,7 +37,7 @@ def create_app(gateway: Gateway) -> Litestar:
     lifespans: list[Any] = [_maintained(gateway)]  # they are left in reverse order, so the pool closes last
     console = Console(gateway)
     handlers.append(console.router())
-    lifespans.append(console.monitors.sampling())
+    lifespans.append(console.running())
     return Litestar(
         handlers,
         lifespan=lifespans,

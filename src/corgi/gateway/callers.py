@@ -12,6 +12,7 @@ from litestar.types import Scope
 
 from corgi.auth.sasl import TOKEN_BYTES_MAX
 from corgi.base.errors import CorgiError
+from corgi.gateway.cookies import cookies_of, joined
 
 SESSION_COOKIE = "corgi_session"  # holds a token; set by the console's login
 TOKEN_PARAMETER = "access_token"  # RFC 6750, section 2.3
@@ -52,20 +53,8 @@ def credentials_of(scope: Scope) -> Credentials:
         for parameter, token in parse_qsl(scope["query_string"].decode("latin-1"), keep_blank_values=True):
             if parameter == TOKEN_PARAMETER:
                 return from_token(token)
-    session = cookies_of(scope).get(SESSION_COOKIE)
+    session = joined(cookies_of(scope), SESSION_COOKIE)
     return from_token(session) if session else ANONYMOUS
-
-
-def cookies_of(scope: Scope) -> dict[str, str]:
-    """Return the cookies that have a value. Of two with one name, the first counts, since it has the longer path."""
-    cookies: dict[str, str] = {}
-    for header, text in scope["headers"]:
-        if header == b"cookie":
-            for cookie in text.decode("latin-1").split(";"):
-                name, _, value = cookie.strip().partition("=")
-                if value:
-                    cookies.setdefault(name, value)
-    return cookies
 
 
 def _from_header(value: bytes) -> Credentials:

@@ -56,7 +56,9 @@ class Monitor:
 
     def __init__(self, pool: ClientPool, credentials: Credentials) -> None:
         self.used_at = time.monotonic()
-        self._pool, self._credentials = pool, credentials
+        self.credentials = credentials
+        self._pool = pool
+        self.identity = self._feed(lambda mq: mq.whoami())
         self.health = self._feed(self._health)
         self.topics = self._feed(self._topics)
         self.totals = self._feed(self._totals)
@@ -73,9 +75,14 @@ class Monitor:
         self._requests: dict[int, tuple[float, float]] = {}  # by node: the time and its request counter
         self._on_demand: dict[Hashable, Feed[Any]] = {}
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether the cluster has refused the credentials in the latest refresh of any feed."""
+        return any(feed.error is not None and feed.error.code == "authentication-failed" for feed in self._feeds())
+
     def lease(self) -> contextlib.AbstractAsyncContextManager[Corgi]:
         """Borrow the caller's client for work that outlives a request."""
-        return self._pool.lease(self._credentials)
+        return self._pool.lease(self.credentials)
 
     def feed(self, key: Hashable, query: Callable[[Corgi], Awaitable[T]]) -> Feed[T]:
         """Return the feed of a query that runs only while a page asks for it."""
@@ -108,9 +115,12 @@ class Monitor:
 
     async def close(self) -> None:
         """Stop sampling, and cancel running actions."""
-        feeds = [*self._sampled(), *self._on_demand.values(), *[feed for _, feed in self._indexes.values()]]
         tasks = [job.task for job in self.jobs.values() if job.task.cancel()]
-        await asyncio.gather(*[feed.close() for feed in feeds], *tasks, return_exceptions=True)
+        await asyncio.gather(*[feed.close() for feed in self._feeds()], *tasks, return_exceptions=True)
+
+    def _feeds(self) -> list[Feed[Any]]:
+        indexes = [feed for _, feed in self._indexes.values()]
+        return [self.identity, *self._sampled(), *self._on_demand.values(), *indexes]
 
     def _sampled(self) -> tuple[Feed[Any], ...]:
         return self.health, self.topics, self.totals, self.groups, self.lags, self.dead
@@ -231,22 +241,27 @@ class Monitors:
 
     def __init__(self, pool: ClientPool) -> None:
         self._pool = pool
-        self._monitors: dict[Credentials, Monitor] = {}
+        self._monitors: dict[Credentials | str, Monitor] = {}
 
-    async def of(self, credentials: Credentials) -> Monitor:
-        """Return the caller's monitor, and keep it sampling."""
-        if credentials not in self._monitors and len(self._monitors) >= MONITORS_MAX:
-            await self.drop(min(self._monitors, key=lambda one: self._monitors[one].used_at))
-        if credentials not in self._monitors:
-            self._monitors[credentials] = Monitor(self._pool, credentials)
-            self._monitors[credentials].poll()
-        monitor = self._monitors[credentials]
+    async def of(self, credentials: Credentials, session_id: str = "") -> Monitor:
+        """Return the caller's monitor, and keep it sampling. A provider's session keeps it when its token changes."""
+        key = session_id or credentials
+        known = self._monitors.get(key)
+        if known is not None and known.credentials != credentials and known.is_refused:
+            await self.drop(key)
+        if key not in self._monitors and len(self._monitors) >= MONITORS_MAX:
+            await self.drop(min(self._monitors, key=lambda other: self._monitors[other].used_at))
+        if key not in self._monitors:
+            self._monitors[key] = Monitor(self._pool, credentials)
+            self._monitors[key].poll()
+        monitor = self._monitors[key]
+        monitor.credentials = credentials
         monitor.used_at = time.monotonic()
         return monitor
 
-    async def drop(self, credentials: Credentials) -> None:
-        """Forget a caller's data."""
-        if (monitor := self._monitors.pop(credentials, None)) is not None:
+    async def drop(self, key: Credentials | str) -> None:
+        """Forget the data of a caller, or of a provider's session."""
+        if (monitor := self._monitors.pop(key, None)) is not None:
             await monitor.close()
 
     @contextlib.asynccontextmanager
@@ -258,15 +273,15 @@ class Monitors:
         finally:
             task.cancel()
             await asyncio.wait([task])
-            for credentials in list(self._monitors):
-                await self.drop(credentials)
+            for key in list(self._monitors):
+                await self.drop(key)
 
     async def _sample(self) -> None:
         while True:
             await asyncio.sleep(SAMPLE_S)
-            for credentials, monitor in list(self._monitors.items()):
+            for key, monitor in list(self._monitors.items()):
                 revoked = monitor.topics.error is not None and monitor.topics.error.code == "authentication-failed"
                 if revoked or time.monotonic() - monitor.used_at > IDLE_S:
-                    await self.drop(credentials)
-                elif credentials in self._monitors:
+                    await self.drop(key)
+                elif key in self._monitors:
                     monitor.poll()

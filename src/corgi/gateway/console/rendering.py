@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from functools import cache
 
@@ -34,6 +35,7 @@ def environment() -> jinja2.Environment:
         text=formats.text_of,
         client=formats.client_name,
         bytes=format_bytes,
+        shell=shlex.quote,
         preview=payloads.preview,
     )
     templates.globals.update(

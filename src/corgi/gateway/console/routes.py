@@ -7,7 +7,7 @@ import contextlib
 import hashlib
 import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
 from importlib import resources
 from typing import Any
 from urllib.parse import quote, unquote
@@ -16,13 +16,15 @@ from litestar import Request, Response, Router, route
 from litestar.handlers import HTTPRouteHandler
 from litestar.response import Stream
 
+from corgi import Identity
 from corgi._internal import group_warnings_to
 from corgi.base.errors import CorgiError
-from corgi.gateway.callers import SESSION_COOKIE, Credentials, cookies_of, credentials_of
+from corgi.gateway.callers import SESSION_COOKIE
 from corgi.gateway.console import findings, sessions
 from corgi.gateway.console.decoding import Decoding
 from corgi.gateway.console.formats import url, visible
-from corgi.gateway.console.monitor import Monitors
+from corgi.gateway.console.logins import Frame, Handler, HttpRequest, Logins, ToProvider
+from corgi.gateway.console.monitor import Monitor, Monitors
 from corgi.gateway.console.pages import (
     access,
     cluster,
@@ -36,17 +38,19 @@ from corgi.gateway.console.pages import (
     topics,
 )
 from corgi.gateway.console.rendering import environment
+from corgi.gateway.console.sign_in import provider_sessions
 from corgi.gateway.console.visit import Download, Fields, Page, Redirect, Result, View, Visit, page
 from corgi.gateway.context import Gateway
+from corgi.gateway.cookies import Cookies
 from corgi.gateway.problems import error_of, status_of
 from corgi.gateway.root_path import add_root
 
-HttpRequest = Request[Any, Any, Any]
 SECTIONS = (cluster, topics, message, groups, queues, jobs, dead_letters, scheduled, mirrors, access)
 CSRF_COOKIE, NOTICE_COOKIE = "corgi_csrf", "corgi_notice"
 NOTICE_CHARACTERS_MAX = 300
 STALE_S = 15.0
 NO_QUORUM_S = 2.0  # a page's time limit while a Paxos group is known to have no majority
+IDENTITY_WAIT_S = 1.0  # for the first page of a person who has signed in
 STATIC = {"console.css": "text/css", "console.js": "text/javascript", "icon.svg": "image/svg+xml"}
 HEADERS = {
     "content-security-policy": "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; "
@@ -58,20 +62,27 @@ HEADERS = {
 
 
 class Console:
-    """The console of one gateway. ``monitors.sampling()`` belongs among the application's lifespans."""
+    """The console of one gateway. ``running()`` belongs among the application's lifespans."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
-        self.monitors = Monitors(gateway.pool)
+        self._monitors = Monitors(gateway.pool)
+        self._logins = Logins(gateway, self._monitors)
         folder = resources.files("corgi.gateway.console") / "static"
         self._static = {name: (folder / name).read_bytes() for name in STATIC}
         self._version = hashlib.sha256(b"".join(self._static.values())).hexdigest()[:12]
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Run the console's background work until the block ends."""
+        async with contextlib.aclosing(self._logins), self._monitors.sampling():
+            yield
 
     def router(self) -> Router:
         """Return the routes of all pages."""
         handlers = [self._page(path, view) for section in SECTIONS for path, view in section.ROUTES.items()]
         handlers += [self._file(name) for name in STATIC]
-        handlers += [self._handler("/login", self._log_in), self._handler("/logout", self._log_out)]
+        handlers += [self._handler(path, handler) for path, handler in self._logins.handlers().items()]
         return Router("/", route_handlers=handlers, include_in_schema=False)
 
     def _file(self, name: str) -> HTTPRouteHandler:
@@ -82,9 +93,15 @@ class Console:
         return route(f"/static/{name}", http_method=["GET"])(send)
 
     def _page(self, path: str, view: View) -> HTTPRouteHandler:
-        async def show(request: HttpRequest, form: Fields | None, frame: dict[str, Any]) -> Result:
-            mq = await self._gateway.client(request)
-            monitor = await self.monitors.of(credentials_of(request.scope))
+        async def show(request: HttpRequest, form: Fields | None, frame: Frame) -> Result:
+            viewer = await self._logins.viewer(request, frame)
+            mq = (await self._gateway.caller(request.scope, viewer.credentials)).mq
+            monitor = await self._monitors.of(viewer.credentials, viewer.session_id)
+            if viewer.session_id and (identity := await _identity_of(monitor)) is not None:
+                frame["person"] = identity.person or identity.user
+                if _has_no_rights(identity):
+                    frame["status"] = 403
+                    return page("no_rights", me=identity)
             query, decoding = Fields(request.scope["query_string"]), Decoding(self._gateway.decoder)
             visit = frame["visit"] = Visit(path, query, form, mq, monitor, decoding)
             frame["outage"] = findings.outage(monitor.health.value)
@@ -106,23 +123,27 @@ class Console:
 
         return self._handler(path, show)
 
-    def _handler(
-        self, path: str, show: Callable[[HttpRequest, Fields | None, dict[str, Any]], Awaitable[Result]]
-    ) -> HTTPRouteHandler:
+    def _handler(self, path: str, show: Handler) -> HTTPRouteHandler:
         async def handle(request: Request[Any, Any, Any]) -> Response[Any]:
-            cookies = cookies_of(request.scope)
-            nonce = cookies.get(CSRF_COOKIE) or secrets.token_hex(16)
-            session = cookies.get(SESSION_COOKIE, "")
+            cookies = Cookies(request.scope)
+            nonce = cookies[CSRF_COOKIE]
+            if not nonce:
+                nonce = secrets.token_hex(16)
+                cookies.set(CSRF_COOKIE, nonce, None)
+            session = cookies[SESSION_COOKIE]
+            if (provider_session := provider_sessions.load(cookies)) is not None:
+                session = provider_session.id  # open forms stay valid when the token is renewed
             query = request.scope["query_string"].decode("latin-1")
-            frame: dict[str, Any] = {
+            frame: Frame = {
                 "path": path,
                 "here": f"{path}?{query}" if query else path,
                 "csrf": sessions.csrf_token(nonce, session),
-                "notice": unquote(cookies.get(NOTICE_COOKIE, "")),
+                "notice": unquote(cookies[NOTICE_COOKIE]),
                 "logged_in": bool(session),
                 "version": self._version,
-                "cookies": {} if CSRF_COOKIE in cookies else {CSRF_COOKIE: (nonce, None)},
-                **dict.fromkeys(("visit", "outage", "failure", "stale_ms", "loading")),
+                "cookies": cookies,
+                "farewell": "",
+                **dict.fromkeys(("visit", "outage", "failure", "stale_ms", "loading", "person")),
             }
             try:
                 form = Fields(await request.body()) if request.method == "POST" else None
@@ -137,13 +158,14 @@ class Console:
             except Exception as exception:  # noqa: BLE001 - `error_of` logs unexpected ones
                 error = error_of(exception)
             if error.code == "authentication-failed":
-                return self._respond(Redirect(url("/login", next=frame["here"])), frame, 303)
+                return self._respond(Redirect(url("/login", next=frame["here"]), frame["farewell"]), frame, 303)
             return self._respond(page("error", error=error), frame, status_of(error))
 
         return route(path, http_method=["GET", "POST"])(handle)
 
-    def _respond(self, result: Result, frame: dict[str, Any], status: int) -> Response[Any]:
-        cookies, root = frame["cookies"], self._gateway.options.root_path
+    def _respond(self, result: Result | ToProvider, frame: Frame, status: int) -> Response[Any]:
+        cookies: Cookies = frame["cookies"]
+        root = self._gateway.options.root_path
         response: Response[Any]
         if isinstance(result, Download):
             headers = {**HEADERS, "content-disposition": f'attachment; filename="{result.name}"'}
@@ -154,35 +176,27 @@ class Console:
                 add_root(html, root).encode(), status_code=status, media_type="text/html", headers=HEADERS
             )
             if frame["notice"]:
-                cookies[NOTICE_COOKIE] = "", 0
+                cookies.delete(NOTICE_COOKIE)
+        elif isinstance(result, ToProvider):
+            response = Response(b"", status_code=303, headers={**HEADERS, "location": result.url})
         else:
             response = Response(b"", status_code=303, headers={**HEADERS, "location": root + result.to})
             if result.notice:
-                cookies[NOTICE_COOKIE] = quote(visible(result.notice[:NOTICE_CHARACTERS_MAX]), safe=""), 30
+                cookies.set(NOTICE_COOKIE, quote(visible(result.notice[:NOTICE_CHARACTERS_MAX]), safe=""), 30)
         secure = self._gateway.options.secure
-        for name, (value, age_s) in cookies.items():
+        for name, (value, age_s) in cookies.changes.items():
             response.set_cookie(
                 name, value, max_age=age_s, path=root or "/", httponly=True, secure=secure, samesite="lax"
             )
         return response
 
-    async def _log_in(self, request: HttpRequest, form: Fields | None, frame: dict[str, Any]) -> Result:
-        if form is None:
-            return page("login", error=None, user="")
-        try:
-            token = await sessions.log_in(self._gateway.pool, form)
-        except CorgiError as error:
-            frame["status"] = status_of(error)
-            return page("login", error=error, user=form["user"])
-        frame["cookies"][SESSION_COOKIE] = token, sessions.SESSION_S
-        return Redirect(sessions.local_address(Fields(request.scope["query_string"])["next"]))
 
-    async def _log_out(self, request: HttpRequest, form: Fields | None, frame: dict[str, Any]) -> Result:
-        if form is None:
-            return Redirect("/")
-        if token := cookies_of(request.scope).get(SESSION_COOKIE):
-            await self.monitors.drop(Credentials(token=token))
-            with contextlib.suppress(CorgiError):  # it expires anyway
-                await sessions.log_out(self._gateway.pool, token)
-        frame["cookies"][SESSION_COOKIE] = "", 0
-        return Redirect("/login", "You are logged out.")
+async def _identity_of(monitor: Monitor) -> Identity | None:
+    """Return who the viewer is, or None if the cluster has not answered yet."""
+    if monitor.identity.value is None and monitor.identity.error is None:
+        return await monitor.identity.get(IDENTITY_WAIT_S)
+    return await monitor.identity.get()
+
+
+def _has_no_rights(identity: Identity) -> bool:
+    return identity.enforced and not identity.admin and not identity.permissions

@@ -12,7 +12,7 @@ async def access(visit: Visit) -> Result:
     """Who may do what? Each part that the caller may not see says so."""
     monitor = visit.monitor
     feeds: dict[str, Feed[Any]] = {
-        "identity": monitor.feed("identity", lambda mq: mq.whoami()),
+        "identity": monitor.identity,
         "users": monitor.feed("users", lambda mq: mq.users.list()),
         "tokens": monitor.feed("tokens", lambda mq: mq.tokens.list()),
         "denials": monitor.feed("denials", lambda mq: mq.users.denials(limit=ROWS)),
