@@ -78,7 +78,7 @@ from corgi.wire.codec import Codec
 from corgi.wire.frame import encode_frame
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import ServerSession
-from fuzz import kafka_target, mirror_target, schema_target, sqs_target, tls_target
+from fuzz import kafka_target, mirror_target, schema_target, sign_in_target, sqs_target, tls_target
 from log.log_world import IDENTITY, Log, accept, state
 
 CLUSTER = b"c" * 16
@@ -575,6 +575,7 @@ TARGETS = {
             lambda data: parse_receipt(data.decode("latin-1")),
             ("invalid-argument",),
         ),
+        Target("sign_in_cookies", sign_in_target.headers, sign_in_target.read, ("origin-refused",)),
         Target("sqs_query", lambda: sqs_target.FORMS, sqs_target.read_form, ("invalid-argument",)),
         Target("sqs_signature", lambda: sqs_target.SIGNATURES, sqs_target.read_signature, ("invalid-argument",)),
         Target("sqs_json", lambda: sqs_target.DOCUMENTS, sqs_target.read_document, ("invalid-argument",)),

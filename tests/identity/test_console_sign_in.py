@@ -6,6 +6,9 @@ import asyncio
 import contextlib
 import html
 import itertools
+import os
+import subprocess
+import sys
 import time
 from urllib.parse import parse_qsl, urlsplit
 
@@ -354,7 +357,7 @@ async def test_logging_out_deletes_the_cookies_and_revokes_the_refresh_token(htt
     provider.is_down = is_down
     assert "You are logged out" in (await http.post("/logout", data=form, follow_redirects=True)).text
     assert list(http.cookies) == ["corgi_csrf"]
-    assert len(provider.refresh_tokens) == is_down
+    assert (provider.subject in provider.refresh_tokens.values()) == is_down
 
 
 async def test_person_without_rights_learns_what_to_ask_for(http, provider, admin):
@@ -435,3 +438,19 @@ async def test_browser_signs_in_at_another_site_and_stays_through_renewals(conso
         await page.get_by_role("button", name="Log out").click()
         await page.get_by_text("You are logged out").wait_for()
         assert [cookie["name"] for cookie in await page.context.cookies()] == ["corgi_csrf"]
+
+
+def test_command_takes_its_settings_from_options_and_the_environment(cluster, provider):
+    async def signs_in_at(url: str) -> bool:
+        async with http_client(url) as http:
+            await sign_in(http, provider)
+            return await is_signed_in(http)
+
+    settings = {"CORGI_SIGN_IN_ISSUER": provider.issuer, "CORGI_SIGN_IN_CLIENT_SECRET_FILE": ""}
+    arguments = ["--cluster", cluster.native, "--listen", "127.0.0.1:0", "--sign-in-client-id", PUBLIC_CLIENT]
+    command = [sys.executable, "-m", "corgi", "gateway", *arguments]
+    with subprocess.Popen(command, env=os.environ | settings, stdout=subprocess.PIPE, text=True) as gateway:
+        try:
+            assert asyncio.run(signs_in_at(gateway.stdout.readline().strip()))
+        finally:
+            gateway.terminate()

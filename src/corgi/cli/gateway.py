@@ -35,10 +35,10 @@ def gateway(
     refuse_url_session_tokens: Switch = False,
     sign_in_issuer: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_ISSUER")] = None,
     sign_in_client_id: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_CLIENT_ID")] = None,
-    sign_in_client_secret_file: Annotated[Path | None, Parameter(env_var="CORGI_SIGN_IN_CLIENT_SECRET_FILE")] = None,
+    sign_in_client_secret_file: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_CLIENT_SECRET_FILE")] = None,
     sign_in_scope: Annotated[str, Parameter(env_var="CORGI_SIGN_IN_SCOPE")] = "profile",
     sign_in_audience: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_AUDIENCE")] = None,
-    sign_in_ca_file: Annotated[Path | None, Parameter(env_var="CORGI_SIGN_IN_CA_FILE")] = None,
+    sign_in_ca_file: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_CA_FILE")] = None,
     sign_in_redirect_uri: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_REDIRECT_URI")] = None,
     log_format: Literal["text", "json"] = "text",
 ) -> None:
@@ -108,10 +108,10 @@ def gateway(
         sign_in = SignInOptions(
             issuer=sign_in_issuer or "",
             client_id=sign_in_client_id or "",
-            client_secret_file=sign_in_client_secret_file,
+            client_secret_file=_path_of(sign_in_client_secret_file),
             scope=sign_in_scope,
             audience=sign_in_audience or "",
-            ca_file=sign_in_ca_file,
+            ca_file=_path_of(sign_in_ca_file),
             redirect_uri=sign_in_redirect_uri or "",
         )
     options = GatewayOptions(
@@ -140,6 +140,11 @@ def gateway(
         interrupted = run(serve_until_stopped(options, lambda url: print(url, flush=True)))
     if interrupted:
         raise KeyboardInterrupt
+
+
+def _path_of(text: str | None) -> Path | None:
+    """Treat an empty environment variable as unset, and not as the current folder."""
+    return Path(text) if text else None
 
 
 def _raise_file_limit() -> None:
