@@ -79,7 +79,7 @@ containers: ## Build the image and run the systemd unit, without a container eng
 	sh tools/check-containers.sh $(ARGS)
 
 clients: $(READY) ## Fetch Kafka, and the Kafka and SQS clients for Node.js, Java and Go, for make integration
-	@PYTHON=$(BIN)/python sh tools/make-clients.sh .clients
+	@PYTHON=$(BIN)/python sh tools/make-clients.sh .clients $(ARGS)
 
 coverage: $(READY) ## Run the tests and show which lines and branches they miss
 	$(BIN)/python -m pytest $(PYTEST_FLAGS) -p pytest_cov --cov --cov-report=term --cov-report=html

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Install Kafka, ElasticMQ and the clients of other languages into the folder $1, and build the test programs in
 # tests/kafka/clients and tests/gateway/sqs_clients. A language without a toolchain is skipped, and so are its tests.
-# With the second argument "elasticmq", it fetches only that.
+# With the second argument "elasticmq", it fetches only that. With "keycloak", it fetches only Keycloak, for the campaign.
 # Builds that are up to date are kept.
 set -u
 
@@ -88,6 +88,21 @@ Packages(Path(sys.argv[1])).install(["kafka"])
 END
 )
 
+fetch_keycloak() {
+    version=26.7.3
+    [ ! -e "$folder/keycloak/.ready" ] || return 0
+    mkdir -p "$folder/keycloak" &&
+        mvn --batch-mode --quiet dependency:copy -DoutputDirectory="$folder" \
+            -Dartifact="org.keycloak:keycloak-quarkus-dist:$version:tar.gz" &&
+        tar -xzf "$folder/keycloak-quarkus-dist-$version.tar.gz" -C "$folder/keycloak" --strip-components=1 &&
+        rm "$folder/keycloak-quarkus-dist-$version.tar.gz" &&
+        touch "$folder/keycloak/.ready"
+}
+
+if [ "${2:-}" = keycloak ]; then
+    fetch_keycloak
+    exit
+fi
 if [ "${2:-}" != elasticmq ]; then
     offer_languages
     offer streams java javac mvn

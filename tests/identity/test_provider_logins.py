@@ -11,7 +11,7 @@ import time
 
 import httpx
 import pytest
-from confluent_kafka import Producer
+from oauth_clients import librdkafka_producer
 
 import corgi
 from corgi.base.errors import CorgiError
@@ -273,22 +273,8 @@ async def test_metrics_take_an_access_token(metrics_address, provider, admin, na
         assert await status_with(provider.token(name)) == 401
 
 
-def librdkafka_producer(cluster, provider, client):
-    settings = {
-        "bootstrap.servers": cluster.kafka,
-        "security.protocol": "SASL_PLAINTEXT",
-        "sasl.mechanism": "OAUTHBEARER",
-        "sasl.oauthbearer.method": "oidc",
-        "sasl.oauthbearer.client.id": client,
-        "sasl.oauthbearer.client.secret": SECRET,
-        "sasl.oauthbearer.token.endpoint.url": provider.token_url,
-        "enable.idempotence": True,
-    }
-    return Producer(settings)
-
-
 async def test_librdkafka_logs_in_with_its_oidc_settings(cluster, provider, admin, name):
-    producer = librdkafka_producer(cluster, provider, name)
+    producer = librdkafka_producer(cluster.kafka, provider.token_url, name, SECRET)
     producer.produce(name, b"x")
     assert await asyncio.to_thread(producer.flush, PATIENCE_S) == 0
     assert [message.value async for message in admin.replay(name)] == [b"x"]
@@ -319,7 +305,7 @@ async def test_jobs_continue_through_expiries_a_rotation_and_an_outage(cluster, 
     async def handle(job):
         handled.append(int(job.value))
 
-    producer = librdkafka_producer(cluster, provider, name)
+    producer = librdkafka_producer(cluster.kafka, provider.token_url, name, SECRET)
     async with corgi.connect(cluster.native, token=corgi.ClientCredentials(provider.token_url, name, SECRET)) as mq:
         worker = asyncio.create_task(mq.run(handle, topic, group=name, start="earliest"))
         for tick in range(3_000):

@@ -144,6 +144,7 @@ REQUIREMENTS = {
     "kafka-java": _java_client("java"),
     "kafka-node": _client("node", "node", "Node.js and npm"),
     "kafka-streams": _java_client("streams"),
+    "keycloak": _java_client("keycloak")._replace(remedy="with a JDK and Maven, run `make clients ARGS=keycloak`"),
     "elasticmq": _java_client("sqs/elasticmq"),
     "sqs-go": _client("sqs/go", None, "Go"),
     "sqs-java": _java_client("sqs/java"),
