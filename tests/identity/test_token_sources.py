@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
 import corgi
 from corgi.base.errors import CorgiError
-from corgi.client.transport import token_cache
+from corgi.client.transport import provider_http, token_cache
 from corgi.client.transport.endpoint import resolve
 from corgi.client.transport.token_cache import TokenCache
 from identity_provider import SECRET, IdentityProvider
+from waiting import PATIENCE_S
 
 URL = "https://login.example.com/token"
 CLIENT = corgi.ClientCredentials(URL, "billing:eu", "s/cret", scope="a b", audience="corgi")
@@ -103,3 +109,55 @@ async def test_refusal_is_final_for_a_token_of_corgi(lifetime_ms, code):
     tokens = TokenCache(lambda: "token")
     tokens.accepted(await tokens.current(), lifetime_ms)
     assert tokens.for_redial(CorgiError("authentication-failed", "the token was revoked")).code == code
+
+
+@pytest.mark.parametrize("refuser", ["node", "provider"])
+async def test_refused_client_asks_less_and_less_often(monkeypatch, refuser):
+    """For example, its subject is locked out, or its secret is wrong."""
+    monkeypatch.setattr(token_cache.random, "uniform", max)
+    monkeypatch.setattr(token_cache, "LOGIN_PATIENCE_S", None)
+    clock = SimpleNamespace(now=0.0)
+    asked_at = []
+
+    def source():
+        asked_at.append(clock.now)
+        if refuser == "provider" and clock.now < 200:
+            raise CorgiError("authentication-failed")
+        return f"token {clock.now}"
+
+    tokens = TokenCache(source)
+    tokens._loop = SimpleNamespace(time=lambda: clock.now, create_task=asyncio.create_task)
+    for second in range(250):
+        clock.now = second
+        with contextlib.suppress(CorgiError):
+            await tokens.current()
+    assert asked_at == [0, 1, 3, 7, 15, 31, 63, 123, 183, 243]
+    tokens.accepted(await tokens.current(), 10_000)
+    for second in (254, 255):
+        clock.now = second
+        await tokens.current()
+    assert asked_at[-2:] == [254, 255]
+
+
+@pytest.mark.parametrize("start", [b"HTTP/1.1 200 OK\r\nX-Slow: ", b"HTTP/1.1 200 OK\r\n\r\n"], ids=["header", "body"])
+def test_deadline_covers_a_response_that_trickles(monkeypatch, start):
+    monkeypatch.setattr(provider_http, "TIMEOUT_S", 0.1)
+
+    def trickle(server):
+        """Return whether the client has hung up."""
+        with server.accept()[0] as connection:
+            try:
+                connection.sendall(start)
+                for _ in range(int(PATIENCE_S / 0.01)):
+                    connection.sendall(b" ")
+                    time.sleep(0.01)
+            except ConnectionError:
+                return True
+        return False
+
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
+        server.settimeout(PATIENCE_S)
+        has_hung_up = pool.submit(trickle, server)
+        with pytest.raises(CorgiError, match=r"timed out.*unreachable"):
+            provider_http.request_json(f"http://127.0.0.1:{server.getsockname()[1]}")
+        assert has_hung_up.result()

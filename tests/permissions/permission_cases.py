@@ -730,5 +730,7 @@ EXEMPT = {
     "corgi mirror run": "it needs a second cluster: see test_mirror_permissions.py",
     "corgi mirror promote": "it needs a second cluster: see test_mirror_permissions.py",
     "corgi mirror compare": "it needs a second cluster: see test_handover.py",
+    "corgi login": "it only asks who the token's user is: see test_login_command.py",
+    "corgi logout": "it works without the cluster",
     "corgi gateway": "it has no rights of its own",
 }

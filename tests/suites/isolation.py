@@ -136,6 +136,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(lambda: shutil.rmtree(folder))
     _set_environment({name: None for name in os.environ if USER_SETTINGS.fullmatch(name)})
     os.environ["XDG_CONFIG_HOME"] = str(folder / "config")
+    os.environ["XDG_STATE_HOME"] = str(folder / "state")
     config.pluginmanager.register(Isolation(config.rootpath, folder, allow_skips=config.option.allow_skips))
 
 

@@ -35,7 +35,15 @@ ClusterOption = Annotated[
 
 
 def endpoint_of(cluster: str | None, default_profile: str | None = None) -> Endpoint:
-    """Resolve ``--cluster``, the other connection options and the environment.
+    """Return the selected cluster. Without other credentials, it has the saved login, if there is one."""
+    from corgi.client.transport.endpoint import build_endpoint, with_saved_login
+
+    settings = settings_of(cluster, default_profile)
+    return with_saved_login(build_endpoint(settings), settings)
+
+
+def settings_of(cluster: str | None, default_profile: str | None = None) -> Settings:
+    """Merge ``--cluster``, the other connection options and the environment.
 
     Options override variables, which override the profile. Raises CorgiError "invalid-argument" for an unknown name; it
     never falls back to the default cluster.
@@ -55,7 +63,7 @@ def endpoint_of(cluster: str | None, default_profile: str | None = None) -> Endp
         layers.append(endpoint.parse_servers(cluster))
     elif cluster is not None:
         layers.insert(-1, _selected(cluster))
-    return endpoint.build_endpoint(endpoint.merge([*layers, options]))
+    return endpoint.merge([*layers, options])
 
 
 def _selected(cluster: str) -> Settings:
@@ -90,11 +98,18 @@ async def connected(cluster: str | None, *, default_profile: str | None = None, 
 
     Fails immediately if every address refuses the connection. Suggests a spelling for an unknown topic or group.
     """
+    async with connected_to(endpoint_of(cluster, default_profile), **options) as mq:
+        yield mq
+
+
+@contextlib.asynccontextmanager
+async def connected_to(endpoint: Endpoint, **options: Any) -> AsyncIterator[Corgi]:
+    """Connect like ``connected``, to an endpoint."""
     from corgi.client.core.options import ClientOptions
     from corgi.client.corgi import Connecting
 
     settings = ClientOptions(connect_timeout_s=CONNECT_S, patient=False, **options)
-    async with Connecting(settings, endpoint_of(cluster, default_profile)) as mq:
+    async with Connecting(settings, endpoint) as mq:
         try:
             yield mq
         except CorgiError as error:

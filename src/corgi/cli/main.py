@@ -40,6 +40,8 @@ COMMANDS = {
     "group": ("corgi.cli.group:app", "List, describe, reset and delete consumer groups."),
     "tx": ("corgi.cli.tx:app", "List open transactions; commit or roll back prepared messages."),
     "dlq": ("corgi.cli.dlq:app", "List, replay, retry and drop dead letters."),
+    "login": ("corgi.cli.login:login", "Log in through an identity provider."),
+    "logout": ("corgi.cli.login:logout", "Delete and revoke the saved login."),
     "user": ("corgi.cli.user:app", "Manage users and their permissions."),
     "token": ("corgi.cli.token:app", "Create, list and revoke login tokens."),
     "node": ("corgi.cli.node:app", "List, invite, drain, remove and replace the nodes of a cluster."),

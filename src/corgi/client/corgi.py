@@ -44,6 +44,7 @@ from corgi.client.transport.addresses import SERVERS_NOT_GIVEN
 from corgi.client.transport.encryption import Encryption
 from corgi.client.transport.endpoint import TLS, Endpoint, resolve
 from corgi.client.transport.requests import ask_each_node, ask_for
+from corgi.client.transport.saved_login import SavedLogin
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.token_cache import TokenCache
 from corgi.client.transport.token_sources import TokenSource
@@ -394,6 +395,19 @@ class Connecting:
             )
 
     async def _connect(self) -> Corgi:
+        source = self._endpoint.token_source
+        if not isinstance(source, SavedLogin):
+            return await self._start()
+        login = source.pinned()
+        if self._options.cluster not in ("", login.cluster):
+            raise login.explained(CorgiError("wrong-cluster", f"the cluster {self._options.cluster!r} was expected"))
+        options = replace(self._options, cluster=login.cluster)
+        try:
+            return await Connecting(options, replace(self._endpoint, token_source=login), self._name)._start()
+        except CorgiError as error:
+            raise login.explained(error) from None
+
+    async def _start(self) -> Corgi:
         shell = self._make_shell()
         shell.sibling = self._make_shell
         try:

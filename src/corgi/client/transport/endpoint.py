@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from corgi.base.errors import CorgiError
@@ -16,7 +17,9 @@ from corgi.client.transport.addresses import (
     parse_addresses,
     split_addresses,
 )
+from corgi.client.transport.login_files import LoginFiles
 from corgi.client.transport.profiles import OAUTH_KEYS, TLS_KEYS, TOKEN_KEYS, Settings, find_cluster, load_profile
+from corgi.client.transport.saved_login import SavedLogin
 from corgi.client.transport.token_sources import ClientCredentials, TokenFile, TokenSource
 
 TLS_SCHEME = "corgis"
@@ -36,6 +39,7 @@ VARIABLES = {
     "scope": "CORGI_TOKEN_SCOPE",
     "audience": "CORGI_TOKEN_AUDIENCE",
 }
+_SAVED_LOGIN = {"login": "saved"}  # in a URL, it selects the login of `corgi login`
 _BOOLEANS = {"true": "true", "1": "true", "yes": "true", "false": "false", "0": "false", "no": "false"}
 
 
@@ -92,6 +96,30 @@ class Endpoint:
         return f"{TLS_SCHEME if self.tls else SCHEME}://{login}{self.servers}{query}"
 
 
+def login_files(endpoint: Endpoint) -> LoginFiles:
+    """Return the files of the saved login for exactly these addresses and TLS settings."""
+    tls = None
+    if endpoint.tls is not None:
+        tls = endpoint.tls.settings()
+        tls |= {name: str(Path(tls[name]).absolute()) for name in tls.keys() & {"ca", "cert", "key"}}
+    return LoginFiles.of({"servers": sorted(set(map(str, endpoint.addresses))), "tls": tls})
+
+
+def has_credentials(endpoint: Endpoint) -> bool:
+    """Return whether an endpoint has a password, a token or a source of tokens."""
+    return bool(endpoint.user or endpoint.token) or endpoint.token_source is not None
+
+
+def with_saved_login(endpoint: Endpoint, settings: Settings) -> Endpoint:
+    """Add the login of ``corgi login`` to an endpoint without credentials, if there is one or the settings need it."""
+    if has_credentials(endpoint):
+        return endpoint
+    files = login_files(endpoint)
+    if settings.keys() & {"login", "login_issuer"} or files.has_tokens():
+        return replace(endpoint, token_source=SavedLogin(files))
+    return endpoint
+
+
 def resolve(
     servers: str | Sequence[str] | None = SERVERS_NOT_GIVEN,
     *,
@@ -104,18 +132,25 @@ def resolve(
     """Merge the arguments of ``connect``. They override the URL, which overrides the profile.
 
     The environment is read only if neither ``servers`` nor ``profile`` is given, so that its credentials never go to a
-    cluster that the program chose. Raises CorgiError "invalid-argument" or "invalid-configuration".
+    cluster that the program chose. Nor does a program that gives only ``servers`` get the saved login: it may be acting
+    for somebody else, as the gateway does. Raises CorgiError "invalid-argument" or "invalid-configuration".
     """
     layers = [] if profile is None else [load_profile(profile)]
-    if servers is not None and servers is not SERVERS_NOT_GIVEN:
+    has_servers = servers is not None and servers is not SERVERS_NOT_GIVEN
+    if has_servers:
         layers.append(parse_servers(servers))
     if not layers:
         layers = [_cluster_of_environment(), environment_settings()]
     if isinstance(token, ClientCredentials) and user is not None:
         raise _both_identities()
     layers.append(_tls_settings(tls) | _texts({"user": user, "password": password}) | _token_settings(token))
-    endpoint = build_endpoint(merge(layers))
-    return replace(endpoint, token="", token_source=token) if callable(token) else endpoint
+    settings = merge(layers)
+    endpoint = build_endpoint(settings)
+    if callable(token):
+        return replace(endpoint, token="", token_source=token)
+    if has_servers and profile is None and "login" not in settings:
+        return endpoint
+    return with_saved_login(endpoint, settings)
 
 
 def parse_servers(servers: object) -> Settings:
@@ -133,7 +168,7 @@ def parse_servers(servers: object) -> Settings:
         settings["tls"] = "true"
     user, _, password = login.partition(":")
     settings |= {name: unquote(value) for name, value in (("user", user), ("password", password)) if value}
-    allowed = (*(TLS_KEYS if scheme == TLS_SCHEME else ()), *TOKEN_KEYS, *OAUTH_KEYS)
+    allowed = (*(TLS_KEYS if scheme == TLS_SCHEME else ()), *TOKEN_KEYS, *OAUTH_KEYS, *_SAVED_LOGIN)
     for name, value in parse_qsl(query.replace("+", "%2B"), keep_blank_values=True):
         if name in TLS_KEYS and name not in allowed:
             raise _invalid_url(f"has the option {name}, which needs the scheme {TLS_SCHEME}://")
@@ -141,6 +176,8 @@ def parse_servers(servers: object) -> Settings:
             raise _invalid_url(f"has an unknown option; the options are {', '.join(allowed)}")
         if not value:
             raise _invalid_url(f"has no value for {name}")
+        if value != _SAVED_LOGIN.get(name, value):
+            raise _invalid_url(f"must have {name}={_SAVED_LOGIN[name]}")
         settings[name] = value
     return settings
 
@@ -164,7 +201,7 @@ def merge(layers: Sequence[Settings]) -> Settings:
     password_of = ""  # the user that the password was given with, if any
     for layer in layers:
         replaced: set[str] = set()
-        if layer.keys() & TOKEN_KEYS:
+        if layer.keys() & {*TOKEN_KEYS, *_SAVED_LOGIN}:
             replaced |= {"user", "password", *TOKEN_KEYS, *OAUTH_KEYS}
         if "user" in layer:
             replaced.update(TOKEN_KEYS)
@@ -220,6 +257,8 @@ def _token_settings(token: object, *, in_url: bool = False) -> Settings:
     if isinstance(token, ClientCredentials):
         options = {"token_url": token.token_url, "scope": token.scope or None, "audience": token.audience or None}
         return _texts(options if in_url else {**options, "user": token.client_id, "password": token.client_secret})
+    if isinstance(token, SavedLogin) and in_url:
+        return _SAVED_LOGIN
     if callable(token):
         return {} if in_url else {"token": "callback"}  # it replaces the credentials of earlier layers
     return _texts({"token": token})

@@ -21,8 +21,9 @@ PROFILE_FILE = "profile.toml"  # the file that is read if a profile is given as 
 TLS_KEYS = ("ca", "cert", "key", "server_name")
 TOKEN_KEYS = ("token", "token_file")
 OAUTH_KEYS = ("token_url", "scope", "audience")  # the user and password are then a client's ID and secret
+LOGIN_KEYS = ("login_issuer", "login_client_id", "login_scope", "login_audience")  # for `corgi login`
 _PATH_KEYS = ("ca", "cert", "key", "password_file", "token_file")
-_KEYS = ("servers", "tls", *TLS_KEYS, "user", "password", "password_file", *TOKEN_KEYS, *OAUTH_KEYS)
+_KEYS = ("servers", "tls", *TLS_KEYS, "user", "password", "password_file", *TOKEN_KEYS, *OAUTH_KEYS, *LOGIN_KEYS)
 
 
 def clusters_file() -> Path:

@@ -14,7 +14,9 @@ from corgi.base.limits import KIB, MIB
 
 TIMEOUT_S = 3.0
 RESPONSE_BYTES_MAX = 1 * MIB
+REFUSALS = (400, 401, 403)  # the statuses with which a provider refuses a grant
 _PIECE_BYTES = 64 * KIB
+_SHOWN_MAX = 200  # characters of a provider's error
 
 
 def check_url(url: str, what: str) -> None:
@@ -36,32 +38,35 @@ def request_json(
 
     Raises CorgiError "unreachable" if there is no complete response.
     """
-    import ssl
     from http.client import HTTPException
     from urllib import request
+
+    from corgi.client.transport.http_deadline import DeadlineHandler
 
     headers = {"Accept": "application/json", "User-Agent": "corgi"}
     if authorization:
         headers["Authorization"] = authorization
     body = None if form is None else urlencode(form).encode()
-    deadline = time.monotonic() + TIMEOUT_S
     content = b""
     try:
         opener = request.OpenerDirector()  # it has no handlers for redirects, errors or other schemes
         opener.add_handler(request.ProxyHandler({} if _is_local(url) else None))
-        opener.add_handler(request.HTTPHandler())
-        if urlsplit(url).scheme == "https":
-            opener.add_handler(request.HTTPSHandler(context=ssl.create_default_context(cafile=ca_file or None)))
+        opener.add_handler(DeadlineHandler(time.monotonic() + TIMEOUT_S, ca_file))
         with opener.open(request.Request(url, body, headers), timeout=TIMEOUT_S) as response:
             while piece := response.read1(_PIECE_BYTES):
                 content += piece
-                if len(content) > RESPONSE_BYTES_MAX or time.monotonic() > deadline:
-                    raise CorgiError("unreachable", f"the response of {url} is too large or too slow")
+                if len(content) > RESPONSE_BYTES_MAX:
+                    raise CorgiError("unreachable", f"the response of {url} is too large")
     except (OSError, HTTPException) as error:
         raise CorgiError("unreachable", f"{url} cannot be reached: {getattr(error, 'reason', error)}") from None
     except ValueError:  # its text may quote a header
         raise CorgiError("unreachable", f"the request for {url} has an invalid character") from None
     return response.status, _object_in(content)
+
+
+def reason_in(response: Mapping[str, Any], status: int) -> str:
+    """Return the error in a provider's response: quoted, short, and without control characters."""
+    return ascii(response.get("error_description") or response.get("error") or status)[:_SHOWN_MAX]
 
 
 def _object_in(content: bytes) -> dict[str, Any]:

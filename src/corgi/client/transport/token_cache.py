@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import random
 from math import inf
 
 from corgi.base.errors import CorgiError
@@ -15,6 +16,7 @@ from corgi.client.transport.token_sources import TokenSource
 
 RENEWAL_SHARE = 0.5  # of a token's lifetime, after which the source is asked again
 RETRY_S = 1.0  # the source is asked at most this often
+REFUSED_RETRY_S_MAX = 60.0  # the pause doubles up to this while the nodes or the provider refuse the client
 SOURCE_TIMEOUT_S = 10.0
 LOGIN_PATIENCE_S = 1.0  # a login with a usable token waits this long for a newer one
 
@@ -31,9 +33,15 @@ class TokenCache:
         self._is_accepted = False  # whether a node has accepted the token
         self._expires_at = inf
         self._due_at = -inf
+        self._retry_s = RETRY_S
         self._failure: CorgiError | None = None
         self._has_logged_in = False  # with a provider's token
         self._refreshing: asyncio.Task[None] | None = None
+
+    @property
+    def failure(self) -> CorgiError | None:
+        """Why the source gave no token when it was last asked."""
+        return self._failure
 
     @property
     def renewal_delay_s(self) -> float:
@@ -54,6 +62,8 @@ class TokenCache:
     def accepted(self, token: str, lifetime_ms: int) -> None:
         """Record that a node has accepted a token. A lifetime of 0 means that it needs no renewal."""
         self._has_logged_in = lifetime_ms > 0
+        if token == self._token:
+            self._retry_s = RETRY_S
         if token == self._token and lifetime_ms and not self._is_accepted:
             self._is_accepted = True
             now = self._loop.time()
@@ -74,20 +84,26 @@ class TokenCache:
         return bool(self._token) and self._loop.time() < self._expires_at
 
     async def _refresh(self) -> None:
+        """Ask the source. A token counts as refused until ``accepted`` says otherwise."""
+        is_refused = False
         try:
             token = await self._ask_source()
         except CorgiError as error:
             if self._failure is None and self._has_logged_in:
                 logger.warning("the access token cannot be renewed yet: %s", error.message)
             self._failure = error
+            is_refused = error.code == "authentication-failed"
         else:
             self._failure = None
             if token != self._token:
                 self._token = token
                 self._is_accepted = False
                 self._expires_at = inf
+            is_refused = not self._is_accepted
         finally:
-            self._due_at = self._loop.time() + RETRY_S
+            self._due_at = self._loop.time() + max(RETRY_S, self._retry_s * random.uniform(0.5, 1))
+            if is_refused:
+                self._retry_s = min(2 * self._retry_s, REFUSED_RETRY_S_MAX)
             self._refreshing = None
 
     async def _ask_source(self) -> str:

@@ -10,12 +10,9 @@ from pathlib import Path
 from urllib.parse import quote_plus
 
 from corgi.base.errors import CorgiError
-from corgi.client.transport.provider_http import check_url, request_json
+from corgi.client.transport.provider_http import REFUSALS, check_url, reason_in, request_json
 
 TokenSource = Callable[[], str | Awaitable[str]]
-
-_REFUSALS = (400, 401, 403)
-_SHOWN_MAX = 200  # characters of a provider's error
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +66,7 @@ class ClientCredentials:
         token = document.get("access_token")
         if isinstance(token, str) and token:
             return token
-        if status in _REFUSALS:
-            why = ascii(document.get("error_description") or document.get("error") or status)[:_SHOWN_MAX]
-            message = f"the identity provider refused the client {self.client_id!r}: {why}"
+        if status in REFUSALS:
+            message = f"the identity provider refused the client {self.client_id!r}: {reason_in(document, status)}"
             raise CorgiError("authentication-failed", message, hint="check the client ID, its secret and the scope")
         raise CorgiError("unreachable", f"{self.token_url} answered with status {status} and no token")

@@ -1,0 +1,172 @@
+"""The device authorization grant (RFC 8628) of a public client, and the revocation of its tokens (RFC 7009)."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import secrets
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from time import monotonic, sleep, time
+from typing import Any
+
+from corgi.base.errors import CorgiError
+from corgi.client.transport.provider_http import REFUSALS, check_url, reason_in, request_json
+from corgi.client.transport.saved_login import Session, seconds_of
+
+DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
+INTERVAL_S = 5.0  # unless the provider states one
+INTERVAL_S_MIN = 1.0
+SLOW_DOWN_S = 5.0
+OUTAGE_INTERVAL_S_MAX = 30.0
+CODE_LIFETIME_S = 600.0  # unless the provider states one
+_TOO_MANY_REQUESTS = 429
+_SERVER_ERRORS = 500
+_VERIFIER_BYTES = 48
+_CLIENT_HINT = "the client must be public, and have the device authorization grant enabled; also check the scope"
+
+
+@dataclass(frozen=True, slots=True)
+class Provider:
+    """Where and as which OAuth client a person logs in. An empty audience is not requested."""
+
+    issuer: str
+    client_id: str
+    scope: str
+    audience: str
+
+
+def log_in(provider: Provider, show: Callable[[str, str], None]) -> Session:
+    """Wait until the person has approved the login in a browser.
+
+    Args:
+        provider: The provider and the client.
+        show: Called with the URL to open and the code to enter. Both are untrusted text.
+
+    Raises:
+        CorgiError: `authentication-failed`, `unreachable`, `invalid-argument` or `invalid-configuration`.
+    """
+    metadata = _discover(provider.issuer)
+    device_url = _endpoint(metadata, "device_authorization_endpoint")
+    token_url = _endpoint(metadata, "token_endpoint")
+    revocation_url = _endpoint(metadata, "revocation_endpoint") if metadata.get("revocation_endpoint") else ""
+    verifier = secrets.token_urlsafe(_VERIFIER_BYTES)
+    grant = _request_codes(device_url, provider, verifier)
+    page = _text(grant, "verification_uri_complete", "verification_uri", "verification_url")
+    check_url(page, "the provider's verification_uri")
+    show(page, _text(grant, "user_code"))
+    session = Session(client_id=provider.client_id, token_url=token_url, revocation_url=revocation_url)
+    return _poll(session, grant, verifier)
+
+
+def revoke(session: Session) -> None:
+    """Revoke the refresh token, or the access token if there is none. Raises CorgiError."""
+    kind = "refresh_token" if session.refresh_token else "access_token"
+    token = session.refresh_token or session.access_token
+    form = {"token": token, "token_type_hint": kind, "client_id": session.client_id}
+    status, response = request_json(session.revocation_url, form=form)
+    if status not in (200, 204):
+        raise CorgiError("unreachable", f"{session.revocation_url} answered {reason_in(response, status)}")
+
+
+def _discover(issuer: str) -> dict[str, Any]:
+    check_url(issuer, "the issuer")
+    url = f"{issuer.rstrip('/')}/.well-known/openid-configuration"
+    status, metadata = request_json(url)
+    if _is_outage(status):
+        raise CorgiError("unreachable", f"{url} answered with status {status}", hint="try again later")
+    hint = "--issuer must be the issuer in the nodes' configuration"
+    stated = _text(metadata, "issuer")
+    if status != 200 or not stated:
+        raise CorgiError("invalid-configuration", f"{url} has no OpenID configuration (status {status})", hint=hint)
+    if stated.rstrip("/") != issuer.rstrip("/"):
+        raise CorgiError("invalid-configuration", f"{url} belongs to the issuer {stated!a}", hint=hint)
+    return metadata
+
+
+def _endpoint(metadata: Mapping[str, Any], name: str) -> str:
+    url = _text(metadata, name)
+    if not url:
+        hint = "corgi login needs the device authorization grant; otherwise pass a token in CORGI_TOKEN"
+        raise CorgiError("invalid-configuration", f"the identity provider has no {name}", hint=hint)
+    check_url(url, f"the provider's {name}")
+    return url
+
+
+def _request_codes(url: str, provider: Provider, verifier: str) -> dict[str, Any]:
+    """Request the device code and the user code. A provider that does not use PKCE here ignores its fields."""
+    challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest()).decode().rstrip("=")
+    fields = {
+        "client_id": provider.client_id,
+        "scope": provider.scope,
+        "audience": provider.audience,
+        "code_challenge": challenge,
+        "code_challenge_method": "S256",
+    }
+    status, grant = request_json(url, form={name: value for name, value in fields.items() if value})
+    if status in REFUSALS:
+        message = f"the identity provider refused the client {provider.client_id!r}: {reason_in(grant, status)}"
+        raise CorgiError("authentication-failed", message, hint=_CLIENT_HINT)
+    if not _text(grant, "device_code") or not _text(grant, "user_code"):
+        raise CorgiError("unreachable", f"{url} answered with status {status} and no code", hint="try again later")
+    return grant
+
+
+def _poll(session: Session, grant: Mapping[str, Any], verifier: str) -> Session:
+    """Request the tokens until the login is decided, or its code expires (section 3.5)."""
+    form = {
+        "grant_type": DEVICE_GRANT,
+        "device_code": grant["device_code"],
+        "client_id": session.client_id,
+        "code_verifier": verifier,
+    }
+    deadline = monotonic() + seconds_of(grant.get("expires_in"), CODE_LIFETIME_S)
+    interval_s = max(seconds_of(grant.get("interval"), INTERVAL_S), INTERVAL_S_MIN)
+    outage: CorgiError | None = None
+    while monotonic() + interval_s < deadline:
+        sleep(interval_s)
+        requested_at = time()
+        try:
+            status, response = _request_tokens(session.token_url, form)
+        except CorgiError as error:
+            outage = error
+            interval_s = max(interval_s, min(2 * interval_s, OUTAGE_INTERVAL_S_MAX))
+            continue
+        outage = None
+        if (approved := session.with_tokens(response, requested_at)) is not None:
+            return approved
+        if response.get("error") == "slow_down":
+            interval_s += SLOW_DOWN_S
+        elif response.get("error") == "expired_token":
+            break
+        elif response.get("error") != "authorization_pending":
+            raise _refusal(response, status)
+    message = "the code expired before the login was approved"
+    raise outage or CorgiError("authentication-failed", message, hint="run corgi login again")
+
+
+def _request_tokens(url: str, form: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+    status, response = request_json(url, form=form)
+    if _is_outage(status) and response.get("error") != "slow_down":
+        raise CorgiError("unreachable", f"{url} answered with status {status}", hint="try again later")
+    return status, response
+
+
+def _refusal(response: Mapping[str, Any], status: int) -> CorgiError:
+    why = reason_in(response, status)
+    if response.get("error") in ("access_denied", "authorization_declined"):  # the second is Entra ID's
+        return CorgiError("authentication-failed", f"the login was denied: {why}", hint="run corgi login again")
+    return CorgiError("authentication-failed", f"the identity provider refused the login: {why}", hint=_CLIENT_HINT)
+
+
+def _is_outage(status: int) -> bool:
+    return status == _TOO_MANY_REQUESTS or status >= _SERVER_ERRORS
+
+
+def _text(document: Mapping[str, Any], *names: str) -> str:
+    """Return the first of these fields that is a non-empty string, or ""."""
+    for name in names:
+        value = document.get(name)
+        if isinstance(value, str) and value:
+            return value
+    return ""
