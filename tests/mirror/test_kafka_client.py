@@ -41,6 +41,7 @@ class ScriptedBroker:
         self.offsets_leader = 1
         self.lifetime_ms = 0
         self.renews = self.accepts = True
+        self.challenges = {}  # by the request that gets them
         self.fetch_bytes_max = 2**31  # a larger fetch exceeds the quota
         self.fetch_error = 0
         self.requests, self.writers, self.tasks = [], [], []
@@ -83,6 +84,8 @@ class ScriptedBroker:
                 return api_versions.Response(0, tuple(offered))
             case sasl_handshake.Request():
                 return sasl_handshake.Response(0, ("PLAIN",))
+            case sasl_authenticate.Request(token=token) if token in self.challenges:
+                return sasl_authenticate.Response(0, None, self.challenges[token], 0)
             case sasl_authenticate.Request():
                 error = 0 if self.accepts else Code.SASL_AUTHENTICATION_FAILED
                 return sasl_authenticate.Response(error, None, b"", self.lifetime_ms)
@@ -127,13 +130,13 @@ def clock(monkeypatch):
 
 
 @asynccontextmanager
-async def cluster(clock, count=1, seeds=1):
+async def cluster(clock, count=1, seeds=1, login=LOGIN):
     """Yield a source that bootstraps from the first ``seeds`` brokers, and then the brokers."""
     brokers = [ScriptedBroker(number + 1, clock) for number in range(count)]
     for broker in brokers:
         broker.server = await asyncio.start_server(broker.serve, "127.0.0.1", 0)
         broker.cluster, broker.port = brokers, broker.server.sockets[0].getsockname()[1]
-    source = KafkaSource(",".join([f"127.0.0.1:{one.port}" for one in brokers[:seeds]]), LOGIN)
+    source = KafkaSource(",".join([f"127.0.0.1:{one.port}" for one in brokers[:seeds]]), login)
     try:
         yield source, *brokers
     finally:
@@ -245,3 +248,17 @@ async def test_groups_are_not_listed_while_a_coordinator_is_missing(clock):
         await source.topics()
         with pytest.raises(CorgiError, match="has no leader"):
             await source.groups()
+
+
+async def test_refused_token_is_acknowledged_as_kafka_expects(clock):
+    """Kafka answers it with a description, and reports the failure only after the client's reply (RFC 7628)."""
+    async with cluster(clock, login=Login(token_source=lambda: "old")) as (source, broker):
+        broker.challenges = {b"n,,\x01auth=Bearer old\x01\x01": b'{"status":"invalid_token"}'}
+        broker.accepts = False
+        with pytest.raises(CorgiError, match="refused the login") as refusal:
+            await source.topics()
+        assert "--from-token-file" in refusal.value.hint
+        assert [request.token for _, request in broker.asked(sasl_authenticate.Request)] == [
+            *broker.challenges,
+            b"\x01",
+        ]

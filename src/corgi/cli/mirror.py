@@ -22,6 +22,7 @@ from corgi.cli.terminal import format_duration, one_line, plural, say
 if TYPE_CHECKING:
     from corgi.client.admin.mirrors import MirroredTopic
     from corgi.client.corgi import Corgi
+    from corgi.client.transport.token_sources import TokenSource
     from corgi.mirror.copier import Totals
     from corgi.mirror.kafka.connection import Login
     from corgi.mirror.promotion import Promotion
@@ -68,7 +69,15 @@ class SourceOptions:
     from_password_file
         A file that holds the password of --from-user.
     from_sasl
-        The SASL mechanism of a Kafka source.
+        The SASL mechanism of a Kafka source, for a password. Tokens use OAUTHBEARER.
+    from_token_file
+        Log in to the source with the access token in this file, which is read again for renewals.
+    from_token_url
+        Get access tokens from this token endpoint. --from-user and its password are the client's ID and secret.
+    from_scope
+        The scopes to request from --from-token-url, separated by spaces.
+    from_audience
+        The audience to request from --from-token-url.
     """
 
     from_tls: Switch = False
@@ -78,6 +87,10 @@ class SourceOptions:
     from_user: str | None = None
     from_password_file: Path | None = None
     from_sasl: Literal["plain", "scram-sha-256", "scram-sha-512"] = "scram-sha-512"
+    from_token_file: Path | None = None
+    from_token_url: str | None = None
+    from_scope: str | None = None
+    from_audience: str | None = None
 
     def login(self) -> Login:
         """Raises CorgiError "invalid-argument" for an incomplete login."""
@@ -95,7 +108,23 @@ class SourceOptions:
             hint = f"set {PASSWORD_VARIABLE}, or use --from-password-file"
             raise CorgiError("invalid-argument", "--from-user needs a password", hint=hint)
         tls = TLS(**files) if self.from_tls or any(files.values()) else None
+        if (token_source := self._token_source(password)) is not None:
+            return Login(tls, token_source=token_source)
         return Login(tls, self.from_sasl.upper(), self.from_user or "", password if self.from_user else "")
+
+    def _token_source(self, secret: str) -> TokenSource | None:
+        from corgi.client.transport.token_sources import ClientCredentials, TokenFile
+
+        if self.from_token_file is not None and (self.from_user or self.from_token_url):
+            raise CorgiError("invalid-argument", "--from-token-file excludes --from-user and --from-token-url")
+        if self.from_token_url is None:
+            if self.from_scope or self.from_audience:
+                raise CorgiError("invalid-argument", "--from-scope and --from-audience need --from-token-url")
+            return None if self.from_token_file is None else TokenFile(self.from_token_file)
+        if not self.from_user:
+            raise CorgiError("invalid-argument", "--from-token-url needs the client's ID in --from-user")
+        scope = self.from_scope or ""
+        return ClientCredentials(self.from_token_url, self.from_user, secret, scope, self.from_audience or "")
 
 
 @app.command(name="run", help_epilogue="")

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from corgi.base.errors import CorgiError
 from corgi.client.transport.addresses import parse_addresses
+from corgi.client.transport.token_cache import TokenCache
 from corgi.mirror.kafka.connection import Connection, Login
 from corgi.mirror.kafka.messages import MetadataRequest, MetadataResponse
 from corgi.mirror.pace import monotonic
@@ -29,7 +30,8 @@ class Brokers:
 
     def __init__(self, servers: str, login: Login) -> None:
         self._login = login
-        self._seeds = [Connection(one.host, one.port, login) for one in parse_addresses(servers)]
+        self._tokens = None if login.token_source is None else TokenCache(login.token_source)
+        self._seeds = [self._connection(seed.host, seed.port) for seed in parse_addresses(servers)]
         self._pairs: dict[int, tuple[Connection, Connection]] = {}
         self._epochs: Epochs = {}
         self._turn_ends = 0.0
@@ -77,6 +79,11 @@ class Brokers:
     def close(self) -> None:
         for connection in (self.any, *self._seeds, *(one for pair in self._pairs.values() for one in pair)):
             connection.close()
+        if self._tokens is not None:
+            self._tokens.close()
+
+    def _connection(self, host: str, port: int) -> Connection:
+        return Connection(host, port, self._login, self._tokens)
 
     def _candidates(self) -> Iterator[Connection]:
         """Yield the brokers in turn, beginning with the present one unless its turn is over, and then the seeds."""
@@ -93,7 +100,7 @@ class Brokers:
             for one in self._pairs.pop(node):
                 one.close()
         for node in sorted(listed.keys() - self._pairs.keys()):
-            self._pairs[node] = (Connection(*listed[node], self._login), Connection(*listed[node], self._login))
+            self._pairs[node] = (self._connection(*listed[node]), self._connection(*listed[node]))
         known = connection in self._seeds or connection in self.all()
         self.any, self._epochs = connection if known else self.all()[0], epochs
         return metadata

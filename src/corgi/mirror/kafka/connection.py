@@ -20,6 +20,8 @@ from corgi.auth.scram_client import ScramClient
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.client.transport.endpoint import TLS
+from corgi.client.transport.token_cache import TokenCache
+from corgi.client.transport.token_sources import TokenSource
 from corgi.kafka.apis import api_versions, sasl_authenticate, sasl_handshake
 from corgi.kafka.codec import Body, write_body
 from corgi.kafka.errors import Code
@@ -28,12 +30,13 @@ from corgi.mirror.pace import monotonic
 from corgi.tls.contexts import dialling_context
 
 B = TypeVar("B", bound=Body)
-MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
+OAUTHBEARER = "OAUTHBEARER"
 CONNECT_S = 5.0
 REQUEST_S = 30.0
 THROTTLE_S_MAX = 300.0
 RENEW_AFTER = 0.8  # of a session's lifetime
 RESPONSE_BYTES_MAX = 128 * MIB
+_TOKEN_HINT = "check --from-token-file, or --from-token-url with its client, secret, scope and audience"
 _CLIENT_ID = b"corgi-mirror"
 _REQUEST = struct.Struct(f">ihhih{len(_CLIENT_ID)}s")  # size, API key, version, correlation ID, client ID
 _RESPONSE = struct.Struct(">ii")  # size, correlation ID
@@ -41,12 +44,13 @@ _RESPONSE = struct.Struct(">ii")  # size, correlation ID
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """How to connect. Without a ``user``, SASL is not used."""
+    """How to connect. A ``token_source`` selects OAUTHBEARER. Without it or a ``user``, SASL is not used."""
 
     tls: TLS | None = None
     mechanism: str = "SCRAM-SHA-512"
     user: str = ""
     password: str = field(default="", repr=False)
+    token_source: TokenSource | None = field(default=None, repr=False)
 
     def context(self) -> ssl.SSLContext | None:
         """Read the TLS files. Raises CorgiError "invalid-configuration"."""
@@ -57,12 +61,13 @@ class Login:
 
 
 class Connection:
-    """A connection to the broker at ``host`` and ``port``."""
+    """A connection to the broker at ``host`` and ``port``. With ``tokens``, it logs in with those."""
 
-    def __init__(self, host: str, port: int, login: Login) -> None:
+    def __init__(self, host: str, port: int, login: Login, tokens: TokenCache | None = None) -> None:
         self.address = (host, port)
         self.name = f"the source broker {host}:{port}"
         self._login = login
+        self._tokens = tokens
         self._renew_at = inf
         self._throttled_until = -inf  # a quota belongs to the client, so this outlasts the connection
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
@@ -128,21 +133,48 @@ class Connection:
             self._versions = {APIS[api_versions.Request].key: (0, 0)}
             offered = await self._exchange(api_versions.Request(), api_versions.Response)
         self._versions = {one.key: (one.lowest, one.highest) for one in offered.apis}
-        if login.user:
+        if login.user or self._tokens is not None:
             await self._log_in(login)
 
     async def _log_in(self, login: Login) -> None:
-        handshake = await self._exchange(sasl_handshake.Request(login.mechanism), sasl_handshake.Response)
-        if handshake.error:
-            offered = ", ".join(handshake.mechanisms) or "none"
-            text = f"the source does not accept {login.mechanism}; its SASL mechanisms are: {offered}"
-            raise CorgiError("authentication-failed", text, hint="choose one with --from-sasl")
+        if self._tokens is not None:
+            await self._present_token(self._tokens)
+            return
+        await self._choose(login.mechanism)
         if login.mechanism == "PLAIN":
             await self._authenticate(f"\0{login.user}\0{login.password}".encode())
             return
         scram = ScramClient(login.user, login.password.encode(), secrets.token_hex(16), Derivation.run)
         challenge = await self._authenticate(scram.first())
         scram.verify(await self._authenticate(scram.final(login.mechanism, challenge)))
+
+    async def _present_token(self, tokens: TokenCache) -> None:
+        """Log in with OAUTHBEARER (RFC 7628)."""
+        try:
+            token = await tokens.current()
+        except CorgiError as error:
+            code = "mirror-source-failed" if error.retryable else error.code
+            raise CorgiError(code, f"no token for the login to the source: {error.message}", hint=_TOKEN_HINT) from None
+        await self._choose(OAUTHBEARER)
+        try:
+            challenge = await self._authenticate(f"n,,\x01auth=Bearer {token}\x01\x01".encode(errors="replace"))
+            if challenge:  # Kafka describes a refusal, and reports it after this answer (section 3.2.3)
+                await self._authenticate(b"\x01")
+                raise CorgiError("authentication-failed", "the source refused the login")
+        except CorgiError as error:
+            if error.code != "authentication-failed":
+                raise
+            cause = "" if tokens.failure is None else f"; there is no newer token: {tokens.failure.message}"
+            raise CorgiError(error.code, error.message + cause, hint=_TOKEN_HINT) from None
+        tokens.accepted(token, 0)  # a session may be shorter than its token, so each renewal asks for the newest
+
+    async def _choose(self, mechanism: str) -> None:
+        handshake = await self._exchange(sasl_handshake.Request(mechanism), sasl_handshake.Response)
+        if handshake.error:
+            offered = ", ".join(handshake.mechanisms) or "none"
+            text = f"the source does not accept {mechanism}; its SASL mechanisms are: {offered}"
+            hint = "choose one with --from-sasl; --from-token-file and --from-token-url choose OAUTHBEARER"
+            raise CorgiError("authentication-failed", text, hint=hint)
 
     async def _authenticate(self, token: bytes) -> bytes:
         began = monotonic()
