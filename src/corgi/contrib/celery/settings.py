@@ -5,13 +5,14 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import unquote
 
 from corgi import TLS, CorgiError, Endpoint
 from corgi._internal import between, session_milliseconds
 from corgi.contrib import jobs
+from corgi.contrib.jobs.tokens import hashable_token
 from corgi.integration import ATTEMPTS_MAX, resolve, seconds
 
 SCHEMES = ("corgi", "corgis")
@@ -36,6 +37,7 @@ class Options:
     session_timeout: float | str = "10s"
     compression: str = "none"
     profile: str | None = None
+    token: Any = field(default=None, repr=False, compare=False)
 
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> Options:
@@ -62,7 +64,7 @@ class Cluster:
         options: The transport options.
         ssl: Celery's `broker_use_ssl`.
         user: A user name that is not in the URL.
-        secret: That user's password, or a token if there is no user.
+        secret: That user's password, or a token or its source if there is no user. The option `token` replaces both.
         connect_timeout_s: How long to wait for the first node.
 
     Raises:
@@ -76,7 +78,7 @@ class Cluster:
         *,
         ssl: object = None,
         user: str | None = None,
-        secret: str | None = None,
+        secret: Any = None,
         connect_timeout_s: float | None = None,
     ) -> None:
         self.options = Options.parse(options)
@@ -92,13 +94,17 @@ class Cluster:
         hosts = ",".join(url["hosts"] for url in (first, *others) if url["hosts"])
         if not hosts and (first["login"] or first["query"]):
             raise CorgiError("invalid-argument", "a Corgi URL with credentials or options needs a host")
+        if self.options.token is not None:
+            user = None
+            secret = self.options.token
+        self.token = None if user else hashable_token(secret or None)
         self.endpoint: Endpoint = resolve(
             f"{first['scheme']}://{first['login'] or ''}{hosts}{first['query'] or ''}" if hosts else None,
             profile=self.options.profile,
             tls=_tls(ssl) or (first["scheme"] == "corgis" or None),
             user=user or None,
             password=secret if user else None,
-            token=None if user else secret or None,
+            token=self.token,
         )
         self._url = self.endpoint.url()
         self._connect_timeout_s = connect_timeout_s or CONNECT_TIMEOUT_S
@@ -110,6 +116,7 @@ class Cluster:
         if self._client is None or self._client.closed:
             self._client = jobs.client_for(
                 self._url,
+                token=self.token if callable(self.token) else None,  # a URL cannot hold a callback
                 connect_timeout=self._connect_timeout_s,
                 publish_timeout=self.options.publish_timeout,
                 compression=self.options.compression,

@@ -161,7 +161,7 @@ class Transport(base.Transport):  # type: ignore[misc]
 
 
 def _cluster_of(connection: Any) -> Cluster:
-    """Read a Kombu connection's settings, and move secrets out of its `hostname`, which `inspect stats` publishes."""
+    """Read a Kombu connection's settings, and move secrets to its `password`: `inspect stats` publishes the rest."""
     host = connection.hostname or ""
     if host and connection.port and "://" not in host:
         host = f"{host}:{connection.port}"
@@ -177,4 +177,9 @@ def _cluster_of(connection: Any) -> Cluster:
         endpoint = cluster.endpoint
         connection.hostname = public
         connection.userid, connection.password = endpoint.user or None, endpoint.password or endpoint.token
+    if cluster.options.token is not None or callable(cluster.token):
+        connection.transport_options = dict(connection.transport_options)  # the original is Celery's configuration
+        connection.transport_options.pop("token", None)
+        connection.userid = None
+        connection.password = cluster.token
     return cluster

@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeVar
 from corgi import Corgi, CorgiError
 from corgi.contrib.jobs import threads
 from corgi.contrib.jobs.connection import Connection
+from corgi.contrib.jobs.tokens import hashable_token
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
@@ -33,6 +34,8 @@ def client_for(url: str | None, **options: Any) -> ProcessClient:
         url: The `servers` of `corgi.connect`, or None for the cluster that the environment names.
         **options: The other arguments of `corgi.connect`.
     """
+    if "token" in options:
+        options["token"] = hashable_token(options["token"])
     key = (url, *options.items())
     client = _clients.get(key)
     if client is None or client.closed:
