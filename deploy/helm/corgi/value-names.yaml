@@ -1,11 +1,13 @@
 # The names in each group of values, for the warning in NOTES.txt. Templates cannot read values.schema.json.
 "": [global, enabled, image, imagePullPolicy, imagePullSecrets, nodes, clusterId, clusterDomain, ipv6, tls, admin,
-  insecure, kafka, config, extraEnv, storage, objectStore, serviceAccount, requireSeparateMachines, resources,
+  insecure, identity, kafka, config, extraEnv, storage, objectStore, serviceAccount, requireSeparateMachines, resources,
   nodeSelector, tolerations, topologySpreadConstraints, podAnnotations, priorityClassName, annotations, service, jobs,
   backup, restore, gateway]
 "tls.": [secretName, issuerRef]
 "tls.issuerRef.": [name, kind, group]
 "admin.": [name, secretName]
+"identity.": [providers, caSecretName, serviceAccounts]
+"identity.serviceAccounts.": [enabled, name, issuer, audience, createRoleBinding]
 "kafka.": [enabled, port]
 "storage.": [size, className, encrypted]
 "objectStore.": [location, endpoint, region, secretName, claimName]
@@ -16,9 +18,10 @@
 "jobs.resources.": [requests, limits, claims]
 "backup.": [schedule, timeZone, location, secretName, claimName, keep, extraArgs]
 "restore.": [location, id, secretName, claimName]
-"gateway.": [enabled, replicas, tls, behindProxy, allowAnonymous, keysSecretName, extraArgs, service, ingress,
+"gateway.": [enabled, replicas, tls, behindProxy, allowAnonymous, keysSecretName, signIn, extraArgs, service, ingress,
   resources, nodeSelector, tolerations, topologySpreadConstraints, podAnnotations, priorityClassName]
 "gateway.tls.": [secretName]
+"gateway.signIn.": [issuer, clientId, secretName, scope, audience, redirectUri]
 "gateway.service.": [type, annotations]
 "gateway.ingress.": [enabled, className, host, path, tlsSecretName, annotations]
 "gateway.resources.": [requests, limits, claims]

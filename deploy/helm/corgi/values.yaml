@@ -25,6 +25,23 @@ admin:
 # Run without TLS and authentication: anyone who can reach the pods can read and write all data.
 insecure: false
 
+# Logins with the tokens of OpenID providers.
+identity:
+  # Entries of the nodes' identity_providers, such as {name: corp, issuer: "https://…", audiences: [corgi]}.
+  providers: []
+  # A Secret with ca.crt. The console, and providers without a ca_file, trust it in place of the system's CAs.
+  caSecretName: ""
+  # Let pods log in with their service account tokens. The nodes must be able to reach the API server.
+  serviceAccounts:
+    enabled: false
+    # Roles are granted to oidc:NAME:user:system:serviceaccount:NAMESPACE:ACCOUNT, or to oidc:NAME:group:NAMESPACE.
+    name: pods
+    # As in `kubectl get --raw /.well-known/openid-configuration`. Empty is https://kubernetes.default.svc.CLUSTER_DOMAIN.
+    issuer: ""
+    audience: corgi
+    # Let the nodes' ServiceAccount read the keys. Kubernetes allows that by default, unless its binding was removed.
+    createRoleBinding: false
+
 kafka:
   enabled: true
   port: 9092
@@ -120,6 +137,14 @@ gateway:
   # A Secret with gateway.keys, for SQS access keys. If empty, the chart creates RELEASE-gateway-keys once. Set it with
   # Argo CD or `helm template`, which cannot see that Secret and would replace its key.
   keysSecretName: ""
+  # "Sign in" in the console. The nodes must accept this issuer's tokens.
+  signIn:
+    issuer: ""
+    clientId: ""
+    secretName: ""  # a Secret with client-secret; empty for a public client
+    scope: ""  # in addition to openid; empty is "profile"
+    audience: ""
+    redirectUri: ""  # only if a proxy changes the Host header
   # Further options of `corgi gateway`, such as [--allow-host, mq.example.com].
   extraArgs: []
   service:

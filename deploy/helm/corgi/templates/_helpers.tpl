@@ -206,6 +206,7 @@ changes, and no pod restarts.
 {{- $_ = merge $keys (dict "tls_ca" "/etc/corgi/ca.crt" "tls_cert" (print $stem ".crt") "tls_key" (print $stem ".key")) }}
 {{- $_ = merge $keys (dict "authentication" "required" "first_admin" .Values.admin.name) }}
 {{- end }}
+{{- with include "corgi.identityProviders" . | fromJsonArray }}{{ $_ = set $keys "identity_providers" . }}{{ end }}
 {{- range $key, $value := .Values.config }}{{ $_ = set $keys (lower $key) $value }}{{ end -}}
 - name: CORGI_NODE
   valueFrom:

@@ -55,6 +55,7 @@ spec:
             {{- if $.Values.storage.encrypted }}
             - --encrypted-disks
             {{- end }}
+            {{- include "corgi.signInArgs" $ | nindent 12 }}
             {{- range .extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -70,6 +71,10 @@ spec:
             {{- if $keys }}
             - {name: keys, mountPath: /etc/corgi-gateway, readOnly: true}
             {{- end }}
+            {{- if (.signIn).secretName }}
+            - {name: sign-in, mountPath: /etc/corgi-sign-in, readOnly: true}
+            {{- end }}
+            {{- include "corgi.identityCaMount" $ | nindent 12 }}
           ports:
             - {name: {{ lower $scheme }}, containerPort: 7480}
           startupProbe:
@@ -96,6 +101,14 @@ spec:
             secretName: {{ quote $keys }}
             defaultMode: 0440
         {{- end }}
+        {{- with (.signIn).secretName }}
+        - name: sign-in
+          secret:
+            secretName: {{ quote . }}
+            items: [{key: client-secret, path: client-secret}]
+            defaultMode: 0440
+        {{- end }}
+        {{- include "corgi.identityCaVolume" $ | nindent 8 }}
 ---
 apiVersion: v1
 kind: Service

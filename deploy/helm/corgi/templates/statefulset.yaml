@@ -92,6 +92,8 @@ spec:
             - {name: objects, mountPath: /objects}
             {{- end }}
             {{- include "corgi.adminMounts" . | nindent 12 }}
+            {{- include "corgi.identityCaMount" . | nindent 12 }}
+            {{- include "corgi.apiServerMount" . | nindent 12 }}
           ports:
             {{- range $name, $port := include "corgi.ports" . | fromJson }}
             - {name: {{ $name }}, containerPort: {{ $port }}}
@@ -115,6 +117,8 @@ spec:
         {{- end }}
         {{- /* optional, so that a node with data starts without it */}}
         {{- include "corgi.adminVolume" (list . true) | nindent 8 }}
+        {{- include "corgi.identityCaVolume" . | nindent 8 }}
+        {{- include "corgi.apiServerVolume" . | nindent 8 }}
         {{- if and $restore.location $restore.claimName }}
         - name: backups
           persistentVolumeClaim: {claimName: {{ quote $restore.claimName }}, readOnly: true}
