@@ -69,7 +69,8 @@ async def test_mirror_renews_its_token(cluster, provider, admin, name, protocol,
         await admin.publish(topic, b"x")
         await admin.users.add(f"oidc:corp:group:{topic}", consume=topic)
 
-    await admin.users.add(f"oidc:corp:user:{name}", monitor=True)  # for the topics' settings
+    if protocol == "kafka":  # it needs DescribeConfigs
+        await admin.users.add(f"oidc:corp:user:{name}", monitor=True)
 
     def issue(*groups):
         provider.groups[name] = list(groups)

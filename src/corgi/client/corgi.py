@@ -468,7 +468,8 @@ def connect(
         servers: Some of the cluster's nodes, as `"host:port,host:port"` or a list, or as a URL:
             `"corgi://user:password@host:port,host:port"`, or `"corgis://host:port?ca=FILE"` for TLS. Without
             `servers` and `profile`, the settings come from the environment (`CORGI_PROFILE`, `CORGI_CLUSTER` and
-            others), and the default is the cluster of `corgi dev`.
+            others), and the default is the cluster of `corgi dev`. A cluster that a profile or the environment selects
+            gets the login of `corgi login`, unless there are other credentials.
         profile: The name of a profile in `clusters.toml`, or the path of a profile file. The other arguments
             override its settings.
         tls: `True` to use TLS with the operating system's CAs, or a `corgi.TLS` with certificate files.
