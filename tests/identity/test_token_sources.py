@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import select
 import socket
-import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -150,7 +150,8 @@ def test_deadline_covers_a_response_that_trickles(monkeypatch, start):
                 connection.sendall(start)
                 for _ in range(int(PATIENCE_S / 0.01)):
                     connection.sendall(b" ")
-                    time.sleep(0.01)
+                    if select.select([connection], [], [], 0.01)[0] and not connection.recv(4096):
+                        return True
             except ConnectionError:
                 return True
         return False
