@@ -11,6 +11,7 @@ A renewal therefore holds the lock, and reads the file again once it has it.
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
@@ -45,12 +46,12 @@ class Session:
     issued_at: float = 0.0
     lifetime_s: float = 0.0
 
-    @classmethod
-    def parse(cls, document: Mapping[str, Any]) -> Session | None:
+    @staticmethod
+    def parse(document: Mapping[str, Any]) -> Session | None:
         """Return the session in a file's object, or None if that is damaged."""
         try:
-            return msgspec.convert(document, cls)
-        except msgspec.ValidationError:
+            return _SESSIONS.decode(json.dumps(document))
+        except msgspec.DecodeError:
             return None
 
     def with_tokens(self, response: Mapping[str, Any], requested_at: float) -> Session | None:
@@ -75,6 +76,9 @@ class Session:
 
     def has_expired(self, now: float) -> bool:
         return not self.access_token or now >= self.issued_at + self.lifetime_s
+
+
+_SESSIONS = msgspec.json.Decoder(Session)
 
 
 @dataclass(frozen=True, slots=True)
