@@ -69,7 +69,7 @@ class Attempt:
         self._loop: asyncio.AbstractEventLoop | None = loop
         self._timeout_s = timeout_s
         self._delay_max_s = delay_max_s
-        self._failures = failures
+        self._failures: FailureHandler | None = failures
         self._at_most_once = at_most_once
 
     @property
@@ -78,8 +78,9 @@ class Attempt:
         return self.batch if self.message is None else (self.message,)
 
     def end(self) -> None:
-        """Drop the event loop, which may lead back to a copy. The garbage collector does not traverse messages."""
+        """Drop the references that may lead back to a copy. The garbage collector does not traverse messages."""
         self._loop = None
+        self._failures = None
 
     def settle(self, message: Delivered[Any], verdict: Decision) -> None:
         if verdict is ACKNOWLEDGE:
@@ -93,7 +94,10 @@ class Attempt:
                 message.verdict = verdict.error
         else:
             self._check_unsettled(message)
-            message.verdict = self._failures.failure_for(verdict, self._delay_max_s)
+            failures = self._failures
+            if failures is None:
+                raise not_delivered(message)
+            message.verdict = failures.failure_for(verdict, self._delay_max_s)
 
     def extend(self, message: Delivered[Any], by: Duration | None) -> None:
         if not self._at_most_once:
