@@ -18,7 +18,7 @@ from urllib.parse import quote, quote_plus, urlencode
 
 import msgspec
 
-from corgi._internal import check_url, request_json
+from corgi._internal import DECODER_LOCK, check_url, request_json
 from corgi.auth.sasl import TOKEN_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
@@ -205,7 +205,8 @@ class ProviderClient:
 def _discovery_in(document: dict[str, Any], issuer: str) -> _Discovery:
     hint = "check the gateway's --sign-in-issuer"
     try:
-        discovery = msgspec.convert(document, _Discovery)
+        with DECODER_LOCK:
+            discovery = msgspec.convert(document, _Discovery)
     except (msgspec.ValidationError, UnicodeError) as error:
         raise _unusable(f"the provider's discovery document is not valid: {error}", hint) from None
     if discovery.issuer != issuer:
