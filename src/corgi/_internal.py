@@ -3,6 +3,7 @@
 ``corgi.integration`` has deprecated aliases for some of these names, which must therefore keep working.
 """
 
+from corgi.client.admin.job_fates import Fate, fates_of, was_run_now
 from corgi.client.admin.job_search import RETRY_OF
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, retries_of
 from corgi.client.admin.mirrors import consumer_groups
@@ -25,6 +26,7 @@ __all__ = [
     "DECODER_LOCK",
     "HOT_MAX",
     "RETRY_OF",
+    "Fate",
     "LeaseTerms",
     "Lender",
     "QueueClients",
@@ -37,6 +39,7 @@ __all__ = [
     "checked_stats",
     "consumer_groups",
     "count_messages",
+    "fates_of",
     "finish_running",
     "group_warnings_to",
     "history_of",
@@ -50,4 +53,5 @@ __all__ = [
     "seconds_in",
     "session_milliseconds",
     "settler_of",
+    "was_run_now",
 ]

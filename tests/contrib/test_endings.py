@@ -6,11 +6,14 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 import corgi
 from corgi.base import end_notices, levels
+from corgi.base.limits import REMEMBERED_MS
+from corgi.broker.service import end_notices as notice_writer
 from corgi.client.admin.topics import Topics
 from corgi.contrib.jobs import GROUP, endings, ensure_queue, ensure_task_queue, lifecycle
 from corgi.contrib.jobs.names import ended_topic
@@ -46,12 +49,12 @@ def _virtual_clock(virtual_cluster, monkeypatch) -> None:
 
 
 @asynccontextmanager
-async def serving(virtual_cluster) -> AsyncIterator[Application]:
+async def serving(virtual_cluster, start_s: float = 1) -> AsyncIterator[Application]:
     async with corgi.connect(virtual_cluster.servers) as mq:
         await ensure_queue(mq, QUEUE)  # as an earlier release has created it
         application = Application(mq)
         reader = asyncio.create_task(endings.Endings(application, lambda: [QUEUE]).serve(application.record))
-        await asyncio.sleep(1)
+        await asyncio.sleep(start_s)
         yield application
         reader.cancel()
         await asyncio.wait((reader,))
@@ -96,6 +99,82 @@ async def test_notices_of_failed_cancellations_are_dropped(virtual_cluster) -> N
         await asyncio.sleep(endings.ABANDONED_S + 10)
         assert not application.ended
         assert not await application.unsettled_notices()
+
+
+async def interrupt_purge(mq, monkeypatch, *, delayed: bool) -> None:
+    """Have a purge fail after it has written its first notices."""
+    flush = notice_writer._Writer.flush
+
+    async def flush_and_fail(writer) -> None:
+        await flush(writer)
+        if writer.total_bytes:
+            raise corgi.CorgiError("invalid-argument", "interrupted")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(notice_writer._Writer, "flush", flush_and_fail)
+        with pytest.raises(corgi.CorgiError, match="interrupted"):
+            await mq.queues.purge_all(QUEUE, group=GROUP, delayed=delayed)
+
+
+@pytest.mark.parametrize("delay", [None, "10s", "1h"])
+@pytest.mark.parametrize("runs", [False, True])
+async def test_interrupted_purge_ends_no_task(virtual_cluster, monkeypatch, delay, runs) -> None:
+    async with serving(virtual_cluster) as application:
+        mq = application.mq
+        await mq.publish(QUEUE, b"task", headers=TASK, delay=delay)
+        await interrupt_purge(mq, monkeypatch, delayed=delay is not None)
+        if runs:
+            await mq.jobs.run_now("t1", group=GROUP, topic=QUEUE)
+            async with mq.receiver(QUEUE, group=GROUP) as receiver:
+                [task] = await receiver.receive()
+                await task.ack()
+        await asyncio.sleep(endings.ABANDONED_S + 10)
+        assert not application.ended
+        assert not await application.unsettled_notices()
+
+
+async def test_late_worker_tells_purged_timers_from_fired_ones(virtual_cluster, monkeypatch) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
+        await ensure_task_queue(mq, QUEUE)
+        for task_id, delay in ((b"soon", "10s"), (b"late", "9h")):
+            await mq.publish(QUEUE, b"task", headers=TASK | {"id": task_id}, delay=delay)
+        await mq.queues.purge_all(QUEUE, group=GROUP)
+        await mq.publish(QUEUE, b"task", headers=TASK, delay="10s")
+        await interrupt_purge(mq, monkeypatch, delayed=True)
+        await asyncio.sleep(REMEMBERED_MS / 1000 + 20)
+        await mq.publish(QUEUE, b"task", delay="9h")  # the node now forgets the ended timers
+    async with serving(virtual_cluster) as application:
+        await asyncio.sleep(10)
+        assert sorted(application.ended) == [("late", "purged"), ("soon", "purged")]
+        assert not await application.unsettled_notices()
+
+
+@pytest.mark.parametrize("delay", [None, "1h"])
+async def test_notices_are_checked_together(virtual_cluster, monkeypatch, delay) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
+        await ensure_task_queue(mq, QUEUE, partitions=1)
+        await asyncio.gather(*[mq.publish(QUEUE, b"task", headers=TASK, delay=delay) for _ in range(30)])
+        await mq.queues.purge_all(QUEUE, group=GROUP)
+    async with serving(virtual_cluster, start_s=0) as application:
+        ask = Mock(wraps=application.mq._shell.core.ask)
+        monkeypatch.setattr(application.mq._shell.core, "ask", ask)
+        await asyncio.sleep(10)
+        assert application.ended == [("t1", "purged")] * 30
+        assert 0 < ask.call_count < 20
+
+
+async def test_expired_task_is_reported_however_late_it_is_settled(virtual_cluster) -> None:
+    async with serving(virtual_cluster) as application:
+        mq = application.mq
+        await mq.publish(QUEUE, b"task", headers=TASK)
+        headers = TASK | {end_notices.REASON: b"expired", end_notices.JOB: f"{QUEUE}/0@0".encode()}
+        await mq.publish(ended_topic(QUEUE), b"task", headers=headers)
+        await asyncio.sleep(endings.ABANDONED_S + 10)
+        assert not application.ended
+        await mq.topics.alter(QUEUE, queue_age_ms=1_000, ended_topic=None)
+        await mq.queues.resume(QUEUE, group=GROUP)  # creates the consumer group
+        await asyncio.sleep(10)
+        assert application.ended == [("t1", "expired")]
 
 
 async def test_new_queue_has_notices_before_its_first_worker(virtual_cluster) -> None:

@@ -13,22 +13,25 @@ from corgi.base.records import RecordFields
 REASON = "corgi-ended"  # one of the three below
 JOB = "corgi-job"  # the job's ID
 RUNNING = "corgi-running"  # present if a worker had the job, and may still run it
+DUE = "corgi-due"  # of a delayed job: milliseconds since 1970, as decimal text
 
 CANCELLED = "cancelled"
 PURGED = "purged"
 EXPIRED = "expired"
 
-_DROPPED = frozenset((REASON, JOB, RUNNING, PRIORITY, EXPIRES_AT, DEDUP_ID))  # they would apply to the notice itself
+_DROPPED = frozenset((REASON, JOB, RUNNING, DUE, PRIORITY, EXPIRES_AT, DEDUP_ID))  # they would apply to the notice
 
 
 def notice_of(
-    job: RecordFields, job_id: str, reason: str, now_ms: int, bytes_max: int, *, running: bool
+    job: RecordFields, job_id: str, reason: str, now_ms: int, bytes_max: int, *, running: bool, due_ms: int | None
 ) -> RecordFields:
     """Return the notice of a job, for a batch of at most ``bytes_max`` bytes."""
     _, value, job_headers, _ = job
     own = [(REASON, reason.encode()), (JOB, job_id.encode())]
     if running:
         own.append((RUNNING, b"true"))
+    if due_ms is not None:
+        own.append((DUE, b"%d" % due_ms))
     headers = [*[header for header in job_headers if header[0] not in _DROPPED], *own]
     for notice in ((None, value, headers, now_ms), (None, None, headers, now_ms)):
         if dead_letters.fits(notice, bytes_max):

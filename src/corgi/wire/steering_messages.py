@@ -63,6 +63,29 @@ class ListJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
     resume: Offset = Offset(-1)
 
 
+class CheckTimers(WireRequest, frozen=True, array_like=True, gc=False):
+    """Asks what has become of the timers of delayed jobs."""
+
+    TYPE: ClassVar[int] = 290
+    topic: TopicId
+    partition: int
+    group: str
+    ids: tuple[bytes, ...]
+
+    def check(self) -> None:
+        _check_jobs(self, Offset(0))
+        check_range("the number of timers", len(self.ids), 1, FOUND_MAX)
+
+
+class CheckTimersReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """The state of each timer: "pending", "released", "cancelled", or "unknown" unless it has ended recently."""
+
+    TYPE: ClassVar[int] = 418
+    error: int
+    message: str = ""
+    states: tuple[str, ...] = ()
+
+
 class CancelJob(WireRequest, frozen=True, array_like=True, gc=False):
     """Settles one job, and has its worker stop it. A request with the same ``token`` gets the same answer."""
 
@@ -146,7 +169,7 @@ class FireTimersReply(WireMessage, frozen=True, array_like=True, gc=False):
     more: bool = False
 
 
-def _check_jobs(message: ListJobs | CancelJob | ExpediteJobs, offset: int, by: str = "") -> None:
+def _check_jobs(message: ListJobs | CheckTimers | CancelJob | ExpediteJobs, offset: int, by: str = "") -> None:
     check_partition(message.topic, message.partition)
     check_range("the length of a consumer group's name", len(message.group), 1, NAME_CHARS_MAX)
     check_range("the offset", offset, 0, I64)

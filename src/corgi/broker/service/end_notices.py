@@ -110,9 +110,10 @@ class EndNotices:
             value = None if record is None else record[1]
             if record is None or value is None or head_of(value)[1] != topic:
                 continue
-            job_id = f"{writer.source.name}/{head_of(value)[2]}/{id_.hex()}"
+            due_ms, _, partition = head_of(value)
+            job_id = f"{writer.source.name}/{partition}/{id_.hex()}"
             for job in messages.of(id_, record):
-                await writer.add(job, job_id)
+                await writer.add(job, job_id, due_ms=due_ms)
         await writer.flush()
 
     async def _copy_messages(
@@ -208,9 +209,9 @@ class _Writer:
         self._notices: list[RecordFields] = []
         self._flushed_bytes = 0
 
-    async def add(self, job: RecordFields, job_id: str, *, running: bool = False) -> None:
+    async def add(self, job: RecordFields, job_id: str, *, running: bool = False, due_ms: int | None = None) -> None:
         bytes_max = self._target.settings.max_batch_bytes
-        notice = notice_of(job, job_id, self._reason, self._host.wall_ms(), bytes_max, running=running)
+        notice = notice_of(job, job_id, self._reason, self._host.wall_ms(), bytes_max, running=running, due_ms=due_ms)
         self._notices.append(notice)
         self.total_bytes += dead_letters.size_of(notice)
         if len(self._notices) >= COMMAND_NOTICES_MAX or self.total_bytes - self._flushed_bytes >= COMMAND_BYTES:

@@ -344,15 +344,7 @@ class Jobs:
 
     async def _locate(self, id_: object) -> tuple[TopicRoute, int, Offset | bytes]:
         """Return a job's topic, its partition, and its offset or the id of its timer."""
-        place: Offset | bytes
-        if stored := _STORED_JOB.fullmatch(str(id_)):
-            topic, partition, place = stored[1], int(stored[2]), Offset(int(stored[3]))
-        else:
-            try:
-                topic, partition, place = timer_parts(str(id_))
-            except CorgiError:
-                text = f"{id_!r:.300} is not a job ID, such as mail/0@17"
-                raise CorgiError("invalid-argument", text, hint="see: corgi job list") from None
+        topic, partition, place = parse_job_id(id_)
         route = await self._route(topic)
         if partition >= route.partitions:
             raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
@@ -365,6 +357,17 @@ class Jobs:
 
     def _by(self) -> str:
         return self._shell.process_name[:NAME_CHARS_MAX]
+
+
+def parse_job_id(id_: object) -> tuple[str, int, Offset | bytes]:
+    """Return a job's topic, its partition, and its offset or the id of its timer. Raises "invalid-argument"."""
+    if stored := _STORED_JOB.fullmatch(str(id_)):
+        return stored[1], int(stored[2]), Offset(int(stored[3]))
+    try:
+        return timer_parts(str(id_))
+    except CorgiError:
+        text = f"{id_!r:.300} is not a job ID, such as mail/0@17"
+        raise CorgiError("invalid-argument", text, hint="see: corgi job list") from None
 
 
 async def job_by_id(

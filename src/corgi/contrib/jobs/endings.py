@@ -1,8 +1,8 @@
 """Passing on to a framework that a task was cancelled, was purged or has expired.
 
 The cluster copies such a task to its queue's ``ended_topic``. Every worker of the queue reads that topic too, apart
-from its pool, so a busy or paused worker still stores the outcome. The copy precedes the end of the job, and may be
-repeated. An adapter therefore never replaces a final outcome.
+from its pool, so a busy or paused worker still stores the outcome. The copy precedes the end of the job, so the
+reader checks that the job has ended. The copy may also be repeated, so an adapter never replaces a final outcome.
 
 Invariant: a notice is acknowledged only after its outcome is stored, or once it is known that the job has not ended.
 """
@@ -13,14 +13,14 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
 
 from corgi import Corgi, CorgiError, Received
-from corgi._internal import job_by_id, jobs_of_task, retries_of
+from corgi._internal import Fate, fates_of, job_by_id, jobs_of_task, retries_of
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.jobs.lifecycle import TaskEndedError
@@ -35,7 +35,7 @@ ATTEMPTS = 3_000  # to store an outcome: about a day
 RECEIVE_S = 5.0  # how soon a worker notices that its queues have changed
 CREATION_S = 0.5  # how long a worker that starts may take to create its queues
 PREPARE_AGAIN_S = 60.0  # for a queue that cannot have notices yet
-ABANDONED_S = 60.0  # after which a job that still waits was not cancelled after all
+ABANDONED_S = 60.0  # after which a job that still waits was not cancelled or purged after all
 CHECK_S_MIN = 0.1
 CHECK_S_MAX = 5.0
 SEARCHED_BEFORE = timedelta(minutes=10)  # how long before a notice the job's successor may have been published
@@ -79,7 +79,7 @@ class Endings:
             self._warn(error)
             await asyncio.sleep(RECEIVE_S)
             return []
-        return [ending for ending in await asyncio.gather(*map(self._confirmed, notices)) if ending is not None]
+        return await self._confirmed(notices) if notices else []
 
     def settle(self, ending: Ending, error: Exception | None) -> None:
         """Acknowledge an ending, or after an error receive it again later."""
@@ -147,44 +147,17 @@ class Endings:
             self._warned.add(error.message)
             logger.warning("tasks that are cancelled, are purged or expire will get no result: %s", error)
 
-    async def _confirmed(self, notice: Received[bytes]) -> Ending | None:
-        """Return a notice's ending if the job has ended. Otherwise settle the notice."""
-        reason = _text(notice, end_notices.REASON)
+    async def _confirmed(self, notices: Sequence[Received[bytes]]) -> list[Ending]:
+        """Return the endings of the jobs that have ended, and settle the other notices."""
         try:
-            if not reason:
-                _ = notice.reject("not an end notice")
-            elif await self._has_ended(await self._connection.client(), notice, reason):
-                return Ending(notice, reason)
+            mq = await self._connection.client()
+            fates = await fates_of(mq.jobs, [_text(notice, end_notices.JOB) for notice in notices], GROUP)
         except CorgiError as error:
-            with suppress(CorgiError):
-                _ = notice.retry(reason=error)
-        return None
-
-    async def _has_ended(self, mq: Corgi, notice: Received[bytes], reason: str) -> bool:
-        job_id = _text(notice, end_notices.JOB)
-        was_running = notice.header(end_notices.RUNNING) is not None
-        if reason != end_notices.CANCELLED and not was_running:
-            return True
-        age_s = time.time() - notice.timestamp / 1000
-        try:
-            job = await job_by_id(mq.jobs, job_id, GROUP)
-        except CorgiError as error:
-            if error.code != "timer-over":
-                raise
-            job = None
-        if job is not None:
-            if job.cancelled or age_s < ABANDONED_S:
-                _ = notice.postpone(min(max(age_s / 4, CHECK_S_MIN), CHECK_S_MAX))
-            else:
-                _ = notice.ack()
-            return False
-        if "@" not in job_id and await _is_published(mq, job_id, notice):
-            _ = notice.ack()
-            return False
-        if was_running and await _cancel_retries(mq, job_id, notice):
-            _ = notice.ack()  # the retry has a notice of its own
-            return False
-        return True
+            for notice in notices:
+                _retry(notice, error)
+            return []
+        endings = await asyncio.gather(*[_ending_of(mq, notice, fates) for notice in notices])
+        return [ending for ending in endings if ending is not None]
 
 
 class EndingsThread:
@@ -225,10 +198,67 @@ class EndingsThread:
         return None
 
 
-async def _is_published(mq: Corgi, timer_id: str, notice: Received[bytes]) -> bool:
-    """Return whether a delayed task is in its queue, because its timer fired before it could be cancelled."""
+async def _ending_of(mq: Corgi, notice: Received[bytes], fates: Mapping[str, Fate]) -> Ending | None:
+    """Return a notice's ending if the job has ended. Otherwise settle the notice."""
+    reason = _text(notice, end_notices.REASON)
+    fate = fates.get(_text(notice, end_notices.JOB))
+    try:
+        if not reason or fate is None:
+            _ = notice.reject("not an end notice")
+            return None
+        if notice.header(end_notices.RUNNING) is not None:
+            return Ending(notice, reason) if await _has_stopped(mq, notice) else None
+        if fate is Fate.FORGOTTEN:
+            fate = Fate.PROCEEDED if await _is_published(mq, notice) else Fate.ENDED
+        if fate is Fate.ENDED:
+            return Ending(notice, reason)
+        if fate is Fate.UNFINISHED:
+            _check_later(notice, is_ending=reason == end_notices.EXPIRED)  # its leader persists, with no new notice
+        else:
+            _ = notice.ack()
+    except CorgiError as error:
+        _retry(notice, error)
+    return None
+
+
+async def _has_stopped(mq: Corgi, notice: Received[bytes]) -> bool:
+    """Return whether a job that was running has ended without a retry. Otherwise settle the notice."""
+    job_id = _text(notice, end_notices.JOB)
+    job = await job_by_id(mq.jobs, job_id, GROUP)
+    if job is not None:
+        _check_later(notice, is_ending=job.cancelled)
+        return False
+    if await _cancel_retries(mq, job_id, notice):
+        _ = notice.ack()  # the retry has a notice of its own
+        return False
+    return True
+
+
+def _check_later(notice: Received[bytes], *, is_ending: bool) -> None:
+    """Postpone the notice of an unfinished job. Drop an old one, unless the job is known to be ending."""
+    age_s = time.time() - notice.timestamp / 1000
+    if is_ending or age_s < ABANDONED_S:
+        _ = notice.postpone(min(max(age_s / 4, CHECK_S_MIN), CHECK_S_MAX))
+    else:
+        _ = notice.ack()
+
+
+def _retry(notice: Received[bytes], error: CorgiError) -> None:
+    with suppress(CorgiError):  # it is delivered again
+        _ = notice.retry(reason=error)
+
+
+async def _is_published(mq: Corgi, notice: Received[bytes]) -> bool:
+    """Return whether a delayed task is in its queue, because its timer fired before it could be cancelled.
+
+    A search reads the queue, so the many tasks of a purge are searched for only once they are due.
+    """
+    due_ms = _text(notice, end_notices.DUE)
+    is_purged = _text(notice, end_notices.REASON) == end_notices.PURGED
+    if is_purged and due_ms.isdecimal() and float(due_ms) > time.time() * 1000:
+        return False
     task_id = _text(notice, "id")
-    topic = timer_id.partition("/")[0]
+    topic = _text(notice, end_notices.JOB).partition("/")[0]
     return bool(task_id and await jobs_of_task(mq.jobs, topic, GROUP, task_id, notice.time - SEARCHED_BEFORE))
 
 

@@ -14,7 +14,7 @@ from heapq import merge
 from itertools import groupby
 
 from corgi.base.errors import OK
-from corgi.base.ids import Offset
+from corgi.base.ids import Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import views_jobs
@@ -25,7 +25,8 @@ from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.settled import NO_WAIT, Try
-from corgi.wire.steering_messages import JobInfo, ListJobs, ListJobsReply
+from corgi.state.timers import Timers
+from corgi.wire.steering_messages import CheckTimers, CheckTimersReply, JobInfo, ListJobs, ListJobsReply
 
 EXAMINED_MAX = 5_000
 _UNTRIED = Try(NO_WAIT, 0)
@@ -46,6 +47,13 @@ class JobLists(Service):
             consumers = self._led.view_of(part, message.group)
             consumers.require_reports()
             return ListJobsReply(OK, "", *self._page(consumers, message))
+
+    @handles(CheckTimers, permission=views_jobs)
+    async def check_timers(self, client: ClientSession, message: CheckTimers) -> CheckTimersReply:
+        async with self._led.leading(message.topic, message.partition) as part:
+            await self._led.barrier(part)
+            timers = self._host.groups[part.group].machine.timers
+            return CheckTimersReply(OK, "", tuple([_timer_state(timers, message.topic, id_) for id_ in message.ids]))
 
     def _page(self, consumers: GroupConsumers, message: ListJobs) -> tuple[tuple[JobInfo, ...], Offset]:
         """Return the jobs, and the offset at which the next page starts."""
@@ -84,6 +92,16 @@ class JobLists(Service):
         return JobInfo(
             offset, attempts, due_ms, consumers.holder_of(offset), running_ms, settled.has(offset), postponed
         )
+
+
+def _timer_state(timers: Timers, topic: TopicId, id_: bytes) -> str:
+    timer = timers.by_id.get(id_)
+    if timer is not None and timer.topic == topic:
+        return "pending"
+    cancelled = timers.history.cancelled(id_)
+    if cancelled is None:
+        return "unknown"
+    return "cancelled" if cancelled else "released"
 
 
 def _describe_continuing(worker: Worker, offset: Offset) -> JobInfo:
