@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -18,6 +19,7 @@ from celery_support import worker
 
 import corgi
 from corgi.contrib import jobs
+from corgi.contrib.celery import records
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S, eventually_sync
 
@@ -66,6 +68,33 @@ def test_cancelled_task_ends_its_chain_and_its_chord(app: Celery, servers: str) 
             mq.jobs.cancel(task_id, group=jobs.GROUP, topic="shared.celery")
     eventually_sync(lambda: chained.state == "REVOKED" and body.state == "FAILURE")
     assert "cancelled" in str(body.result)
+
+
+@pytest.mark.parametrize("form", ["naive", "protocol 1", "without deliver_at", "other producer"])
+def test_eta_waits_in_the_cluster_until_it_is_run_now(app: Celery, servers: str, form: str) -> None:
+    eta = datetime.now(UTC) + timedelta(days=40)
+    with celery_tasks.create(app.conf.broker_url) as producer, pytest.MonkeyPatch.context() as patch:
+        if form == "naive":
+            eta = eta.replace(tzinfo=None)
+        elif form == "protocol 1":
+            producer.conf.task_protocol = 1
+        elif form == "other producer":
+            patch.setattr("corgi.contrib.celery.broker.TIMER", "unrelated")
+        else:
+            patch.setattr(records, "due_time", lambda _: None)
+        task_id = producer.send_task("echo", [form], eta=eta).id
+    state = "delayed" if form in ("naive", "other producer") else "retrying"
+    result = app.AsyncResult(task_id)
+    with corgi.connect_sync(servers) as mq:
+
+        def waiting() -> list[corgi.Job]:
+            listed = mq.jobs.list("shared.celery", group=jobs.GROUP, state=state).items
+            return [job for job in listed if form.encode() in job.message.value]
+
+        eventually_sync(lambda: waiting() or result.ready())
+        [job] = waiting()
+        mq.jobs.run_now(job.id, group=jobs.GROUP)
+    assert result.get(PATIENCE_S) == form
 
 
 def test_chains_groups_and_chords(app: Celery) -> None:

@@ -9,6 +9,7 @@ from corgi.base.records import Header
 DEDUP_ID = "corgi-dedup-id"
 SCHEDULE = "corgi-schedule"  # the schedule's name
 SCHEDULED_AT = "corgi-scheduled-at"  # the time that the message stands for, in ms since 1970 as decimal text
+TIMER = "corgi-timer"  # a timer has held this task, so it is due, whatever time its framework has written into it
 
 TIMER_NAME_BYTES_MAX = 54
 _NAMED = b"\0name\0"  # followed by the topic id, because the timers of all topics in a Paxos group share one table

@@ -61,6 +61,20 @@ async def test_acknowledged_job_runs_across_a_failover(mq, name, virtual_cluster
             await mq.jobs.cancel(job.id, **G)
 
 
+@pytest.mark.parametrize("control", ["cancel", "run_now"])
+@pytest.mark.parametrize("by_task", [False, True])
+async def test_acknowledged_job_is_steered_before_its_first_report(mq, name, control, by_task):
+    await topic_with(mq, name)
+    await send_task(mq, name, "t1", key="a")
+    async with mq.receiver(name, **G) as receiver:
+        [message] = await receiver.receive()
+        keep_running(message)
+        await message.ack()
+        job = {"id": "t1", "topic": name} if by_task else {"id": f"{name}/0@0"}
+        await getattr(mq.jobs, control)(**job, **G)
+        assert message.cancelled == (control == "cancel")
+
+
 async def test_acknowledged_job_is_not_redelivered(mq, name):
     await topic_with(mq, name, ("a", b"long"))
     async with mq.receiver(name, **G) as receiver:

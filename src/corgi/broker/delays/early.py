@@ -12,11 +12,12 @@ from collections import deque
 from collections.abc import Awaitable
 from functools import partial
 
-from corgi.base.batch import parse_header
+from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.compression import CODEC_NAMES
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
-from corgi.base.origin_headers import is_named
+from corgi.base.origin_headers import TIMER, is_named
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch, read_batch
 from corgi.broker.access.declarations import handles
@@ -111,6 +112,8 @@ class EarlyRelease(Service):
             if isinstance(batch, CorgiError):
                 raise batch.copy()
             if len(batch):
+                if log.settings.ended_topic:
+                    batch = _marked(batch, log.batch_bytes_max)
                 batches.add(timer.topic, timer.partition, _dated(batch, now_ms), log.batch_bytes_max)
             fired.append((id_, timer.offset))
             timers.popleft()
@@ -151,6 +154,16 @@ def _find(group: PaxosGroup, message: FireTimers) -> Steps[list[NamedTimer]]:
             break
         yield TIMER_COST
     return found
+
+
+def _marked(batch: Buffer, bytes_max: int) -> Buffer:
+    """Add the header TIMER to the tasks of a framework, whose producer may not have set it, if it fits."""
+    records = read_batch(batch, checked=True)
+    if all(TIMER in dict(record.headers) for record in records):
+        return batch
+    fields = [(record.key, record.value, [*record.headers, (TIMER, b"true")], record.timestamp) for record in records]
+    marked = encode_batch(fields, codec=CODEC_NAMES[parse_header(batch).attributes & ATTRIBUTE_CODEC])
+    return marked if len(marked) <= bytes_max else batch
 
 
 def _dated(batch: Buffer, now_ms: int) -> Buffer:

@@ -41,6 +41,7 @@ CONTINUATIONS_MAX = 10  # of one page, within partitions; each examines a bounde
 FETCH_BYTES = 65_536
 TIMERS_AT_ONCE = 8  # whose messages are read
 CHASES_MAX = 5  # searches for a task whose job ends or is published before it can be steered
+REPORTED_S = 0.3  # within which a leader hears of a job that runs after its acknowledgement
 STEER_S = 30.0  # a new leader first waits for the workers, and so does each handshake
 
 _STORED_JOB = re.compile(r"([^/]+)/([0-9]{1,9})@([0-9]{1,18})")
@@ -178,7 +179,7 @@ class Jobs:
                 "unsupported-version" below feature level 5.
         """
         if topic is not None:
-            results = await self._steer_task(topic, group, id, partial(self.cancel, group=group))
+            results = await _unless_over(partial(self._steer_task, topic, group, id, partial(self.cancel, group=group)))
             return max(results, key=lambda result: (result.running, result.started))
         route, partition, place = await self._locate(id)
         if isinstance(place, bytes):
@@ -187,8 +188,9 @@ class Jobs:
         token = self._shell.token().encode()
         request = s.CancelJob(route.topic, partition, group_name(group), place, token, self._by())
         home = int(route.groups[partition])
+        cancel = partial(ask_for, self._shell, request, s.CancelJobReply, group=home, timeout_s=STEER_S)
         async with self._groups.acting_for(route, group):
-            reply = await ask_for(self._shell, request, s.CancelJobReply, group=home, timeout_s=STEER_S)
+            reply = await _unless_over(cancel)
         return Cancellation(reply.started, reply.running)
 
     async def run_now(self, id: str, *, group: str, topic: str | None = None) -> None:
@@ -203,7 +205,7 @@ class Jobs:
             CorgiError: As for `cancel`.
         """
         if topic is not None:
-            await self._steer_task(topic, group, id, partial(self.run_now, group=group))
+            await _unless_over(partial(self._steer_task, topic, group, id, partial(self.run_now, group=group)))
             return
         route, partition, place = await self._locate(id)
         if isinstance(place, bytes):
@@ -211,10 +213,11 @@ class Jobs:
             return
         request = s.ExpediteJobs(route.topic, partition, group_name(group), place, by=self._by())
         home = int(route.groups[partition])
+        expedite = partial(
+            ask_for, self._shell, request, s.ExpediteJobsReply, group=home, timeout_s=STEER_S, ok_if_repeated="job-over"
+        )
         async with self._groups.acting_for(route, group):
-            await ask_for(
-                self._shell, request, s.ExpediteJobsReply, group=home, timeout_s=STEER_S, ok_if_repeated="job-over"
-            )
+            await _unless_over(expedite)
 
     async def run_all_now(self, topic: str, *, group: str, state: WaitingState | None = None) -> int:
         """Like `run_now`, for all jobs of a topic that are delayed or wait for a retry.
@@ -417,6 +420,17 @@ async def retries_of(jobs: Jobs, id_: str, group: str, since: datetime) -> list[
         job = await job_by_id(jobs, retry_id, group)
         unfinished += await retries_of(jobs, retry_id, group, since) if job is None else [job]
     return unfinished
+
+
+async def _unless_over(steer: Callable[[], Awaitable[T]]) -> T:
+    """Steer a job. One that was acknowledged as it started seems over until its worker reports it, so ask twice."""
+    try:
+        return await steer()
+    except CorgiError as error:
+        if error.code != "job-over":
+            raise
+    await asyncio.sleep(REPORTED_S)
+    return await steer()
 
 
 def _retried_position(job: Job) -> tuple[int, int] | None:

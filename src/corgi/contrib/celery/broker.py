@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 from celery import current_task
 
 from corgi import Corgi, CorgiError
+from corgi.base.origin_headers import TIMER
 from corgi.contrib import jobs
 from corgi.contrib.celery import bodies, records
 from corgi.contrib.celery.outages import History, history_of, patience_s, reachable
@@ -183,6 +184,8 @@ class Broker:
             return
         timeout_s = timeout_s or self.cluster.publish_timeout_s
         options = _options(message)
+        if "deliver_at" in options:
+            headers.append((TIMER, b"true"))
         revoked = revoked_by(message) if exchange.endswith(".pidbox") and not routing_key else []
         if retried_job := _retried_job(message):
             headers += lifecycle.retry_headers(retried_job).items()

@@ -107,6 +107,14 @@ class Message(kombu.message.Message):  # type: ignore[misc]
                 self._withdraw()
         return not self._withdrawn
 
+    def postpone(self, wait_s: float) -> None:
+        """Withdraw a message that has not started, and have it delivered again later."""
+        assert self.arrival.lease is not None
+        assert isinstance(self.source, Queues)
+        self._withdraw()
+        self.channel.settle(self.arrival.lease.postpone, wait_s)
+        self.source.note_revoked()
+
     def _withdraw(self) -> None:
         self._withdrawn = True
         self.channel.forget(self)

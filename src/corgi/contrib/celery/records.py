@@ -7,7 +7,7 @@ own, so that traces can search them. The header ``kombu`` has the remaining head
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 import msgspec
@@ -87,7 +87,7 @@ def decode(value: bytes | None, record_headers: Sequence[Header]) -> Envelope:
 
 
 def due_time(envelope: Envelope) -> datetime | None:
-    """Return a task's ETA. One without a time zone is left to the worker, whose settings define its meaning."""
+    """Return a task's ETA. One without a time zone is in UTC, as it is for Celery's worker."""
     eta = envelope.headers.get("eta")
     if type(eta) is not str or "task" not in envelope.headers:
         return None
@@ -95,7 +95,7 @@ def due_time(envelope: Envelope) -> datetime | None:
         due = datetime.fromisoformat(eta)
     except ValueError:
         return None
-    return due if due.tzinfo is not None else None
+    return due if due.tzinfo is not None else due.replace(tzinfo=UTC)
 
 
 def _is_json(value: object) -> bool:

@@ -158,6 +158,11 @@ class Queues(Source):
         if self._receiver is not None:
             self._receiver.drain()
 
+    def note_revoked(self, _lease: object = None) -> None:
+        """Have the consumer's thread drop the messages whose leases have ended. Any thread may call this."""
+        self.revoked = True
+        self._notify()
+
     async def get(self, mq: Corgi, queue: str) -> Arrival | None:
         """Take one message, and keep its lease until it is settled or this source is closed."""
         if not await jobs.creating(lambda: self.broker.length(mq, queue), lambda: self.broker.create_queue(mq, queue)):
@@ -186,12 +191,8 @@ class Queues(Source):
         options = self.broker.cluster.options
         return mq.receiver(
             [], group=jobs.GROUP, prefetch=0 if self._draining else _limited(prefetch), attempts=options.attempts,
-            session_timeout=options.session_timeout, deliver_exhausted=True, reserve=True, on_revoked=self._on_revoked,
+            session_timeout=options.session_timeout, deliver_exhausted=True, reserve=True, on_revoked=self.note_revoked,
         )  # fmt: skip
-
-    def _on_revoked(self, _: object) -> None:
-        self.revoked = True
-        self._notify()
 
     async def _pump(self, receiver: Receiver[bytes]) -> None:
         while True:

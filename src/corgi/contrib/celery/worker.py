@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-import time
 from collections.abc import Callable
 from datetime import datetime
 from functools import cache, partial
@@ -27,7 +26,7 @@ from kombu.exceptions import KombuError
 
 from corgi import Corgi
 from corgi._internal import Reason, allows_attempt
-from corgi.contrib.celery import prefetched, records
+from corgi.contrib.celery import etas, prefetched, records
 from corgi.contrib.celery.broker import JOB_FIELD
 from corgi.contrib.celery.channel import Message
 from corgi.contrib.celery.records import Envelope
@@ -73,8 +72,7 @@ def _task_received(sender: Any, request: Any, **_: Any) -> None:
     if request.eta is not None:
         if message.arrival.revoked:
             state.revoked.add(request.id)
-        # The cluster has held the task until it was due, or until an operator ran it now.
-        if records.due_time(message.arrival.envelope) is not None or request.eta.timestamp() <= time.time():
+        if etas.is_due(message, request.eta):
             private.clear_eta(request)
 
 
