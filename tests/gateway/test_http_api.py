@@ -163,6 +163,18 @@ async def test_a_hostile_name_stays_text_in_errors(site: Site, caplog: pytest.Lo
     assert not [record for record in caplog.records if "\n" in record.getMessage()]
 
 
+async def test_stream_of_many_partitions_resumes_without_repeats(site: Site) -> None:
+    topic = await new_topic(site, 65)
+    sent = [(str(number), "value") for number in range(10)]
+    await publish(site.http, topic, *sent)
+    async with events_of(site.http, f"{topic}/stream?start=earliest") as events:
+        ready, *seen = [await anext(events) for _ in range(5)]
+    async with events_of(site.http, f"{topic}/stream", headers={"last-event-id": seen[-1].id or ready.id}) as events:
+        await anext(events)
+        seen += [await anext(events) for _ in range(6)]
+    assert sorted([(event.data["key"], event.data["value"]) for event in seen]) == sent
+
+
 async def test_a_stream_resumes_on_another_gateway_without_a_gap(site: Site, other: httpx.AsyncClient) -> None:
     topic = await new_topic(site, 3)
     sent = [(str(number), f"{number}{HOSTILE}") for number in range(20)]

@@ -100,6 +100,11 @@ def bookkeeper(group: str) -> str:
     return f"{group[:200]}-{sha256(group.encode()).hexdigest()[:32]}.replay"
 
 
+def continues_bookkeeping(group: str, topic: str, slice_: int) -> bool:
+    """Return whether a cursor only has further ranges of a bookkeeper's first one, and so is no position of its own."""
+    return slice_ > 0 and group.endswith(".replay") and holds_letters(topic)
+
+
 def retry_topic(topic: str, group: str) -> str:
     """Return the name of a consumer group's retry topic, built in the same way as ``dead_topic``."""
     return _derived_name(topic, "retry", group)

@@ -3,14 +3,17 @@
 The SDK, the console and the metrics all use these rules, so that their counts agree:
 
 - In ``TOPIC.dead.GROUP``, a letter is unresolved until the group's ``bookkeeper`` has committed its offset.
+  A cursor holds a limited number of ranges. Further ones are in the cursors of the following slices, and the metadata
+  of slice 0 says how many slices are in use. A reset clears that metadata.
 - A ``redrive_topic``, such as an SQS dead-letter queue, is a queue of the same consumer group. All of its unsettled
   messages count, for each topic that names it.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from corgi.base.dead_letters import dead_topic, holds_letters, owners_of
 from corgi.base.murmur2 import partition_of
@@ -19,6 +22,18 @@ from corgi.base.records import RecordFields
 from corgi.base.topic_settings import ParsedSettings
 
 Config = Mapping[str, str]
+BOOKKEEPER_SLICES_MAX = 100  # one transaction may have to write all of them
+_SLICES = re.compile(r"slices=([1-9][0-9]{0,2})")
+
+
+class Committed(Protocol):
+    """A cursor, in a node or in a reply."""
+
+    @property
+    def offset(self) -> int: ...
+
+    @property
+    def ranges(self) -> Sequence[Range]: ...
 
 
 class LetterTopic(NamedTuple):
@@ -60,9 +75,25 @@ def route_letter(
     return target, (key, value, headers, timestamp)
 
 
-def unresolved(start: int, end: int, offset: int, ranges: Sequence[Range]) -> Ranges:
-    """Return the unresolved offsets of a dead-letter partition, given the bookkeeper's committed offset and ranges."""
-    return difference(((start, end),), committed(max(offset, 0), ranges))
+def unresolved(start: int, end: int, cursors: Sequence[Committed]) -> Ranges:
+    """Return the unresolved offsets of a dead-letter partition, given the bookkeeper's cursors that are in use."""
+    return difference(((start, end),), committed(max(cursors[0].offset, 0), resolved_ranges(cursors)))
+
+
+def resolved_ranges(cursors: Sequence[Committed]) -> Ranges:
+    """Return the resolved ranges above the bookkeeper's offset."""
+    return tuple([span for cursor in cursors for span in cursor.ranges])
+
+
+def slices_in_use(metadata: str) -> int:
+    """Return the number of the bookkeeper's cursors in a partition, given the metadata of the first."""
+    match = _SLICES.fullmatch(metadata)
+    return 1 if match is None else min(int(match[1]), BOOKKEEPER_SLICES_MAX)
+
+
+def slices_metadata(slices: int) -> str:
+    """Reverse ``slices_in_use``."""
+    return f"slices={slices}" if slices > 1 else ""
 
 
 def _usable_redrive_topic(source: str, group: str, configs: Mapping[str, Config]) -> str:

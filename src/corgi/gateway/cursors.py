@@ -7,15 +7,15 @@ The history tells the cluster from others that use the same ids and offsets. Bel
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable
 
 from corgi.base.errors import CorgiError
 
 _CURSOR = re.compile(r"(\d{1,10})-(\d{1,18}(?:\.\d{1,18})*)(?:-([0-9a-f]{16}))?", re.ASCII)
 
 
-def format_cursor(topic_id: int, offsets: Sequence[int], history: str) -> str:
-    position = f"{topic_id}-{'.'.join(map(str, offsets))}"
+def format_cursor(topic_id: int, offsets: Iterable[str], history: str) -> str:
+    position = f"{topic_id}-{'.'.join(offsets)}"
     return f"{position}-{history}" if history else position
 
 

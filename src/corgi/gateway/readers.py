@@ -6,6 +6,7 @@ Invariant: a reader's position passes a message only when it returns that messag
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from datetime import datetime
 from typing import NamedTuple
 
@@ -57,9 +58,10 @@ class TopicReader:
 
     @property
     def cursor(self) -> str:
-        return self.cursor_at(self.offsets)
+        return self.cursor_at(map(str, self.offsets))
 
-    def cursor_at(self, offsets: list[int]) -> str:
+    def cursor_at(self, offsets: Iterable[str]) -> str:
+        """Return the cursor for these offsets, which are decimal text."""
         return format_cursor(self.topic_id, offsets, self._history if self._names_history else "")
 
     async def seek(self, start: str) -> None:

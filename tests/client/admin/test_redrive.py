@@ -158,10 +158,8 @@ async def test_an_operation_resolves_only_the_selected_letters(mq: corgi.Corgi, 
     assert await letters.backlog() == [(0, ((0, 1), (2, 3), (4, 5)))]
 
 
-async def test_a_selection_with_more_ranges_than_a_commit_holds_loses_no_other_letter(
-    mq: corgi.Corgi, name: str
-) -> None:
-    await mq.topics.create(name)
+async def test_alternating_selection_copies_no_letter(mq: corgi.Corgi, name: str) -> None:
+    await mq.topics.create(name, queues=True)
     await mq.topics.create(f"{name}.dead.{name}", colocate_with=name)
     stored = [
         corgi.Message(key=b"k", value=b"%d" % n, timestamp=n, headers=(("corgi-error", b"%d" % (n % 3)),))
@@ -174,6 +172,37 @@ async def test_a_selection_with_more_ranges_than_a_commit_holds_loses_no_other_l
     assert [message.value async for message in mq.replay(name)] == [one.value for one in stored[::3]]
     left = sorted([(one.timestamp, one.key, one.value, one.headers) async for one in letters.unresolved()])
     assert left == [(one.timestamp, one.key, one.value, one.headers) for one in stored[1::3]]
+    assert await mq.topics.offsets(f"{name}.dead.{name}") == {0: 4_500}
+    assert [backlog.size for backlog in await letters.backlog()] == [1_500]
+    assert (await mq.queues.stats(name, group=name)).dead == 1_500
+    assert await letters.drop() == (1_500, 0)
+    assert not await values(letters)
+    assert len((await mq.groups.describe(f"{name}.replay")).units) == 1
+
+
+async def test_selection_beyond_the_last_slice_stays_listed(mq: corgi.Corgi, name: str, monkeypatch: Any) -> None:
+    monkeypatch.setattr(redrive, "RESOLVED_RANGES_MAX", redrive.CHUNK_LETTERS + 2)
+    await mq.topics.create(name, queues=True)
+    await mq.publish_many(name, [("k", b"%d" % n) for n in range(8)])
+    letters = await reject(mq, name, 8)
+    assert await letters.drop(lambda letter: letter.offset % 2 == 1) == (0, 4)
+    assert len(await values(letters)) == 8
+    assert await letters.drop() == (8, 0)
+
+
+async def test_retry_keeps_the_order_of_a_key(mq: corgi.Corgi, name: str, monkeypatch: Any) -> None:
+    await mq.topics.create(name, queues=True)
+    await mq.publish_many(name, [("k", b"%d" % n) for n in range(3)])
+    letters = await reject(mq, name, 3)
+    reopen_once = redrive.reopen_once
+
+    async def delay_the_first(shell: Any, topic: str, partition: int, offset: int, *rest: Any) -> None:
+        await asyncio.sleep(0 if offset else 1)
+        await reopen_once(shell, topic, partition, offset, *rest)
+
+    monkeypatch.setattr(redrive, "reopen_once", delay_the_first)
+    await asyncio.gather(letters.retry(), reject(mq, name, 3))
+    assert await values(letters) == [b"0", b"1", b"2"]
 
 
 @pytest.mark.parametrize("queues", [False, True])

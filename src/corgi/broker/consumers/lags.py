@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from corgi.base.dead_letters import continues_bookkeeping
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.service.host import PaxosGroup
 from corgi.state.index import PartitionLog
@@ -28,7 +29,7 @@ class Lag(NamedTuple):
 def lags(groups: Iterable[PaxosGroup], names: dict[TopicId, str], now_ms: int) -> list[Lag]:
     """Return the lags, computed from at most ``POSITIONS_MAX`` positions."""
     worst: dict[tuple[str, TopicId, int], tuple[int, int]] = {}  # by partition: message count and oldest timestamp
-    for group, log, offset, left in islice(_positions(groups), POSITIONS_MAX):
+    for group, log, offset, left in islice(_positions(groups, names), POSITIONS_MAX):
         end = _end(log)
         left = min(left, end - offset)
         key = group, log.topic, log.partition
@@ -47,7 +48,9 @@ def lags(groups: Iterable[PaxosGroup], names: dict[TopicId, str], now_ms: int) -
     return list(sums.values())
 
 
-def _positions(groups: Iterable[PaxosGroup]) -> Iterator[tuple[str, PartitionLog, Offset, int]]:
+def _positions(
+    groups: Iterable[PaxosGroup], names: Mapping[TopicId, str]
+) -> Iterator[tuple[str, PartitionLog, Offset, int]]:
     """Yield the consumer group, the partition, the first unprocessed offset, and the number of unprocessed messages."""
     for group in groups:
         if not group.replica.leading:
@@ -55,6 +58,8 @@ def _positions(groups: Iterable[PaxosGroup]) -> Iterator[tuple[str, PartitionLog
         machine = group.machine
         for key, cursor in machine.cursors.items():
             log = machine.partitions.get((key.topic, key.partition))
+            if key.slice and continues_bookkeeping(key.group, names.get(key.topic, ""), key.slice):
+                continue
             if log is not None and cursor.offset >= 0:
                 offset = Offset(max(cursor.offset, log.start))
                 yield key.group, log, offset, log.end - offset - sum(stop - first for first, stop in cursor.ranges)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from corgi.base.dead_letters import bookkeeper
 from corgi.base.ids import FIRST_USER_TOPIC, TopicId
-from corgi.base.letter_topics import LetterTopic, letter_topics, unresolved
+from corgi.base.letter_topics import LetterTopic, letter_topics, slices_in_use, unresolved
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
@@ -182,5 +182,7 @@ def _settled(group: PaxosGroup, log: PartitionLog, name: str) -> Settled:
 def _count_dead(group: PaxosGroup, log: PartitionLog, letters: LetterTopic) -> int:
     if letters.redrive:
         return _settled(group, log, letters.group).count_open(log.start, log.end)
-    cursor = group.machine.cursors.get(CursorKey(bookkeeper(letters.group), log.topic, log.partition, 0))
-    return sum(end - first for first, end in unresolved(log.start, log.end, cursor.offset, cursor.ranges))
+    cursors = group.machine.cursors
+    key = CursorKey(bookkeeper(letters.group), log.topic, log.partition, 0)
+    in_use = [cursors.get(key._replace(slice=number)) for number in range(slices_in_use(cursors.get(key).metadata))]
+    return sum(end - first for first, end in unresolved(log.start, log.end, in_use))

@@ -7,8 +7,7 @@ operation is listed again afterwards.
 A letter that cannot be published in the transaction that resolves it has a deduplication ID, and so has each retry.
 An operation that is interrupted before its commit can therefore be repeated for a day.
 
-A commit holds a limited number of offset ranges. When a selection alternates with other letters too often to be
-recorded, the transaction also moves those other letters to the end of their partition, where they stay unresolved.
+A selection can alternate with other letters about RESOLVED_RANGES_MAX times in a partition. Further letters remain.
 
 A consumer that may not publish to the topic can still write letters. The broker marks those as unverified, and a replay
 publishes the stored original in their place, so that such a consumer cannot invent a message.
@@ -24,11 +23,13 @@ from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from corgi.base import dead_letters as letters
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import EXPIRES_AT
-from corgi.base.letter_topics import unresolved
+from corgi.base.letter_topics import BOOKKEEPER_SLICES_MAX, resolved_ranges, slices_metadata
 from corgi.base.limits import TOPIC_NAME_MAX
 from corgi.base.records import RecordFields, encode_batch
 from corgi.base.topic_settings import ParsedSettings
@@ -47,19 +48,18 @@ from corgi.client.pages import Page, cursor_of, numbers_in
 from corgi.client.publish.atomic import Atomic, AtomicBlocks
 from corgi.client.publish.publishing import Publisher
 from corgi.client.trace.model import TracePlace
-from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.letter_cursors import LetterCursors, letter_cursors, read_slices
+from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
-from corgi.wire.group_messages import CursorInfo, Cursors, CursorsReply
+from corgi.wire.group_messages import CursorInfo
 
 CHUNK_LETTERS = 500  # resolved by one commit
 CHUNK_BYTES = 512 * 1024
 PAGE_LETTERS_MAX = 10_000
 PAGE_BYTES = 4 * 1024 * 1024  # a page ends at the letter that exceeds this
 FETCH_BYTES = 128 * 1024
-SPARSE_RANGES_MAX = 250  # beyond this many ranges, the letters between selected ones are moved
+RESOLVED_RANGES_MAX = BOOKKEEPER_SLICES_MAX * RANGES_MAX  # in a partition
 _NOT_REPLAYED = letters.OWN | {EXPIRES_AT}
-
-assert SPARSE_RANGES_MAX + CHUNK_LETTERS < RANGES_MAX
 
 
 class DeadLetter(Message[bytes], gc=False):
@@ -170,8 +170,8 @@ class DeadLetters:
                 for message in messages:
                     yield DeadLetter.of(message)
             return
-        for cursor in await self._cursors():
-            async for chunk in self._chunks(cursor, _progress(cursor), CHUNK_BYTES):
+        for cursors in await self._cursors():
+            async for chunk in self._chunks(cursors.first, _progress(cursors), CHUNK_BYTES):
                 for letter in chunk:
                     yield letter
 
@@ -207,10 +207,7 @@ class DeadLetters:
         """Return the offsets of the unresolved letters in each partition, without reading the letters."""
         if (redriven := await self._redriven()) is not None:
             return [Backlog(number, await redriven.ranges(number)) for number in range(redriven.route.partitions)]
-        return [
-            Backlog(one.partition, unresolved(one.start, one.end, one.offset, one.ranges))
-            for one in await self._cursors()
-        ]
+        return [Backlog(cursors.first.partition, cursors.unresolved) for cursors in await self._cursors()]
 
     async def drop(self, select: Selection | None = None) -> Resolution:
         """Resolve letters without handling them."""
@@ -266,7 +263,7 @@ class DeadLetters:
 
     # Progress
 
-    async def _cursors(self) -> Sequence[CursorInfo]:
+    async def _cursors(self) -> Sequence[LetterCursors]:
         try:
             route = await route_of(self._shell, self._dead_topic)
         except CorgiError as error:
@@ -275,8 +272,7 @@ class DeadLetters:
             await self._topics.offsets(self._topic)
             await Groups(self._shell, self._topics).describe(self._group)
             return ()  # both exist, and no message has been dead-lettered yet
-        units = tuple([(route.topic, partition, 0) for partition in range(route.partitions)])
-        return (await ask_for(self._shell, Cursors(self._bookkeeper, units), CursorsReply)).cursors
+        return await letter_cursors(self._shell, self._group, route.topic, range(route.partitions))
 
     async def _chunks(self, cursor: CursorInfo, progress: Progress, bytes_max: int) -> AsyncIterator[list[DeadLetter]]:
         """Yield the unresolved letters of a partition up to its end at the time of ``cursor``."""
@@ -298,41 +294,46 @@ class DeadLetters:
             yield chunk
 
     async def _resolve(self, action: _Action, bytes_max: int, select: Selection | None) -> Resolution:
-        resolved = remaining = 0
-        for cursor in await self._cursors():
-            dead = await route_of(self._shell, self._dead_topic)
-            bytes_max = bytes_max if select is None else min(bytes_max, dead.batch_bytes_max - HEADER_BYTES)
-            progress, version = _progress(cursor), cursor.version
-            async for chunk in self._chunks(cursor, progress, bytes_max):
+        resolved = 0
+        remaining = 0
+        for cursors in await self._cursors():
+            progress = _progress(cursors)
+            stored = list(cursors.slices)
+            async for chunk in self._chunks(cursors.first, progress, bytes_max):
                 chosen = chunk if select is None else [letter for letter in chunk if select(letter)]
                 if not chosen:
                     continue
-                recorded = len(progress.checkpoint()[1])
-                if recorded + len(chosen) >= RANGES_MAX:  # it might not be recorded
+                if not _can_record(progress, chosen):
                     remaining += len(chosen)
                     continue
-                moved = _to_move(chunk, chosen, SPARSE_RANGES_MAX - recorded, dead)
                 async with self._blocks.block("", "60s") as tx:
                     failed = {letter.offset for letter in await action(chosen, tx)}
-                    for letter in moved:
-                        tx.publish(
-                            self._dead_topic, letter.value, key=letter.key, headers=letter.headers,
-                            timestamp=letter.timestamp, partition=letter.partition,
-                        )  # fmt: skip
-                    for letter in (*chosen, *moved):
+                    for letter in chosen:
                         if letter.offset not in failed:
                             progress.done(letter.offset)
-                    offset, ranges = progress.checkpoint()
-                    # The version makes a concurrent operation fail instead of resolving a letter twice.
-                    tx.checkpoint(
-                        self._bookkeeper, self._dead_topic, cursor.partition, offset,
-                        version=version, owner_epoch=cursor.owner_epoch, member=cursor.member, ranges=ranges,
-                    )  # fmt: skip
-                version += 1
+                    await self._checkpoint(tx, progress, stored)
                 resolved += len(chosen) - len(failed)
                 self._resolved += len(chosen) - len(failed)
                 remaining += len(failed)
         return Resolution(resolved, remaining)
+
+    async def _checkpoint(self, tx: Atomic, progress: Progress, stored: list[CursorInfo]) -> None:
+        """Add the progress to a transaction. ``stored`` has the cursors by slice, and is updated."""
+        offset, ranges = progress.checkpoint(RESOLVED_RANGES_MAX)
+        slices = [ranges[first : first + RANGES_MAX] for first in range(0, len(ranges), RANGES_MAX)] or [()]
+        if len(slices) > len(stored):
+            stored += await read_slices(self._shell, self._group, stored[0], range(len(stored), len(slices)))
+        for number, own_ranges in enumerate(slices):
+            cursor = stored[number]
+            if number and own_ranges == cursor.ranges:
+                continue
+            # The version makes a concurrent operation fail instead of resolving a letter twice.
+            tx.checkpoint(
+                self._bookkeeper, self._dead_topic, cursor.partition, 0 if number else offset,
+                version=cursor.version, slice=number, owner_epoch=cursor.owner_epoch, member=cursor.member,
+                ranges=own_ranges, metadata="" if number else slices_metadata(len(slices)),
+            )  # fmt: skip
+            stored[number] = replace(cursor, version=cursor.version + 1, ranges=own_ranges)
 
     # Actions
 
@@ -374,13 +375,19 @@ class DeadLetters:
                 stored.append(letter)
             else:
                 failed.append(letter)
-        reopened = await asyncio.gather(*[self._reopened(dead, letter) for letter in stored], return_exceptions=True)
-        for letter, outcome in zip(stored, reopened, strict=True):
+        queues: dict[bytes | int, list[DeadLetter]] = {}
+        for letter in stored:
+            queues.setdefault(letter.offset if letter.key is None else letter.key, []).append(letter)
+        reopenings = [self._reopen_in_order(dead, queue) for queue in queues.values()]
+        for outcome in await asyncio.gather(*reopenings, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
-            if not outcome:
-                failed.append(letter)
+            failed += outcome
         return failed
+
+    async def _reopen_in_order(self, dead: TopicRoute, queue: Sequence[DeadLetter]) -> list[DeadLetter]:
+        """Reopen the messages of one key, each once the previous one is open. Return those that are gone."""
+        return [letter for letter in queue if not await self._reopened(dead, letter)]
 
     async def _reopened(self, dead: TopicRoute, letter: DeadLetter) -> bool:
         partition = _number(letter, letters.PARTITION)
@@ -432,22 +439,20 @@ def _is_copy(letter: DeadLetter, message: Message[bytes]) -> bool:
     return same_content and message.timestamp == letter.timestamp
 
 
-def _progress(cursor: CursorInfo) -> Progress:
-    offset = max(cursor.offset, cursor.start)
-    return Progress(offset, [(max(first, offset), end) for first, end in cursor.ranges if end > offset])
+def _progress(cursors: LetterCursors) -> Progress:
+    offset = max(cursors.first.offset, cursors.first.start)
+    ranges = resolved_ranges(cursors.slices)
+    return Progress(offset, [(max(first, offset), end) for first, end in ranges if end > offset])
 
 
-def _to_move(
-    chunk: Sequence[DeadLetter], chosen: Sequence[DeadLetter], ranges_left: int, dead: TopicRoute
-) -> list[DeadLetter]:
-    """Return the other letters of the chunk, if resolving only the chosen ones would take too many ranges."""
-    if len(chosen) == len(chunk) or dead.info.settings.compacted:
-        return []  # under compaction, a moved letter would replace a newer one with the same key
-    offsets = {letter.offset for letter in chosen}
-    if sum(offset - 1 not in offsets for offset in offsets) <= ranges_left:
-        return []
-    bytes_max = min(CHUNK_BYTES, dead.batch_bytes_max)
-    return [letter for letter in chunk if letter.offset not in offsets and letters.fits(_fields(letter), bytes_max)]
+def _can_record(progress: Progress, chosen: Sequence[DeadLetter]) -> bool:
+    """Return whether a commit can hold these letters, each of which may need a range.
+
+    A selection that leaves letters out also leaves space for a chunk, so that those can still be resolved.
+    """
+    _, ranges = progress.checkpoint(RESOLVED_RANGES_MAX)
+    reserved = CHUNK_LETTERS if len(chosen) < len(progress.open) else 0
+    return len(ranges) + len(chosen) + reserved <= RESOLVED_RANGES_MAX
 
 
 def _number(letter: DeadLetter, name: str) -> int:

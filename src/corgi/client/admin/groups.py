@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from corgi.base.dead_letters import continues_bookkeeping
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.client.admin.topics import Topics
@@ -223,6 +224,7 @@ class Groups:
         living = {m.member for m in reply.members}
         members = [GroupMember(m.member, m.instance, m.client, m.topics, m.silent_ms) for m in reply.members]
         units = [_unit(cursor, names, living) for cursor in reply.cursors]
+        units = [unit for unit in units if not continues_bookkeeping(name, unit.topic, unit.slice)]
         units += [_settled(one, names) for one in reply.settled]
         hidden = await self._hidden(units, {info.name: info for info in topics.values()})
         units = [msgspec.structs.replace(unit, lag=0) if unit in hidden else unit for unit in units]

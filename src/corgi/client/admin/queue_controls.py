@@ -11,16 +11,15 @@ import msgspec
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.letter_topics import unresolved
 from corgi.base.queue_controls import CONCURRENCY_MAX, NO_CONTROLS, ControlChange, check_change, interval_ms
 from corgi.client.admin.redriven_letters import redrive_route
 from corgi.client.arguments import between
 from corgi.client.core.routing import TopicRoute
+from corgi.client.transport.letter_cursors import letter_cursors
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire import queue_messages as q
 from corgi.wire.group_bounds import NAME_CHARS_MAX
-from corgi.wire.group_messages import Cursors, CursorsReply
 
 R = TypeVar("R", q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply)
 
@@ -183,14 +182,12 @@ class GroupQueues:
             return None
         try:
             route = await route_of(self._shell, dead_letters.dead_topic(self._route.name, self._group))
-            units = tuple([(route.topic, partition, 0) for partition in range(route.partitions)])
-            reply = await ask_for(self._shell, Cursors(dead_letters.bookkeeper(self._group), units), CursorsReply)
+            partitions = await letter_cursors(self._shell, self._group, route.topic, range(route.partitions))
         except CorgiError as error:
             if error.code != "unknown-topic":
                 raise
             return 0
-        ranges = [span for one in reply.cursors for span in unresolved(one.start, one.end, one.offset, one.ranges)]
-        return sum(end - first for first, end in ranges)
+        return sum(end - first for cursors in partitions for first, end in cursors.unresolved)
 
     async def _ask(self, request: q.CountQueues | q.PurgeQueues | q.ControlQueues, kind: type[R]) -> R:
         return await ask_for(self._shell, request, kind, group=int(self._route.groups[request.partition]))

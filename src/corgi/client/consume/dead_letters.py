@@ -18,7 +18,7 @@ from corgi.base import dead_letters as letters
 from corgi.base import levels
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
-from corgi.base.letter_topics import route_letter, unresolved
+from corgi.base.letter_topics import route_letter
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.offset_ranges import contains
 from corgi.base.records import RecordFields, iter_batch
@@ -29,10 +29,10 @@ from corgi.client.core.links import Answer
 from corgi.client.core.options import ACKS
 from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import TopicRoute
+from corgi.client.transport.letter_cursors import letter_cursors
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.dedup_messages import TOKEN_BYTES, PublishOnce, PublishOnceReply
-from corgi.wire.group_messages import Cursors, CursorsReply
 from corgi.wire.messages import Fetch, FetchReply, Produce, ProduceReply
 
 PUBLISH_TIMEOUT_MS = 10_000
@@ -108,14 +108,13 @@ class DeadLetterWriter:
 
     async def _is_unresolved(self, result: Result, offset: int) -> bool:
         """Return whether a letter is known to be listed."""
-        request = Cursors(letters.bookkeeper(self._group), ((result.topic, result.partition, 0),))
         try:
-            [cursor] = (await ask_for(self._shell, request, CursorsReply)).cursors
+            [cursors] = await letter_cursors(self._shell, self._group, result.topic, [result.partition])
         except CorgiError as error:
             if error.code != "permission-denied":
                 raise
             return False
-        return contains(unresolved(cursor.start, cursor.end, cursor.offset, cursor.ranges), offset)
+        return contains(cursors.unresolved, offset)
 
     def _origin(self, message: Delivered[Any]) -> letters.Origin:
         """Return where the message was first published. A record of the retry topic names that in its headers."""

@@ -94,8 +94,8 @@ class Progress:
         kept = done[-RANGES_MAX - 1 :]
         return Progress(kept[0][1], kept[1:])
 
-    def checkpoint(self) -> tuple[int, tuple[Range, ...]]:
-        """Return (offset, ranges). Ranges beyond RANGES_MAX are omitted, so their records may be redelivered."""
+    def checkpoint(self, ranges_max: int = RANGES_MAX) -> tuple[int, tuple[Range, ...]]:
+        """Return (offset, ranges). Ranges beyond ``ranges_max`` are omitted, so their records may be redelivered."""
         ranges: list[Range] = []
         offset = self.position
         tail = bool(self.open)  # whether an in-flight record holds the offset back
@@ -106,7 +106,7 @@ class Progress:
             for at, count in opened:
                 if count - before > 1:
                     ranges.append((last + 1, at))
-                    if len(ranges) == RANGES_MAX:
+                    if len(ranges) == ranges_max:
                         return offset, tuple(ranges)
                 last, before = at, count
             if self._count - before > 1:
@@ -118,4 +118,4 @@ class Progress:
                 ranges[-1] = (ranges[-1][0], max(end, ranges[-1][1]))
             else:
                 ranges.append((max(first, self.position), end))
-        return offset, tuple(ranges[:RANGES_MAX])
+        return offset, tuple(ranges[:ranges_max])

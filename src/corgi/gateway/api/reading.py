@@ -26,7 +26,7 @@ from corgi.gateway.readers import Run, TopicReader
 from corgi.gateway.responses import Encoded, EventStream, event
 
 EVENTS_AT_ONCE = 1_000
-ID_PER_EVENT_PARTITIONS_MAX = 64  # with more partitions, cursors are long, so only the last event of a write has one
+ID_OFFSETS_AT_ONCE = 64_000  # each event's ID has an offset for each partition
 
 Start = Annotated[str, QueryParameter(description="`earliest`, `latest`, an RFC 3339 time, or a cursor.")]
 Wait = Annotated[
@@ -102,7 +102,8 @@ async def stream_topic(
 
     async def read(wait_s: float) -> bytes:
         before = list(reader.offsets)
-        runs = await reader.read(EVENTS_AT_ONCE, wait_s)
+        limit = min(EVENTS_AT_ONCE, ID_OFFSETS_AT_ONCE // len(before))
+        runs = await reader.read(limit, wait_s)
         if not runs:
             return b"" if reader.offsets == before else b"id: %b\n\n" % reader.cursor.encode()
         return _events(reader, before + [0] * (len(reader.offsets) - len(before)), runs)
@@ -112,14 +113,12 @@ async def stream_topic(
 
 def _events(reader: TopicReader, offsets: list[int], runs: list[Run]) -> bytes:
     """Encode messages, each with the cursor that follows it. ``offsets`` is the position before them."""
-    each = len(offsets) <= ID_PER_EVENT_PARTITIONS_MAX
-    last = runs[-1].entries[-1]
+    position = list(map(str, offsets))
     events = []
     for partition, entries in runs:
         for entry in entries:
-            offsets[partition] = entry.offset + 1
-            cursor = reader.cursor_at(offsets).encode() if each or entry is last else b""
-            events.append(event(entry.document, cursor))
+            position[partition] = str(entry.offset + 1)
+            events.append(event(entry.document, reader.cursor_at(position).encode()))
     return b"".join(events)
 
 

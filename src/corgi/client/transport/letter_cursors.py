@@ -1,0 +1,51 @@
+"""The cursors that record which dead letters are resolved (``base/letter_topics``)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from corgi.base.dead_letters import bookkeeper
+from corgi.base.ids import TopicId
+from corgi.base.letter_topics import slices_in_use, unresolved
+from corgi.base.offset_ranges import Ranges
+from corgi.client.transport.requests import ask_for
+from corgi.client.transport.shell import Shell
+from corgi.wire.group_messages import CursorInfo, Cursors, CursorsReply
+
+
+class LetterCursors(NamedTuple):
+    """The cursors of one partition that are in use, by slice."""
+
+    slices: tuple[CursorInfo, ...]
+
+    @property
+    def first(self) -> CursorInfo:
+        """The cursor with the committed offset."""
+        return self.slices[0]
+
+    @property
+    def unresolved(self) -> Ranges:
+        return unresolved(self.first.start, self.first.end, self.slices)
+
+
+async def letter_cursors(shell: Shell, group: str, topic: TopicId, partitions: Iterable[int]) -> list[LetterCursors]:
+    """Return the cursors for partitions of a consumer group's dead-letter topic. Raises CorgiError."""
+    units = tuple([(topic, partition, 0) for partition in partitions])
+    reply = await ask_for(shell, Cursors(bookkeeper(group), units), CursorsReply)
+    return [await _with_further_slices(shell, group, cursor) for cursor in reply.cursors]
+
+
+async def read_slices(shell: Shell, group: str, first: CursorInfo, numbers: Iterable[int]) -> list[CursorInfo]:
+    """Return these slices of the partition of ``first``, in use or not. Raises CorgiError."""
+    units = tuple([(first.topic, first.partition, number) for number in numbers])
+    reply = await ask_for(shell, Cursors(bookkeeper(group), units), CursorsReply)
+    return sorted(reply.cursors, key=lambda cursor: cursor.slice)
+
+
+async def _with_further_slices(shell: Shell, group: str, first: CursorInfo) -> LetterCursors:
+    """Read the first slice again with the others, so that all are from one commit."""
+    cursors = [first]
+    while (count := slices_in_use(cursors[0].metadata)) > len(cursors):
+        cursors = await read_slices(shell, group, first, range(count))
+    return LetterCursors(tuple(cursors[:count]))
