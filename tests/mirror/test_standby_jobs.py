@@ -11,7 +11,7 @@ from standby_support import NEVER, job_state_of, machine_of, same, take
 
 import corgi
 from corgi import CorgiError
-from corgi.base import job_state, levels, mirrors
+from corgi.base import job_state, levels, mirrors, topic_settings
 from corgi.broker.messages import job_reads
 from corgi.mirror import jobs
 from corgi.mirror.copier import Copier
@@ -436,6 +436,39 @@ async def test_deleted_source_topic_keeps_the_job_state_of_its_copy(world):
 async def test_unknown_paxos_group_is_refused(world):
     with pytest.raises(CorgiError, match="no Paxos group"):
         await anext(JobFeed(world.source._shell, 999).read([(1000, 0)], (), confirm=False))
+
+
+async def test_postponed_job_stays_postponed(world):
+    await world.source.publish("jobs", b"job")
+    await take(world.source, 1, lambda job: job.retry(0))
+    await take(world.source, 1, lambda job: job.postpone("1h"))
+    async with world.mirror():
+        await same(world)
+    assert (await world.promote()).problems == []
+    [job] = (await world.target.jobs.list("jobs", group="workers", state="retrying")).items
+    assert (job.attempts, job.postponed) == (1, True)
+
+
+@pytest.mark.parametrize("promoted", [False, True])
+async def test_setting_waits_for_the_level_of_the_standby(world, monkeypatch, promoted):
+    await world.source.topics.alter("jobs", ended_topic="ended")
+    await world.source.publish("jobs", b"job")
+    row = topic_settings.TABLE["ended_topic"]
+    monkeypatch.setitem(topic_settings.TABLE, "ended_topic", row._replace(level=levels.NEWEST + 1))
+
+    async def has_setting():
+        return "ended_topic" in (await Target(world.target._shell).topics())["jobs"].config
+
+    async with world.mirror():
+        await world.caught_up("jobs")
+        await world.heard(f"ended_topic=ended: it needs feature level {levels.NEWEST + 1} in this cluster")
+        assert not await has_setting()
+        if not promoted:
+            topic_settings.TABLE["ended_topic"] = row
+            await eventually(has_setting)
+    result = await world.promote()
+    assert result.problems == []
+    assert any("ended_topic" in warning for warning in result.warnings) == promoted
 
 
 async def test_level_is_read_again_if_it_was_too_low(world):

@@ -142,6 +142,14 @@ class Standby(Driver):
         return self.machine.settled.find(SettledKey("g", TOPIC, 0)).floor
 
 
+@pytest.mark.parametrize(("level", "postponement"), [(levels.STANDBY_JOBS, 0), (levels.SETTLEMENT_FIELDS, 7)])
+def test_postponement_is_copied_from_its_level(level, postponement):
+    source = Settled(tries=retry_table.RetryTable().updated([(1, retry_table.Try(9_000, 2, postponement=7))]))
+    standby = Standby(level)
+    assert not standby.write(*set_changes("g", None, source, 0))
+    assert standby.machine.settled.find(SettledKey("g", TOPIC, 0)).tries[1].postponement == postponement
+
+
 def timer(id_, partition=0, due_ms=5):
     return timers.timer_record(id_, due_ms, TOPIC, partition, b"message", 1)
 

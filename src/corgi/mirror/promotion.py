@@ -34,6 +34,7 @@ from corgi.base.ids import Offset
 from corgi.base.levels import HANDOVERS
 from corgi.base.mirrors import CopiedCursor, MirrorEntry
 from corgi.mirror.copier import Copier
+from corgi.mirror.deferred_settings import without_deferred
 from corgi.mirror.final_settings import OVERRIDDEN, final_settings
 from corgi.mirror.freezing import TO_BE_FROZEN, Freezing, await_promises, freeze_after_promotion
 from corgi.mirror.groups import GroupPass, copy_offsets, read_offsets, removed_offsets
@@ -534,7 +535,11 @@ class _Promoter:
         await source.topics()  # a Corgi source reads the settings with these
         found, present = await source.settings(sorted(names), self._target.replicas), await self._target.topics()
         for name in sorted(names):
-            settings = found.get(name, Settings({}, refusal=DELETED))
+            complete = found.get(name, Settings({}, refusal=DELETED))
+            settings = without_deferred(complete, self._target.level)
+            for setting in settings.dropped[len(complete.dropped) :]:
+                if (notice := f"{name} lacks the source's setting {setting}") not in self._result.warnings:
+                    self._result.warnings.append(notice)
             changes, problem, warning = final_settings(name, present[name].config if name in present else {}, settings)
             try:
                 if changes:

@@ -16,6 +16,7 @@ from corgi.base.ids import TopicId
 from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.copier import Copier, Totals
 from corgi.mirror.coverage import Copy, Coverage, ObservedSource, TopicPass
+from corgi.mirror.deferred_settings import without_deferred
 from corgi.mirror.freezing import REFUSALS, complete_handovers
 from corgi.mirror.group_labels import GroupLabels
 from corgi.mirror.groups import copy_offsets
@@ -110,7 +111,7 @@ class Mirror:
             plan_topic(
                 one,
                 present.get(name),
-                self._labelled(self._settings[name, one.id], present.get(name)),
+                self._labelled(without_deferred(self._settings[name, one.id], self._target.level), present.get(name)),
                 {} if self._started and name in present else self._link,
             )
             for name, one in sorted(topics.items())

@@ -45,10 +45,12 @@ class Target:
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
         self.replicas = 1  # as of the last call to ``topics``
+        self.level = 0  # the feature level, likewise
 
     async def topics(self) -> dict[str, TopicInfo]:
         reply = await ask_for(self._shell, Metadata(None, confirm=True), MetadataReply)
         self.replicas = len(reply.groups[0].replicas)
+        self.level = reply.level
         return {info.name: info for info in reply.topics if not info.error}
 
     @property

@@ -98,6 +98,8 @@ def _apply_entry(state: GroupState, entry: JobEntry, value: Buffer, at: int) -> 
 
 
 def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:
+    if isinstance(item, Retries) and state.level < levels.SETTLEMENT_FIELDS:
+        item = msgspec.structs.replace(item, postponements=())  # as the nodes of earlier releases do
     if isinstance(item, Progress | Retries | GroupControls):
         key = SettledKey(item.group, log.topic, log.partition)
         present = state.settled.find(key)
@@ -124,12 +126,14 @@ def copied_set(settled: Settled, item: Progress | Retries | GroupControls, end: 
         return sets.assigned(settled, item.first, item.end, bits)
     if len(item.rows) % job_state.RETRY.size:
         raise CorgiError("invalid-argument")
+    postponements = dict(item.postponements)
     entries = []
     for offset, wait_ms, attempts, holder in job_state.RETRY.iter_unpack(item.rows):
         if offset >= end:
             raise CorgiError("offset-out-of-range")
         not_before_ms = 0 if wait_ms < 0 else max(sets.NO_WAIT, elapsed_ms + wait_ms)
-        entries.append((offset, Try(not_before_ms, attempts, holder if holder < 2 * _NUMBER_MAX else 0)))
+        valid_holder = holder if holder < 2 * _NUMBER_MAX else 0
+        entries.append((offset, Try(not_before_ms, attempts, valid_holder, postponements.get(offset, 0))))
     table = settled.tries.without(item.cleared).updated(entries)
     if len(table) > sets.LOCKS_FACTOR * sets.TRIES_MAX:
         raise CorgiError("overloaded")

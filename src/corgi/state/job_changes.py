@@ -154,7 +154,7 @@ def _all_retries(group: str, settled: Settled, elapsed_ms: int) -> Iterator[Retr
     position = 0
     for entries in _parts(settled.tries.entries()):
         first, position = position, entries[-1][0] + 1
-        yield Retries(group, ((first, position),), _retry_rows(entries, elapsed_ms))
+        yield Retries(group, ((first, position),), _retry_rows(entries, elapsed_ms), _postponements(entries))
     yield Retries(group, ((position, OFFSET_MAX),), b"")
 
 
@@ -164,7 +164,7 @@ def _retry_changes(group: str, old: Settled, new: Settled, elapsed_ms: int) -> I
         yield Retries(group, ranges_of(gone), b"") if gone else None
     for entries in _parts(new.tries.entries(shared_with=old.tries)):
         changed = [(offset, tried) for offset, tried in entries if old.tries.get(offset) != tried]
-        yield Retries(group, (), _retry_rows(changed, elapsed_ms)) if changed else None
+        yield Retries(group, (), _retry_rows(changed, elapsed_ms), _postponements(changed)) if changed else None
 
 
 def _retry_rows(entries: Iterable[tuple[int, Try]], elapsed_ms: int) -> bytes:
@@ -175,6 +175,10 @@ def _retry_rows(entries: Iterable[tuple[int, Try]], elapsed_ms: int) -> bytes:
         holder = 0 if is_member(tried.holder) else tried.holder
         rows.append(job_state.RETRY.pack(offset, wait_ms, tried.attempts, holder))
     return b"".join(rows)
+
+
+def _postponements(entries: Iterable[tuple[int, Try]]) -> tuple[tuple[int, int], ...]:
+    return tuple([(offset, tried.postponement) for offset, tried in entries if tried.postponement])
 
 
 def _parts(values: Iterator[T]) -> Iterator[list[T]]:
