@@ -20,6 +20,7 @@ from corgi.base.ids import AUDIT, NodeId, Offset, TopicId
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.queue_controls import ControlChange
 from corgi.base.records import decode_batch, encode_batch, restamped
+from corgi.base.settlements import Cause
 from corgi.broker.access import letters
 from corgi.kafka.errors import Code
 from corgi.kafka.share import AcknowledgedPartition, AcknowledgedTopic, requested_partitions
@@ -246,6 +247,37 @@ def test_a_new_namespace_and_ended_sessions_close_connections_on_every_node() ->
     world.admin.add("later")
 
 
+def audit_entries(world: OwnershipFixture) -> list[tuple[str, ...]]:
+    """Return the action, subject and detail of each entry."""
+    entries = []
+    for offset in range(world.end(AUDIT)):
+        world.admin.ask(m.Fetch(0, 1, 1, ((AUDIT, 0, Offset(offset), 1),)))
+        found = [one for one in decode_batch(world.admin.payload) if one.offset == offset]
+        entries += [tuple(msgspec.json.decode(one.value).values())[3:] for one in found]
+    return entries
+
+
+def test_purged_and_reopened_messages_are_audited() -> None:
+    world = OwnershipFixture()
+    jobs = world.create("jobs", queues="true")
+    batch = encode_batch([(b"k", b"job", (), 1)] * 4)
+    assert not world.admin.code(m.Produce(2, 10_000, ((jobs, 0, len(batch)),)), batch)
+    for request in (
+        q.SettleMessages(jobs, 0, "g", (0,), cause=Cause.CONSUMER),
+        q.SettleMessages(jobs, 0, "g", (1, 2), cause=Cause.PURGE),
+        q.SettleMessages(jobs, 0, "g", (3,), worker="purge:an older client"),
+        q.SettleMessages(jobs, 0, "g", (), reopened=(0, 2), cause=Cause.CONSUMER),
+    ):
+        assert not world.admin.code(request), request
+    assert world.admin.code(q.SettleMessages(jobs, 0, "g", (), reopened=(9,))) == "offset-out-of-range"
+    assert audit_entries(world)[-4:] == [
+        ("create-topic", "jobs", "partitions=1, queues=true"),
+        ("purge-messages", "g", "topic=jobs, partition=0, offsets=1-2"),
+        ("purge-messages", "g", "topic=jobs, partition=0, offsets=3"),
+        ("reopen-messages", "g", "topic=jobs, partition=0, offsets=0 2"),
+    ]
+
+
 def test_audit_entries_have_one_style_and_no_internals() -> None:
     world = OwnershipFixture()
     jobs, news = world.create("jobs", queues="true"), world.news
@@ -261,11 +293,7 @@ def test_audit_entries_have_one_style_and_no_internals() -> None:
     assert not world.admin.code(ChangeSchedule(news, 0, "tick", len(BATCH), "@yearly"), BATCH)
     assert world.reader.code(m.DeleteTopic("news")) == DENIED
     assert not world.reader.code(m.ListOffsets(((news, 0, -1),)))
-    entries = []
-    for offset in range(world.end(AUDIT)):
-        world.admin.ask(m.Fetch(0, 1, 1, ((AUDIT, 0, Offset(offset), 1),)))
-        found = [one for one in decode_batch(world.admin.payload) if one.offset == offset]
-        entries += [tuple(msgspec.json.decode(one.value).values())[3:] for one in found]
+    entries = audit_entries(world)
     assert all(re.fullmatch("[a-z]+(-[a-z]+)*", action) for action, _, _ in entries)
     assert entries[-7:] == [
         ("create-topic", "jobs", "partitions=1, queues=true"),

@@ -28,6 +28,14 @@ async def test_freed_id_admits_one_replacement(mq, name, virtual_cluster, key, d
     assert [await is_duplicate(dedup_id) for dedup_id in ("a", "a", "b")] == [False, True, True]
 
 
+async def test_topic_with_keys_needs_the_key_or_the_partition(mq, name):
+    await mq.topics.create(name, partitions=4, queues=True)
+    receipt = await mq.publish(name, b"job", key="user", dedup_id="a")
+    with pytest.raises(corgi.CorgiError, match="give the key with which the ID 'a' was published"):
+        await mq.topics.free_dedup_id(name, "a")
+    assert await mq.topics.free_dedup_id(name, "a", partition=receipt.partition)
+
+
 async def test_late_copy_of_the_request_spares_the_replacement(mq, name, monkeypatch):
     await mq.topics.create(name, partitions=1)
     await mq.publish(name, b"first", dedup_id="id")

@@ -6,6 +6,8 @@ from typing import Any, Protocol
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId, TopicId
+from corgi.base.ports import ClientSession
+from corgi.broker.access.entries import Entry
 from corgi.broker.consumers import queries as consumers
 from corgi.broker.consumers.classic.commits import ClassicCommits
 from corgi.broker.consumers.classic.groups import ClassicGroups
@@ -104,6 +106,7 @@ from corgi.broker.trace.service import Traces
 from corgi.broker.transactions import queries as transactions
 from corgi.broker.transactions.requests import TransactionRequests
 from corgi.broker.users.events import OwnEvents
+from corgi.broker.users.guard import Guard
 from corgi.broker.users.service import Users
 from corgi.paxos.messages import PeerMessage
 from corgi.wire.messages import StatusReply
@@ -237,6 +240,7 @@ class Services:
             self.revocations,
             self.queues.heard,
             self.end_notices,
+            self._audit,
         )
         self.polls = Polls(node, self.led_partitions, self.leasing)
         self.time_lookups = TimeLookups(node, self.delivering.values)
@@ -358,6 +362,10 @@ class Services:
             OwnEvents(node, self.router, self.barriers, self.delivering.polls, self.users.authority),
             self.users,
         )
+
+    def _audit(self, client: ClientSession, entry: Entry) -> None:
+        if isinstance(client, Guard):
+            self.users.changes.audit(client.caller, entry)
 
     def _holders(self, topic: TopicId, partition: int, offset: int) -> list[tuple[str, str]]:
         """Return each consumer group and worker that has the message in flight, if this node leads its partition."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from corgi.auth.access import Operation
 from corgi.base.dead_letters import dead_topic
+from corgi.base.offset_ranges import ranges_of
 from corgi.broker.access.appends import may_append_all
 from corgi.broker.access.check import Check, Narrowed
 from corgi.broker.access.entries import Entry, NameOf, detail
@@ -64,3 +65,11 @@ def audit_expedite(request: s.ExpediteJobs, name_of: NameOf) -> Entry:
             detail(topic=topic, partition=request.partition, from_offset=request.first),
         )
     return "run-job-now", request.group, detail(topic=topic, partition=request.partition, offset=request.first)
+
+
+def audit_settlement(request: q.SettleMessages, topic: str) -> Entry:
+    """Return the entry of a request that purges or reopens messages. Other settlements are not audited."""
+    action = "reopen-messages" if request.reopened else "purge-messages"
+    ranges = ranges_of(request.reopened or request.done)
+    offsets = " ".join([str(first) if end == first + 1 else f"{first}-{end - 1}" for first, end in ranges])
+    return action, request.group, detail(topic=topic, partition=request.partition, offsets=offsets)

@@ -316,7 +316,8 @@ class Topics:
         Args:
             name: The topic.
             dedup_id: The ID.
-            key: The key with which it was published, if any. An ID applies to one partition.
+            key: The key with which it was published, if any. An ID applies to one partition, so a topic whose
+                messages need keys needs this or `partition`.
             partition: The partition with which it was published, if any.
 
         Returns:
@@ -327,7 +328,14 @@ class Topics:
         """
         id_ = short_id(dedup_id, "dedup_id", DEDUP_ID_BYTES_MAX)
         route = await route_of(self._shell, topic_name(name))
-        partition = partition_of_id(route, id_, as_bytes(key, "key"), partition)
+        if key is not None or not route.needs_key:
+            partition = partition_of_id(route, id_, as_bytes(key, "key"), partition)
+        elif partition is not None:
+            between(partition, "partition", 0, route.partitions - 1)
+        else:
+            text = f"the key decides the partition in {name!r}, and a deduplication ID applies to one partition"
+            hint = f"give the key with which the ID {dedup_id!r} was published, or its partition"
+            raise CorgiError("invalid-argument", text, hint=hint)
         return await free_id(self._shell, route.topic, partition, int(route.groups[partition]), id_)
 
     async def trim(self, name: str, before: Mapping[int, int] | str, *, timeout: Duration = "10s") -> dict[int, int]:

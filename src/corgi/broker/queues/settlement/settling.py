@@ -30,6 +30,7 @@ from corgi.base.ports import ClientSession
 from corgi.base.retry_tracebacks import RetryTracebacks, group_tracebacks, tracebacks_by_offset
 from corgi.base.settlements import Cause, Mode, Verdict
 from corgi.broker.access.declarations import handles
+from corgi.broker.access.entries import Entry
 from corgi.broker.queues import rules
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
@@ -88,7 +89,10 @@ class Reply(Protocol):
 
 
 class Settling(Service):
-    """``heard`` is called for each request, which is a sign of life of its client."""
+    """``heard`` is called for each request, which is a sign of life of its client.
+
+    ``audit`` records a purge or a reopening. A declared rule would also cost every acknowledgement some time.
+    """
 
     def __init__(
         self,
@@ -100,6 +104,7 @@ class Settling(Service):
         revocations: Revocations,
         heard: Callable[[ClientSession], None],
         notices: EndNotices,
+        audit: Callable[[ClientSession, Entry], None],
     ) -> None:
         self._host = host
         self._router = router
@@ -109,6 +114,7 @@ class Settling(Service):
         self._revocations = revocations
         self._heard = heard
         self._notices = notices
+        self._audit = audit
         self._warn_at = 0.0
 
     def gauges(self) -> dict[str, float]:
@@ -137,6 +143,8 @@ class Settling(Service):
             refused: tuple[int, ...] = (),
             stale: tuple[int, ...] = (),
         ) -> None:
+            if not error and (message.reopened or message.cause == Cause.PURGE):
+                self._audit_settlement(client, message)
             if not client.closed:
                 text = text or (BY_NUMBER[error].meaning if error else "")
                 client.reply(correlation, SettleMessagesReply(error, text, stored, time_ms, refused, stale))
@@ -167,6 +175,10 @@ class Settling(Service):
                 self._confirm_leadership(part, message, confirmed)
 
         self._led.with_partition(message.topic, message.partition, go_if_known, reply)
+
+    def _audit_settlement(self, client: ClientSession, message: SettleMessages) -> None:
+        topic = self._router.topics.by_id.get(message.topic)
+        self._audit(client, rules.audit_settlement(message, str(message.topic) if topic is None else topic.name))
 
     def _confirm_leadership(self, part: Partition, message: SettleMessages, then: Callable[[int], None]) -> None:
         def passed(outcome: Outcome) -> None:
