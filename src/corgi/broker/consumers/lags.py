@@ -49,7 +49,7 @@ def lags(groups: Iterable[PaxosGroup], names: dict[TopicId, str], now_ms: int) -
 
 
 def _positions(
-    groups: Iterable[PaxosGroup], names: Mapping[TopicId, str]
+    groups: Iterable[PaxosGroup], names: dict[TopicId, str]
 ) -> Iterator[tuple[str, PartitionLog, Offset, int]]:
     """Yield the consumer group, the partition, the first unprocessed offset, and the number of unprocessed messages."""
     for group in groups:

@@ -143,8 +143,7 @@ class Settling(Service):
             refused: tuple[int, ...] = (),
             stale: tuple[int, ...] = (),
         ) -> None:
-            if not error and (message.reopened or message.cause == Cause.PURGE):
-                self._audit_settlement(client, message)
+            self._audit_settlement(client, message, error)
             if not client.closed:
                 text = text or (BY_NUMBER[error].meaning if error else "")
                 client.reply(correlation, SettleMessagesReply(error, text, stored, time_ms, refused, stale))
@@ -176,7 +175,9 @@ class Settling(Service):
 
         self._led.with_partition(message.topic, message.partition, go_if_known, reply)
 
-    def _audit_settlement(self, client: ClientSession, message: SettleMessages) -> None:
+    def _audit_settlement(self, client: ClientSession, message: SettleMessages, error: int) -> None:
+        if error or not (message.reopened or message.cause == Cause.PURGE):
+            return
         topic = self._router.topics.by_id.get(message.topic)
         self._audit(client, rules.audit_settlement(message, str(message.topic) if topic is None else topic.name))
 
