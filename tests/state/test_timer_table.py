@@ -9,9 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.ids import Offset, TopicId
-from corgi.state import packed_table, timer_history
+from corgi.state import packed_table, timer_history, timer_order
 from corgi.state.packed_table import BUCKET_RECORDS
 from corgi.state.timer_history import Ended, TimerHistory
+from corgi.state.timer_parts import part_ids
 from corgi.state.timer_table import FrozenTimers, Timer, TimerTable
 
 IDS = st.sampled_from(
@@ -99,3 +100,22 @@ def test_the_history_is_like_a_dict_that_forgets(steps: list[tuple[bytes, bool, 
                 assert history.cancelled(other) == (twin[other].cancelled if other in twin else None)
     history.free(len(steps))
     assert len(list(history.freeze().table.records())) == len(twin), "expired ids are freed"
+
+
+@given(st.lists(st.tuples(TIMERS, st.integers(1, 40)), max_size=8))
+def test_timers_that_are_added_together_are_stored_like_single_ones(wholes: list[tuple[Timer, int]]) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(packed_table, "BUCKET_RECORDS", 4)
+        patch.setattr(timer_order, "CHUNK_ENTRIES", 8)
+        table = TimerTable()
+        twin = TimerTable()
+        for number, (timer, count) in enumerate(wholes):
+            ids = list(part_ids(bytes([number]), count))
+            assert not table.has_any(ids)
+            table.add_parts(ids, timer)
+            assert table.has_any([b"other", ids[-1]])
+            for id_ in ids:
+                twin.add(id_, timer)
+        assert table.freeze() == twin.freeze()
+        for topic in twin.counts:
+            assert list(table.page([topic])) == list(twin.page([topic]))

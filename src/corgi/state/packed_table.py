@@ -94,6 +94,18 @@ class PackedTable:
             buckets = self._by_length[len(id_)] = _Buckets(self._head_bytes, len(id_), [b""])
         buckets.add(head + id_, id_)
 
+    def present(self, ids: Sequence[bytes]) -> list[bytes]:
+        """Return those of the ids that are in the table. All have the same length."""
+        buckets = self._by_length.get(len(ids[0]))
+        return [] if buckets is None else buckets.present(ids)
+
+    def add_consecutive(self, head: bytes, ids: Sequence[bytes]) -> None:
+        """Add records with one head. The new ids ascend, have the same length, and no other id sorts between them."""
+        length = len(ids[0])
+        if length not in self._by_length:
+            self._by_length[length] = _Buckets(self._head_bytes, length, [b""])
+        self._by_length[length].add_consecutive(head, ids)
+
     def pop(self, id_: bytes) -> bytes | None:
         """Remove and return the record of an id, or return None."""
         buckets = self._by_length.get(len(id_))
@@ -154,17 +166,28 @@ class _Buckets:
         if bucket[-size:] < record:
             self.buckets[number] = bucket + record
         else:
-            low, high = 0, len(bucket) // size - 1
-            while low < high:
-                middle = (low + high) >> 1
-                if bucket[middle * size : middle * size + size] < record:
-                    low = middle + 1
-                else:
-                    high = middle
-            self.buckets[number] = b"".join((bucket[: low * size], record, bucket[low * size :]))
+            self.buckets[number] = _inserted(bucket, record, size)
         self.count += 1
         if self.count > BUCKET_RECORDS * len(self.buckets):
             self._grow()
+
+    def present(self, ids: Sequence[bytes]) -> list[bytes]:
+        buckets = self.buckets
+        likely = [id_ for id_, number in zip(ids, self._numbers(ids), strict=True) if id_ in buckets[number]]
+        return [id_ for id_ in likely if self.get(id_) is not None]
+
+    def add_consecutive(self, head: bytes, ids: Sequence[bytes]) -> None:
+        self.count += len(ids)
+        while self.count > BUCKET_RECORDS * len(self.buckets):
+            self._grow()
+        additions: dict[int, bytes] = {}
+        for id_, number in zip(ids, self._numbers(ids), strict=True):
+            additions[number] = additions.get(number, b"") + head + id_
+        buckets = self.buckets
+        size = self._size
+        for number, records in additions.items():
+            bucket = buckets[number]
+            buckets[number] = bucket + records if bucket[-size:] < records else _inserted(bucket, records, size)
 
     def pop(self, id_: bytes) -> bytes | None:
         number = self._number(id_)
@@ -214,6 +237,13 @@ class _Buckets:
         number = hashed & self._mask
         return number if number >= self._next_split else hashed & (2 * self._mask + 1)
 
+    def _numbers(self, ids: Sequence[bytes]) -> list[int]:
+        """Like ``_number``, for many ids."""
+        mask = self._mask
+        wide_mask = 2 * mask + 1
+        next_split = self._next_split
+        return [hashed & (mask if hashed & mask >= next_split else wide_mask) for hashed in map(crc32, ids)]
+
     def _number_of_hash(self, hashed: int) -> int:
         number = hashed & self._mask
         return number if number >= self._next_split else hashed & (2 * self._mask + 1)
@@ -243,6 +273,19 @@ def find_field(bucket: bytes, value: bytes, field_at: int, size: int, start: int
     while at >= 0 and at % size != field_at:  # the same bytes may occur in other fields
         at = bucket.find(value, at + 1)
     return at - field_at if at >= 0 else -1
+
+
+def _inserted(bucket: bytes, records: bytes, size: int) -> bytes:
+    """Return a bucket with consecutive records that sort before its last one."""
+    low = 0
+    high = len(bucket) // size - 1
+    while low < high:
+        middle = (low + high) >> 1
+        if bucket[middle * size : middle * size + size] < records:
+            low = middle + 1
+        else:
+            high = middle
+    return b"".join((bucket[: low * size], records, bucket[low * size :]))
 
 
 def _split(bucket: bytes, size: int) -> list[bytes]:

@@ -10,7 +10,7 @@ Invariant: the live ids depend only on the applied commands. Generation numbers 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from corgi.state.packed_table import BucketRun, FrozenTable, PackedTable
@@ -63,6 +63,10 @@ class TimerHistory:
 
     def __contains__(self, id_: bytes) -> bool:
         return self.cancelled(id_) is not None
+
+    def has_any(self, ids: Sequence[bytes]) -> bool:
+        """Return whether any of these ids, which have the same length, is remembered."""
+        return any(id_ in self for id_ in self._table.present(ids))
 
     def cancelled(self, id_: bytes) -> bool | None:
         """Return whether a timer was cancelled, or None if its id is not remembered."""

@@ -10,6 +10,7 @@ Invariant: an entry is in the last chunk whose lower bound is not above it, and 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 
 from corgi.state.packed_table import find_field
 
@@ -36,6 +37,13 @@ class TimerOrder:
         count = len(self._chunks[number]) // ENTRY_BYTES
         # The parts of one timer cannot be separated, so a chunk may stay large. It must not be sorted for each of them.
         if count > CHUNK_ENTRIES and not (count - 1) % CHUNK_ENTRIES:
+            self._split(number)
+
+    def add_parts(self, time: bytes, hashes: Sequence[bytes]) -> None:
+        """Add the entries of one due time and offset."""
+        number = bisect_right(self._bounds, time + hashes[0]) - 1
+        self._chunks[number] += time + time.join(hashes)
+        if len(self._chunks[number]) > CHUNK_ENTRIES * ENTRY_BYTES:
             self._split(number)
 
     def discard(self, entry: bytes) -> None:

@@ -8,8 +8,6 @@ Invariant: the record of a split timer is kept while any of its parts is pending
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.command import Buffer
 from corgi.base.compression import CODEC_NAMES
@@ -18,9 +16,9 @@ from corgi.base.records import encode_batch, read_batch
 POSITION_BYTES = 4
 
 
-def part_ids(whole_id: bytes, count: int) -> Iterator[bytes]:
-    """Yield the ids of the parts of a timer with ``count`` messages."""
-    return (whole_id + position.to_bytes(POSITION_BYTES, "big") for position in range(count))
+def part_ids(whole_id: bytes, count: int) -> list[bytes]:
+    """Return the ids of the parts of a timer with ``count`` messages."""
+    return [whole_id + position.to_bytes(POSITION_BYTES, "big") for position in range(count)]
 
 
 def whole_id_of(part_id: bytes) -> bytes:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from heapq import heappop, heappush, heapreplace
 from itertools import groupby, repeat
 from struct import Struct
@@ -142,6 +142,21 @@ class TimerTable:
         self._table.add(head, id_)
         self._orders[topic].add(_entry(head, id_))
         self.counts[topic] = self.counts.get(topic, 0) + 1
+
+    def has_any(self, ids: Sequence[bytes]) -> bool:
+        """Return whether any of these ids, which have the same length, is in the table."""
+        return bool(self._table.present(ids))
+
+    def add_parts(self, ids: Sequence[bytes], timer: Timer) -> list[bytes]:
+        """Add all parts of a split timer, which is much faster than adding each. Return their firing keys."""
+        offset, due_ms, topic, partition = timer
+        if offset > _OFFSET_MAX or due_ms > _DUE_MS_MAX or partition > _PARTITION_MAX:
+            self._oversized.update(dict.fromkeys(ids, timer))
+        head = _head(timer)
+        self._table.add_consecutive(head, ids)
+        self._orders[topic].add_parts(head[:TIME_BYTES], [hashed.to_bytes(4, "big") for hashed in map(crc32, ids)])
+        self.counts[topic] = self.counts.get(topic, 0) + len(ids)
+        return [head + id_ for id_ in ids]
 
     def pop(self, id_: bytes) -> Timer | None:
         """Remove and return a timer, or return None."""

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
@@ -47,7 +48,15 @@ _AFTER = "after"  # header with the id of the predecessor; from levels.ORDERED_T
 _PARTS = "parts"  # header of a record that splits a timer: the number of its messages; from levels.SPLIT_TIMERS on
 _FORGOTTEN = Ended(0, cancelled=False)  # the end of a named timer
 
-Changes = dict[bytes, Timer | Ended]
+
+class Parts(NamedTuple):
+    """The timers into which one is split. In ``Changes``, this is stored under the first of the ``ids``."""
+
+    ids: list[bytes]
+    timer: Timer
+
+
+Changes = dict[bytes, Timer | Ended | Parts]
 
 
 def encode_timer(
@@ -153,19 +162,20 @@ class Timers:
             raise CorgiError("corrupt-batch", "batches of __delay must not be compressed")
         self.history.expire(min(elapsed_ms - levels.remembered_ms(level), horizon_ms))
         changes: Changes = {}
+        parts: set[bytes] = set()  # their ids
         started = 0
         for offset, record in enumerate(read_batch(batch), base_offset):
             id_, value = record.key or b"", record.value
             if not 1 <= len(id_) <= ID_BYTES_MAX or (value is not None and len(value) < _HEAD.size):
                 raise CorgiError("invalid-argument", "a record of __delay is not a valid timer")
             pending = id_ in self.by_id
-            if id_ in changes or (not pending if value is None else pending or id_ in self.history):
+            if id_ in changes or id_ in parts or (not pending if value is None else pending or id_ in self.history):
                 raise CorgiError("unsettled", "the timer has ended, or exists already")
             if value is None:
                 reusable = level >= levels.DATA_RECORDS and is_named(id_)
                 changes[id_] = _FORGOTTEN if reusable else Ended(elapsed_ms, is_cancellation(record))
                 if record.headers and level >= levels.SPLIT_TIMERS:
-                    started += self._stage_parts(id_, part_count(record), changes)
+                    started += self._stage_parts(id_, part_count(record), changes, parts)
                 continue
             due_ms, topic, partition = _HEAD.unpack_from(value)
             if record.headers and level >= levels.ORDERED_TIMERS:
@@ -177,7 +187,7 @@ class Timers:
         return changes
 
     def destinations(self, changes: Changes) -> set[tuple[TopicId, int]]:
-        """Return the partitions of the timers that staged changes start or end."""
+        """Return the partitions of the timers that staged changes start or end. Parts have that of their whole."""
         timers = [change if isinstance(change, Timer) else self.by_id.get(id_) for id_, change in changes.items()]
         return {(timer.topic, timer.partition) for timer in timers if timer is not None}
 
@@ -189,6 +199,9 @@ class Timers:
             if isinstance(change, Timer):
                 before[id_] = None
                 self._add(id_, change)
+            elif isinstance(change, Parts):
+                before.update(dict.fromkeys(change.ids))
+                self._add_parts(change)
             else:
                 before[id_] = self.by_id.pop(id_)
                 if change is not _FORGOTTEN:
@@ -214,18 +227,26 @@ class Timers:
     def set_time_back(self, log_time_ms: int) -> None:
         self.history.set_time_back(log_time_ms)
 
-    def _stage_parts(self, id_: bytes, count: int, changes: Changes) -> int:
-        """Add the parts of a pending timer to ``changes``, and return their number."""
+    def _stage_parts(self, id_: bytes, count: int, changes: Changes, parts: set[bytes]) -> int:
+        """Add the parts of a pending timer to ``changes`` and their ids to ``parts``, and return their number."""
         timer = self.by_id.get(id_) if count else None
         if timer is None:
             return 0
         if count > TIMERS_MAX or not is_splittable(id_):
             raise CorgiError("invalid-argument", "the timer cannot be split")
-        for part_id in part_ids(id_, count):
-            if part_id in changes or part_id in self.by_id or part_id in self.history:
-                raise CorgiError("unsettled", "the timer has ended, or exists already")
-            changes[part_id] = timer
+        ids = part_ids(id_, count)
+        if not changes.keys().isdisjoint(ids) or self.by_id.has_any(ids) or self.history.has_any(ids):
+            raise CorgiError("unsettled", "the timer has ended, or exists already")
+        changes[ids[0]] = Parts(ids, timer)
+        parts.update(ids)
         return count
+
+    def _add_parts(self, parts: Parts) -> None:
+        keys = self.by_id.add_parts(parts.ids, parts.timer)
+        if len(self.added) + len(keys) <= ADDED_MAX:
+            self.added += keys
+        else:
+            self.renewed = True
 
     def _add(self, id_: bytes, timer: Timer) -> None:
         self.by_id.add(id_, timer)

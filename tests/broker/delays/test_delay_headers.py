@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 from typing import Any
 
 import pytest
@@ -151,6 +152,17 @@ def test_transactional_messages_are_not_delayed() -> None:
     with pytest.raises(CorgiError, match="in a transaction cannot be delayed"):
         check_writable(place, memoryview(world.batch(None, HOUR_MS)))
     check_writable(place, memoryview(world.batch(None, 0)))  # a zero delay, as on a republished message, is allowed
+
+
+def test_large_batch_is_split_without_calls_for_each_message() -> None:
+    world = DelayedTopic()
+    batch = world.batch(*[HOUR_MS] * 4_000)
+    profile = cProfile.Profile(builtins=False)
+    assert profile.runcall(world.send, batch) == (0, -1)
+    assert world.stored == (0, 4_000)
+    sliced = ("in_order", "_next_record")  # they fill the release schedule, in steps
+    counts = [entry.callcount for entry in profile.getstats() if entry.code.co_name not in sliced]
+    assert max(counts) < 2_000
 
 
 def test_due_times_per_batch_are_limited() -> None:

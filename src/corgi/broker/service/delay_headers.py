@@ -30,7 +30,7 @@ from corgi.state.timers import encode_split, timer_record
 
 DELIVER_AT = "corgi-deliver-at"
 DELAY_MS = "corgi-delay-ms"
-TIMES_MAX = 2_000  # distinct times per batch; splitting this many takes 20 ms
+TIMES_MAX = 2_000  # distinct times per batch, which bounds the time that one command takes
 TIMERS_TOGETHER = 50  # per batch of `__delay`, which is read again whenever one of its timers fires
 MESSAGES_TOGETHER = 200  # per record of `__delay`, which is decoded whenever one of its messages is read
 _MARK = b"corgi-del"  # the common prefix of both names
@@ -121,14 +121,18 @@ def divide(
     group, topic, partition = place
     now_ms = date_ms or 0
     by_time: _ByTime = {}
+    previous_headers: Sequence[Header] | None = None
     for record in records or read_batch(batch, checked=True):
-        due, headers = due_ms(record.headers, date_ms), record.headers
-        # A record that arrives just after its due time must not overtake earlier ones that wait for the same time.
-        if due <= now_ms and (due < now_ms - OVERDUE_MS or not delayed.get((topic, partition, due))):
-            due = 0
-        else:
-            headers = [one for one in headers if one[0] not in (DELIVER_AT, DELAY_MS)]
-        by_time.setdefault(due, []).append((record.key, record.value, headers, record.timestamp))
+        if record.headers != previous_headers:  # neighbours often have the same
+            previous_headers = headers = record.headers
+            due = due_ms(headers, date_ms)
+            # A record that arrives just after its due time must not overtake earlier ones that wait for the same time.
+            if due <= now_ms and (due < now_ms - OVERDUE_MS or not delayed.get((topic, partition, due))):
+                due = 0
+            else:
+                headers = [header for header in headers if header[0] not in (DELIVER_AT, DELAY_MS)]
+            messages = by_time.setdefault(due, [])
+        messages.append((record.key, record.value, headers, record.timestamp))
     present = by_time.pop(0, None)
     if not by_time:
         return None
