@@ -171,7 +171,8 @@ class Topics:
         Args:
             name: The topic.
             dedup_id: The ID.
-            key: The key with which it was published, if any. An ID applies to one partition.
+            key: The key with which it was published, if any. An ID applies to one partition, so a topic whose
+                messages need keys needs this or `partition`.
             partition: The partition with which it was published, if any.
 
         Returns:
