@@ -13,6 +13,8 @@ claim that stands for the whole batch.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter
 
 from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, BatchHeader
@@ -121,18 +123,16 @@ def divide(
     group, topic, partition = place
     now_ms = date_ms or 0
     by_time: _ByTime = {}
-    previous_headers: Sequence[Header] | None = None
-    for record in records or read_batch(batch, checked=True):
-        if record.headers != previous_headers:  # neighbours often have the same
-            previous_headers = headers = record.headers
-            due = due_ms(headers, date_ms)
-            # A record that arrives just after its due time must not overtake earlier ones that wait for the same time.
-            if due <= now_ms and (due < now_ms - OVERDUE_MS or not delayed.get((topic, partition, due))):
-                due = 0
-            else:
-                headers = [header for header in headers if header[0] not in (DELIVER_AT, DELAY_MS)]
-            messages = by_time.setdefault(due, [])
-        messages.append((record.key, record.value, headers, record.timestamp))
+    for headers, neighbours in groupby(records or read_batch(batch, checked=True), attrgetter("headers")):
+        due = due_ms(headers, date_ms)
+        kept = headers
+        # A record that arrives just after its due time must not overtake earlier ones that wait for the same time.
+        if due <= now_ms and (due < now_ms - OVERDUE_MS or not delayed.get((topic, partition, due))):
+            due = 0
+        else:
+            kept = [header for header in headers if header[0] not in (DELIVER_AT, DELAY_MS)]
+        messages = by_time.setdefault(due, [])
+        messages += [(record.key, record.value, kept, record.timestamp) for record in neighbours]
     present = by_time.pop(0, None)
     if not by_time:
         return None
