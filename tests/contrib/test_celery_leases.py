@@ -99,10 +99,12 @@ def test_each_task_starts_once_after_a_restart_of_the_cluster(shop: Shop, pool: 
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
-def test_a_paused_worker_drops_the_tasks_that_another_has_taken(shop: Shop, pool: str) -> None:
+def test_a_paused_worker_drops_the_tasks_that_another_has_taken(shop: Shop, pool: str, monkeypatch: Any) -> None:
     shop.app.conf.broker_transport_options["session_timeout"] = EXPIRING_SESSION_S
     count = 400 if pool == "prefork" else 3  # more than Celery could skip recursively
-    shop.send("note", "taken", eta=datetime.now(UTC).replace(tzinfo=None) + timedelta(hours=1))  # held by the worker
+    monkeypatch.setenv("TEST_CELERY_HELD_S", "7200")
+    monkeypatch.setattr("corgi.contrib.celery.records.due_time", lambda _: None)
+    shop.send("note", "taken", eta=datetime.now(UTC) + timedelta(hours=1))  # without a timer, and held by the worker
     shop.send("note", "running")
     for task in ("note_limited", "note_limited", "note"):
         shop.send(task, "taken")
