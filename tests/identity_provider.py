@@ -130,6 +130,8 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         status, headers, content = self.server.provider.respond(self.path, self.headers.get("Authorization", ""), body)
+        if self.path == "/keys" and "application/jwk-set+json" not in self.headers.get("Accept", ""):
+            status = 406  # as the Kubernetes API server does
         self.send_response(status)
         for name, value in {**headers, "Content-Length": str(len(content))}.items():
             self.send_header(name, value)

@@ -15,6 +15,7 @@ from corgi.base.limits import KIB, MIB
 TIMEOUT_S = 3.0
 RESPONSE_BYTES_MAX = 1 * MIB
 REFUSALS = (400, 401, 403)  # the statuses with which a provider refuses a grant
+_ACCEPTED = "application/json, application/jwk-set+json"  # Kubernetes serves its keys only as the second
 _PIECE_BYTES = 64 * KIB
 _SHOWN_MAX = 200  # characters of a provider's error
 
@@ -43,7 +44,7 @@ def request_json(
 
     from corgi.client.transport.http_deadline import DeadlineHandler
 
-    headers = {"Accept": "application/json", "User-Agent": "corgi"}
+    headers = {"Accept": _ACCEPTED, "User-Agent": "corgi"}
     if authorization:
         headers["Authorization"] = authorization
     body = None if form is None else urlencode(form).encode()
