@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import io
 import socket
-import ssl
 import time
 from functools import partial
 from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
 from typing import Any
 from urllib.request import AbstractHTTPHandler, Request
+
+from corgi.tls.contexts import dialling_context
 
 
 class DeadlineHandler(AbstractHTTPHandler):
@@ -32,7 +33,8 @@ class DeadlineHandler(AbstractHTTPHandler):
         return self.do_open(partial(self._connection, HTTPConnection), request)
 
     def https_open(self, request: Request) -> HTTPResponse:
-        context = ssl.create_default_context(cafile=self._ca_file or None)
+        # From Python 3.13, the default context requires extensions that the CAs of many Kubernetes clusters lack.
+        context = dialling_context(self._ca_file, "", "")
         return self.do_open(partial(self._connection, HTTPSConnection), request, context=context)
 
     def _connection(self, kind: type[HTTPConnection], host: str, **options: Any) -> HTTPConnection:
