@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import select
 import socket
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -85,6 +86,18 @@ async def test_connections_share_one_request():
     tokens = TokenCache(source)
     assert await asyncio.gather(*[tokens.current() for _ in range(3)]) == ["first"] * 3
     assert len(asked) == 1
+
+
+async def test_source_is_asked_while_handlers_occupy_the_default_executor(monkeypatch):
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    may_end = threading.Event()
+    handler = loop.run_in_executor(None, may_end.wait, PATIENCE_S)
+    try:
+        assert await TokenCache(lambda: "token").current() == "token"
+    finally:
+        may_end.set()
+        await handler
 
 
 async def test_last_token_is_used_while_the_source_fails_until_it_expires(monkeypatch):

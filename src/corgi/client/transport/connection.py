@@ -225,6 +225,8 @@ class Connection(asyncio.BufferedProtocol):
             self._error = CorgiError("unreachable", f"the connection broke: {exc}")
         if self._token_login is not None and self._shell.tokens is not None:
             self._token_login.stop()
+            if self._error.code == "authentication-failed":
+                self._shell.tokens.refused()
             self._error = self._shell.tokens.for_redial(self._error)
         self._shell.lost(self)
         if not self._up:

@@ -6,10 +6,13 @@ The nodes report how long a token lasts, so the client never decodes it and need
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import inspect
 import logging
 import random
+from concurrent.futures import ThreadPoolExecutor
 from math import inf
+from weakref import WeakKeyDictionary
 
 from corgi.base.errors import CorgiError
 from corgi.client.transport.token_sources import TokenSource
@@ -22,6 +25,9 @@ LOGIN_PATIENCE_S = 1.0  # a login with a usable token waits this long for a newe
 
 logger = logging.getLogger("corgi.client")
 
+# Handlers may occupy all threads of a loop's default executor for longer than a token lasts.
+_executors: WeakKeyDictionary[asyncio.AbstractEventLoop, ThreadPoolExecutor] = WeakKeyDictionary()
+
 
 class TokenCache:
     """Asks a source for a token when one is due. While the source fails, the last token is used until it expires."""
@@ -33,6 +39,7 @@ class TokenCache:
         self._is_accepted = False  # whether a node has accepted the token
         self._expires_at = inf
         self._due_at = -inf
+        self._retry_at = -inf  # the source is not asked earlier, even after a refusal
         self._retry_s = RETRY_S
         self._failure: CorgiError | None = None
         self._has_logged_in = False  # with a provider's token
@@ -70,6 +77,10 @@ class TokenCache:
             self._expires_at = now + lifetime_ms / 1000
             self._due_at = now + RENEWAL_SHARE * lifetime_ms / 1000
 
+    def refused(self) -> None:
+        """Record a refusal. An accepted token ends early if its key is withdrawn, or this machine was suspended."""
+        self._due_at = min(self._due_at, self._retry_at)
+
     def for_redial(self, error: CorgiError) -> CorgiError:
         """Return the error of a failed login. Once a provider's token was accepted, the client tries newer ones."""
         if not self._has_logged_in or error.code not in ("authentication-failed", "invalid-configuration"):
@@ -101,7 +112,8 @@ class TokenCache:
                 self._expires_at = inf
             is_refused = not self._is_accepted
         finally:
-            self._due_at = self._loop.time() + max(RETRY_S, self._retry_s * random.uniform(0.5, 1))
+            self._retry_at = self._loop.time() + max(RETRY_S, self._retry_s * random.uniform(0.5, 1))
+            self._due_at = self._retry_at
             if is_refused:
                 self._retry_s = min(2 * self._retry_s, REFUSED_RETRY_S_MAX)
             self._refreshing = None
@@ -109,7 +121,7 @@ class TokenCache:
     async def _ask_source(self) -> str:
         try:
             async with asyncio.timeout(SOURCE_TIMEOUT_S):
-                token: object = await asyncio.to_thread(self._source)
+                token: object = await _call_in_thread(self._source)
                 if inspect.isawaitable(token):
                     token = await token
         except CorgiError:
@@ -119,3 +131,10 @@ class TokenCache:
         if not isinstance(token, str) or not token:
             raise CorgiError("invalid-argument", "the token callback must return a non-empty string")
         return token
+
+
+async def _call_in_thread(source: TokenSource) -> object:
+    loop = asyncio.get_running_loop()
+    if loop not in _executors:
+        _executors[loop] = ThreadPoolExecutor(thread_name_prefix="corgi-token")
+    return await loop.run_in_executor(_executors[loop], contextvars.copy_context().run, source)
