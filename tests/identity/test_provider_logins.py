@@ -191,6 +191,26 @@ async def test_lockout_ends_a_session_and_refuses_the_next(cluster, provider, ad
     assert await outcome_of(admin.users.lock_out("admin")) == "invalid-argument"
 
 
+async def test_lockout_with_a_misspelled_provider_is_refused(admin):
+    with pytest.raises(CorgiError, match=r"'oidc:crop:user:ada' belongs to no identity provider") as refused:
+        await admin.users.lock_out("oidc:crop:user:ada")
+    assert "oidc:corp:user:" in refused.value.message
+
+
+async def test_client_replaces_an_accepted_token_that_is_later_refused(cluster, provider, admin, name, monkeypatch):
+    """A token also ends before the client expects it when its key is withdrawn, or the client's machine has slept."""
+    monkeypatch.setattr(token_cache, "RETRY_S", 0.05)
+    subjects = [f"{name}-first"]
+    async with corgi.connect(cluster.native, token=lambda: provider.token(subjects[-1], name)) as mq:
+        subjects.append(f"{name}-second")
+        await admin.users.lock_out(f"oidc:corp:user:{name}-first")
+
+        async def has_logged_in_again():
+            return (await mq.whoami()).user.endswith("-second")
+
+        await eventually(has_logged_in_again)
+
+
 async def test_lockout_outlasts_the_removal_of_the_subjects_user(cluster, provider, admin, name):
     subject = f"oidc:corp:user:{name}"
     await admin.users.add(subject)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from corgi.auth.access import ANONYMOUS, ANYBODY, CLUSTER_NAME, Kind, Operation
 from corgi.auth.credentials import HASHES, parse_credential
 from corgi.auth.policy import record_of, rule_of
-from corgi.auth.providers import lockout_of
+from corgi.auth.providers import is_subject, lockout_of
 from corgi.auth.roles import NAME_CHARACTERS_MAX
 from corgi.auth.security import check_user_name
 from corgi.auth.tokens import SECRET_BYTES
@@ -71,6 +71,7 @@ class Changes:
         edits = [self._completed(caller, edit) for edit in edits]
         for edit in edits:
             self.validate(edit)
+            self._check_lockouts(edit)
         # An inbox creates tokens all day. They grant nothing new, and would push real changes out of the audit log.
         audited = [edit for edit in edits if not (edit.token and edit.token.topic and self._is_own_token(caller, edit))]
         users = self._authority.directory.users
@@ -84,6 +85,17 @@ class Changes:
             change = replace(change, session=Owner(caller.principal.user, caller.connected_at))
         written = self._submit(caller, change, list(map(entry_of, audited)), timeout_s)
         return self._host.driver.start(self._complete(caller, edits, written, has_owners=level >= levels.OWNERS))
+
+    def _check_lockouts(self, edit: Edit) -> None:
+        """Refuse a lockout that misspells the provider. It would be reported as done, and lock nobody out."""
+        files = self._authority.policy.files
+        if edit.action != "grant" or not files.providers:
+            return
+        for rule in edit.rules:
+            is_lockout = is_subject(rule.user) and rule == record_of(lockout_of(rule.user))
+            if is_lockout and files.provider_of(rule.user) is None:
+                names = " or ".join([provider.user_name("SUBJECT") for provider in files.providers])
+                raise CorgiError("invalid-argument", f"{rule.user!r} belongs to no identity provider; write {names}")
 
     def _kept_lockouts(self, edits: Sequence[Edit]) -> list[Edit]:
         """Return edits that lock removed subjects out again. Otherwise they would regain the rights of their groups."""
