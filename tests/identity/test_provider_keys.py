@@ -14,7 +14,7 @@ from corgi.base.limits import MIB
 from corgi.runtime.identity import key_cache, verifier
 from corgi.runtime.identity.key_sets import DISCOVERY_PATH, fetch_keys
 from corgi.server.config import check, load
-from identity_provider import AUDIENCE, IdentityProvider, rsa_key
+from identity_provider import AUDIENCE, IdentityProvider, rsa_key, signed
 from waiting import eventually
 
 
@@ -57,6 +57,15 @@ async def test_rotated_key_is_accepted_and_the_withdrawn_one_is_not(provider, tm
         provider.key = rsa_key(1)
         assert await judge(provider.token("ada")) == "ada"
         assert await judge(old_token) == "authentication-failed"
+
+
+async def test_key_rotates_although_tokens_name_none(provider, tmp_path):
+    claims = {"iss": provider.issuer, "aud": AUDIENCE, "sub": "ada", "exp": 2**35}
+    async with node_of(provider, tmp_path) as judge:
+        assert await judge(signed(claims, rsa_key(0), kid=None)) == "ada"
+        provider.key = rsa_key(1)
+        assert await judge(signed(claims, rsa_key(1), kid=None)) == "ada"
+        assert await judge(signed(claims, rsa_key(0), kid=None)) == "authentication-failed"
 
 
 async def test_withdrawn_key_is_dropped_without_a_login(provider, tmp_path, monkeypatch):

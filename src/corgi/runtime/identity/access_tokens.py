@@ -68,7 +68,7 @@ def verify(token: UnverifiedToken, keys: Sequence[Key]) -> OutsideIdentity:
     """Check the signature and the claims. Raises CorgiError "authentication-failed"."""
     provider = token.provider
     claims = token.claims
-    if not any(is_signed_by(token, key) for key in keys):
+    if not is_signed_by(token, keys):
         raise _refusal("the token's signature is not valid")
     _check_kind(token.signature.headers(), claims)
     audiences = _texts_in(claims, provider.audience_claim)
@@ -104,7 +104,12 @@ def _provider_of(issuer: object, providers: Sequence[Provider]) -> Provider:
     raise _refusal(message)
 
 
-def is_signed_by(token: UnverifiedToken, key: Key) -> bool:
+def is_signed_by(token: UnverifiedToken, keys: Sequence[Key]) -> bool:
+    """Return whether one of the keys verifies the token's signature."""
+    return any(_verifies(key, token) for key in keys)
+
+
+def _verifies(key: Key, token: UnverifiedToken) -> bool:
     registry = _Registry(algorithms=token.provider.algorithms, strict_check_header=False)
     try:
         return jws.validate_compact(token.signature, key, registry=registry)

@@ -52,12 +52,19 @@ class Verifier:
     async def _verify(self, token: bytes) -> OutsideIdentity:
         unverified = await self._loop.run_in_executor(self._thread, access_tokens.parse, token, self._providers)
         cache = self._caches[unverified.provider.name]
-        if not cache.matching(unverified.key_id):
+        if not await self._has_key(cache, unverified):
             await self._wait_for_keys(cache)
         keys = cache.matching(unverified.key_id)
         if not keys:
             raise access_tokens.unknown_key(unverified)
         return await self._loop.run_in_executor(self._thread, access_tokens.verify, unverified, keys)
+
+    async def _has_key(self, cache: KeyCache, token: access_tokens.UnverifiedToken) -> bool:
+        """Return whether the token's key is cached. If the token names none, only its signature shows that."""
+        keys = cache.matching(token.key_id)
+        if token.key_id is not None:
+            return bool(keys)
+        return await self._loop.run_in_executor(self._thread, access_tokens.is_signed_by, token, keys)
 
     async def _wait_for_keys(self, cache: KeyCache) -> None:
         if self._waiting_for_keys >= WAITING_FOR_KEYS_MAX:

@@ -32,7 +32,7 @@ def check_id_token(token: str, nonce: str, options: SignInOptions, keys_url: str
     except CorgiError as error:
         raise _refusal(error.message) from None
     keys = [key for key in fetch_keys(provider) if parsed.key_id in (None, key.kid)]
-    if not any(access_tokens.is_signed_by(parsed, key) for key in keys):
+    if not access_tokens.is_signed_by(parsed, keys):
         raise _refusal("its signature is not valid")
     registry = JWTClaimsRegistry(
         leeway=LEEWAY_S,
