@@ -19,6 +19,7 @@ from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.transport import oauth
 from corgi.client.transport.provider_http import check_url, request_json
 from corgi.wire.queue_bounds import HOT_MAX
 
@@ -46,6 +47,7 @@ __all__ = [
     "job_by_id",
     "jobs_of_task",
     "keep_running",
+    "oauth",
     "open_lender",
     "receive_leases",
     "request_json",

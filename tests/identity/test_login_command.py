@@ -110,7 +110,7 @@ def test_polls_follow_the_interval_and_slow_down(provider, pauses):
         ({"polls": ["invalid_scope"]}, "refused the login.*invalid_scope"),
         ({"codes": {"device_code": 7}}, "no code"),
         ({"codes": {"verification_uri": "javascript:alert(1)"}}, "verification_uri must be an https"),
-        ({"metadata": {"issuer": "https://other.invalid"}}, "belongs to the issuer"),
+        ({"metadata": {"issuer": "https://other.invalid"}}, "names another issuer"),
         ({"metadata": {"device_authorization_endpoint": None}}, "no device_authorization_endpoint"),
         ({"metadata": {"token_endpoint": "http://other.invalid"}}, "token_endpoint must be an https"),
         ({"is_down": True}, "status 503"),
@@ -183,6 +183,16 @@ def test_outage_of_the_provider_keeps_the_login(provider):
         login()
     provider.is_down = False
     assert login()
+
+
+def test_error_does_not_quote_the_refresh_token(provider):
+    login = saved(provider, age_s=provider.lifetime_s)
+    [token] = provider.refresh_tokens
+    refusal = {"error": "invalid_request", "error_description": f"Invalid refresh token: {token}"}
+    provider.responses["/token"] = (400, {}, json.dumps(refusal).encode())
+    with pytest.raises(CorgiError, match="Invalid refresh token") as refused:
+        login()
+    assert token not in str(refused.value)
 
 
 def test_ended_login_asks_the_provider_once(provider):

@@ -11,8 +11,9 @@ import pytest
 from corgi.auth.providers import Provider
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
+from corgi.client.transport.oauth import DISCOVERY_PATH
 from corgi.runtime.identity import key_cache, verifier
-from corgi.runtime.identity.key_sets import DISCOVERY_PATH, fetch_keys
+from corgi.runtime.identity.key_sets import fetch_keys
 from corgi.server.config import check, load
 from identity_provider import AUDIENCE, IdentityProvider, rsa_key, signed
 from waiting import eventually

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -11,7 +9,8 @@ from time import monotonic, sleep, time
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.client.transport.provider_http import REFUSALS, check_url, reason_in, request_json
+from corgi.client.transport.oauth import REFUSALS, code_challenge, discover, endpoint_in, is_outage, reason_in
+from corgi.client.transport.provider_http import check_url, request_json
 from corgi.client.transport.saved_login import Session, seconds_of
 
 DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
@@ -20,8 +19,6 @@ INTERVAL_S_MIN = 1.0
 SLOW_DOWN_S = 5.0
 OUTAGE_INTERVAL_S_MAX = 30.0
 CODE_LIFETIME_S = 600.0  # unless the provider states one
-_TOO_MANY_REQUESTS = 429
-_SERVER_ERRORS = 500
 _VERIFIER_BYTES = 48
 _CLIENT_HINT = "the client must be public, and have the device authorization grant enabled; also check the scope"
 
@@ -46,10 +43,11 @@ def log_in(provider: Provider, show: Callable[[str, str], None]) -> Session:
     Raises:
         CorgiError: `authentication-failed`, `unreachable`, `invalid-argument` or `invalid-configuration`.
     """
-    metadata = _discover(provider.issuer)
-    device_url = _endpoint(metadata, "device_authorization_endpoint")
-    token_url = _endpoint(metadata, "token_endpoint")
-    revocation_url = _endpoint(metadata, "revocation_endpoint") if metadata.get("revocation_endpoint") else ""
+    check_url(provider.issuer, "the issuer")
+    discovery = discover(provider.issuer)
+    device_url = endpoint_in(discovery, "device_authorization_endpoint")
+    token_url = endpoint_in(discovery, "token_endpoint")
+    revocation_url = endpoint_in(discovery, "revocation_endpoint", is_required=False)
     verifier = secrets.token_urlsafe(_VERIFIER_BYTES)
     grant = _request_codes(device_url, provider, verifier)
     page = _text(grant, "verification_uri_complete", "verification_uri", "verification_url")
@@ -66,41 +64,16 @@ def revoke(session: Session) -> None:
     form = {"token": token, "token_type_hint": kind, "client_id": session.client_id}
     status, response = request_json(session.revocation_url, form=form)
     if status not in (200, 204):
-        raise CorgiError("unreachable", f"{session.revocation_url} answered {reason_in(response, status)}")
-
-
-def _discover(issuer: str) -> dict[str, Any]:
-    check_url(issuer, "the issuer")
-    url = f"{issuer.rstrip('/')}/.well-known/openid-configuration"
-    status, metadata = request_json(url)
-    if _is_outage(status):
-        raise CorgiError("unreachable", f"{url} answered with status {status}", hint="try again later")
-    hint = "--issuer must be the issuer in the nodes' configuration"
-    stated = _text(metadata, "issuer")
-    if status != 200 or not stated:
-        raise CorgiError("invalid-configuration", f"{url} has no OpenID configuration (status {status})", hint=hint)
-    if stated.rstrip("/") != issuer.rstrip("/"):
-        raise CorgiError("invalid-configuration", f"{url} belongs to the issuer {stated!a}", hint=hint)
-    return metadata
-
-
-def _endpoint(metadata: Mapping[str, Any], name: str) -> str:
-    url = _text(metadata, name)
-    if not url:
-        hint = "corgi login needs the device authorization grant; otherwise pass a token in CORGI_TOKEN"
-        raise CorgiError("invalid-configuration", f"the identity provider has no {name}", hint=hint)
-    check_url(url, f"the provider's {name}")
-    return url
+        raise CorgiError("unreachable", f"{session.revocation_url} answered {reason_in(response, status, token)}")
 
 
 def _request_codes(url: str, provider: Provider, verifier: str) -> dict[str, Any]:
     """Request the device code and the user code. A provider that does not use PKCE here ignores its fields."""
-    challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest()).decode().rstrip("=")
     fields = {
         "client_id": provider.client_id,
         "scope": provider.scope,
         "audience": provider.audience,
-        "code_challenge": challenge,
+        "code_challenge": code_challenge(verifier),
         "code_challenge_method": "S256",
     }
     status, grant = request_json(url, form={name: value for name, value in fields.items() if value})
@@ -147,7 +120,7 @@ def _poll(session: Session, grant: Mapping[str, Any], verifier: str) -> Session:
 
 def _request_tokens(url: str, form: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
     status, response = request_json(url, form=form)
-    if _is_outage(status) and response.get("error") != "slow_down":
+    if is_outage(status) and response.get("error") != "slow_down":
         raise CorgiError("unreachable", f"{url} answered with status {status}", hint="try again later")
     return status, response
 
@@ -157,10 +130,6 @@ def _refusal(response: Mapping[str, Any], status: int) -> CorgiError:
     if response.get("error") in ("access_denied", "authorization_declined"):  # the second is Entra ID's
         return CorgiError("authentication-failed", f"the login was denied: {why}", hint="run corgi login again")
     return CorgiError("authentication-failed", f"the identity provider refused the login: {why}", hint=_CLIENT_HINT)
-
-
-def _is_outage(status: int) -> bool:
-    return status == _TOO_MANY_REQUESTS or status >= _SERVER_ERRORS
 
 
 def _text(document: Mapping[str, Any], *names: str) -> str:

@@ -14,10 +14,8 @@ from corgi.base.limits import KIB, MIB
 
 TIMEOUT_S = 3.0
 RESPONSE_BYTES_MAX = 1 * MIB
-REFUSALS = (400, 401, 403)  # the statuses with which a provider refuses a grant
 _ACCEPTED = "application/json, application/jwk-set+json"  # Kubernetes serves its keys only as the second
 _PIECE_BYTES = 64 * KIB
-_SHOWN_MAX = 200  # characters of a provider's error
 
 
 def check_url(url: str, what: str) -> None:
@@ -63,11 +61,6 @@ def request_json(
     except ValueError:  # its text may quote a header
         raise CorgiError("unreachable", f"the request for {url} has an invalid character") from None
     return response.status, _object_in(content)
-
-
-def reason_in(response: Mapping[str, Any], status: int) -> str:
-    """Return the error in a provider's response: quoted, short, and without control characters."""
-    return ascii(response.get("error_description") or response.get("error") or status)[:_SHOWN_MAX]
 
 
 def _object_in(content: bytes) -> dict[str, Any]:

@@ -21,7 +21,8 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.client.transport.login_files import LoginFiles
-from corgi.client.transport.provider_http import REFUSALS, reason_in, request_json
+from corgi.client.transport.oauth import REFUSALS, reason_in
+from corgi.client.transport.provider_http import request_json
 
 RENEWAL_SHARE = 0.5  # of a token's lifetime
 ASSUMED_LIFETIME_S = 3600.0  # if the provider states none; the nodes know the real one
@@ -157,7 +158,8 @@ def _refresh(session: Session) -> Session:
         raise CorgiError("unreachable", f"{session.token_url} answered with status {status} and no token")
     if response.get("error") == "invalid_grant":
         return replace(session, access_token="", refresh_token="")
-    raise _login_needed(f"the identity provider does not renew the login: {reason_in(response, status)}")
+    reason = reason_in(response, status, session.refresh_token)
+    raise _login_needed(f"the identity provider does not renew the login: {reason}")
 
 
 def _login_needed(why: str) -> CorgiError:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import base64
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from urllib.parse import quote_plus
 
 from corgi.base.errors import CorgiError
-from corgi.client.transport.provider_http import REFUSALS, check_url, reason_in, request_json
+from corgi.client.transport.oauth import REFUSALS, basic_authorization, reason_in
+from corgi.client.transport.provider_http import check_url, request_json
 
 TokenSource = Callable[[], str | Awaitable[str]]
 
@@ -60,13 +59,13 @@ class ClientCredentials:
     def __call__(self) -> str:
         fields = {"grant_type": "client_credentials", "scope": self.scope, "audience": self.audience}
         form = {name: value for name, value in fields.items() if value}
-        login = f"{quote_plus(self.client_id)}:{quote_plus(self.client_secret)}"  # RFC 6749, section 2.3.1
-        authorization = f"Basic {base64.b64encode(login.encode()).decode()}"
+        authorization = basic_authorization(self.client_id, self.client_secret)
         status, document = request_json(self.token_url, form=form, authorization=authorization)
         token = document.get("access_token")
         if isinstance(token, str) and token:
             return token
         if status in REFUSALS:
-            message = f"the identity provider refused the client {self.client_id!r}: {reason_in(document, status)}"
+            reason = reason_in(document, status, self.client_secret)
+            message = f"the identity provider refused the client {self.client_id!r}: {reason}"
             raise CorgiError("authentication-failed", message, hint="check the client ID, its secret and the scope")
         raise CorgiError("unreachable", f"{self.token_url} answered with status {status} and no token")

@@ -13,11 +13,11 @@ from joserfc.errors import JoseError
 
 from corgi.auth.providers import Provider
 from corgi.base.errors import CorgiError
-from corgi.client.transport.provider_http import check_url, request_json
+from corgi.client.transport.oauth import discover, endpoint_in
+from corgi.client.transport.provider_http import request_json
 from corgi.client.transport.token_sources import TokenFile
 from corgi.runtime.durable import make_folder, replace_file
 
-DISCOVERY_PATH = "/.well-known/openid-configuration"
 KEYS_MAX = 100
 RSA_BITS_MIN = 2048
 _OK = 200
@@ -28,7 +28,7 @@ def fetch_keys(provider: Provider) -> list[jwk.Key]:
     if provider.keys_file:
         document = _read(Path(provider.keys_file))
     else:
-        document = _get(provider, provider.keys_url or _discover(provider))
+        document = _download(provider)
     if not isinstance(document.get("keys"), list):
         raise CorgiError("invalid-configuration", "the provider's keys are not a JWK Set")
     return _keys_in(document)
@@ -61,20 +61,12 @@ def _source_of(provider: Provider) -> list[str]:
     return [provider.issuer, provider.keys_url, provider.keys_file]
 
 
-def _discover(provider: Provider) -> str:
-    document = _get(provider, provider.issuer.rstrip("/") + DISCOVERY_PATH)
-    if document.get("issuer") != provider.issuer:
-        named = ascii(document.get("issuer"))[:200]
-        raise CorgiError("invalid-configuration", f"the discovery document names another issuer: {named}")
-    url = str(document.get("jwks_uri"))
-    check_url(url, "the jwks_uri of the discovery document")
-    if provider.issuer.startswith("https:") and not url.startswith("https:"):
-        raise CorgiError("invalid-configuration", "the jwks_uri of the discovery document does not use HTTPS")
-    return url
-
-
-def _get(provider: Provider, url: str) -> dict[str, Any]:
+def _download(provider: Provider) -> dict[str, Any]:
     authorization = f"Bearer {TokenFile(provider.bearer_file)()}" if provider.bearer_file else ""
+    url = provider.keys_url
+    if not url:
+        discovery = discover(provider.issuer, authorization=authorization, ca_file=provider.ca_file)
+        url = endpoint_in(discovery, "jwks_uri")
     status, document = request_json(url, authorization=authorization, ca_file=provider.ca_file)
     if status != _OK:
         raise CorgiError("unreachable", f"{url} answered with status {status}")

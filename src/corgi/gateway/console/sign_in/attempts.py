@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import hmac
 import re
 import secrets
@@ -27,12 +25,6 @@ class Attempt(NamedTuple):
     nonce: str
     verifier: str
     destination: str
-
-    @property
-    def challenge(self) -> str:
-        """The code challenge of the method S256 (RFC 7636, section 4.2)."""
-        digest = hashlib.sha256(self.verifier.encode()).digest()
-        return base64.urlsafe_b64encode(digest).decode().rstrip("=")
 
     def __repr__(self) -> str:
         return f"Attempt(destination={self.destination!r})"

@@ -6,7 +6,6 @@ Requests run in threads of their own, so a provider that hangs delays nothing el
 from __future__ import annotations
 
 import asyncio
-import base64
 import re
 import time
 from collections.abc import Callable, Mapping
@@ -14,11 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
-from urllib.parse import quote, quote_plus, urlencode
+from urllib.parse import quote, urlencode
 
-import msgspec
-
-from corgi._internal import DECODER_LOCK, check_url, request_json
+from corgi._internal import oauth, request_json
 from corgi.auth.sasl import TOKEN_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
@@ -26,7 +23,6 @@ from corgi.gateway.console.sign_in.attempts import Attempt
 from corgi.gateway.console.sign_in.id_tokens import check_id_token
 from corgi.gateway.console.visit import Fields
 from corgi.gateway.options import SignInOptions
-from corgi.runtime.identity.key_sets import DISCOVERY_PATH
 
 T = TypeVar("T")
 THREADS = 8
@@ -37,10 +33,8 @@ REFRESH_TOKEN_BYTES_MAX = 8 * KIB
 UNSTATED_LIFETIME_S = 120  # assumed for a token without expires_in
 _SHOWN_MAX = 300  # characters of a provider's error
 _OK = 200
-_REFUSALS = (400, 401, 403)
 _SECRET_FIELDS = ("code", "code_verifier", "refresh_token", "token")
 _JWT = re.compile(r"[\w-]+\.[\w-]+\.[\w-]+", re.ASCII)
-_URL = re.compile(r'[!"$-~]+')  # visible ASCII, without a fragment
 _OUTAGE_HINT = "try again later, or log in as a local user; the gateway must be able to reach the provider"
 _CLIENT_HINT = "check the gateway's --sign-in-client-id and --sign-in-client-secret-file"
 _HINTS = {
@@ -63,14 +57,15 @@ class Tokens(NamedTuple):
         return f"Tokens(lifetime_s={self.lifetime_s})"
 
 
-class _Discovery(msgspec.Struct, frozen=True):
-    issuer: str
+class _Discovery(NamedTuple):
+    """What the discovery document says. ``revocation_endpoint`` may be empty."""
+
     authorization_endpoint: str
     token_endpoint: str
     jwks_uri: str
-    revocation_endpoint: str | None = None
-    token_endpoint_auth_methods_supported: tuple[str, ...] = ()
-    authorization_response_iss_parameter_supported: bool = False
+    revocation_endpoint: str
+    needs_secret_in_form: bool
+    responses_name_issuer: bool
 
 
 class ProviderClient:
@@ -98,7 +93,7 @@ class ProviderClient:
             "scope": " ".join(dict.fromkeys(["openid", *self._options.scope.split()])),
             "state": attempt.state,
             "nonce": attempt.nonce,
-            "code_challenge": attempt.challenge,
+            "code_challenge": oauth.code_challenge(attempt.verifier),
             "code_challenge_method": "S256",
         }
         if self._options.audience:
@@ -145,18 +140,14 @@ class ProviderClient:
 
     def _discover(self) -> _Discovery:
         if self._discovery is None or time.monotonic() - self._discovered_at > DISCOVERY_S:
-            url = self._options.issuer.rstrip("/") + DISCOVERY_PATH
-            status, document = request_json(url, ca_file=self._ca_file)
-            if status != _OK:
-                raise CorgiError("unreachable", f"{url} answered with status {status}")
-            self._discovery = _discovery_in(document, self._options.issuer)
+            self._discovery = _discovery_in(oauth.discover(self._options.issuer, ca_file=self._ca_file))
             self._discovered_at = time.monotonic()
         return self._discovery
 
     def _redeem(self, response: Fields, attempt: Attempt, redirect_uri: str) -> Tokens:
         discovery = self._discover()
-        needs_issuer = "iss" in response or discovery.authorization_response_iss_parameter_supported
-        if needs_issuer and response["iss"] != discovery.issuer:  # RFC 9207
+        needs_issuer = "iss" in response or discovery.responses_name_issuer
+        if needs_issuer and response["iss"] != self._options.issuer:  # RFC 9207
             raise _unusable("the response does not name the configured issuer", "sign in again")
         if "error" in response:
             raise _refusal(response["error"], response["error_description"])
@@ -181,44 +172,36 @@ class ProviderClient:
         client_id = self._options.client_id
         secret_file = self._options.client_secret_file
         secret = "" if secret_file is None else _read_setting(secret_file)
-        methods = self._discover().token_endpoint_auth_methods_supported
         form = dict(fields)
         authorization = ""
         if not secret:
             form["client_id"] = client_id
-        elif "client_secret_post" in methods and "client_secret_basic" not in methods:
+        elif self._discover().needs_secret_in_form:
             form |= {"client_id": client_id, "client_secret": secret}
         else:
-            login = f"{quote_plus(client_id)}:{quote_plus(secret)}"  # RFC 6749, section 2.3.1
-            authorization = f"Basic {base64.b64encode(login.encode()).decode()}"
+            authorization = oauth.basic_authorization(client_id, secret)
         status, document = request_json(url, form=form, authorization=authorization, ca_file=self._ca_file)
         if status == _OK:
             return document
-        if status not in _REFUSALS:
+        if status not in oauth.REFUSALS:
             raise CorgiError("unreachable", f"{url} answered with status {status}")
-        description = str(document.get("error_description", ""))
-        for hidden in filter(None, [secret, *map(form.get, _SECRET_FIELDS)]):  # some providers quote them
-            description = description.replace(hidden, "...")
+        secrets = [secret, *map(form.get, _SECRET_FIELDS)]
+        description = oauth.redacted(str(document.get("error_description", "")), secrets)
         raise _refusal(str(document.get("error", f"status {status}")), description)
 
 
-def _discovery_in(document: dict[str, Any], issuer: str) -> _Discovery:
-    hint = "check the gateway's --sign-in-issuer"
-    try:
-        with DECODER_LOCK:
-            discovery = msgspec.convert(document, _Discovery)
-    except (msgspec.ValidationError, UnicodeError) as error:
-        raise _unusable(f"the provider's discovery document is not valid: {error}", hint) from None
-    if discovery.issuer != issuer:
-        raise _unusable(f"the discovery document names another issuer: {discovery.issuer[:_SHOWN_MAX]!a}", hint)
-    urls = [discovery.authorization_endpoint, discovery.token_endpoint, discovery.jwks_uri]
-    if discovery.revocation_endpoint:
-        urls.append(discovery.revocation_endpoint)
-    for url in urls:
-        check_url(url, "each endpoint in the provider's discovery document")
-        if not _URL.fullmatch(url) or (issuer.startswith("https:") and not url.startswith("https:")):
-            raise _unusable(f"the discovery document has an unsafe endpoint: {url[:_SHOWN_MAX]!a}", hint)
-    return discovery
+def _discovery_in(document: dict[str, Any]) -> _Discovery:
+    methods = document.get("token_endpoint_auth_methods_supported")
+    if not isinstance(methods, list):
+        methods = []
+    return _Discovery(
+        authorization_endpoint=oauth.endpoint_in(document, "authorization_endpoint"),
+        token_endpoint=oauth.endpoint_in(document, "token_endpoint"),
+        jwks_uri=oauth.endpoint_in(document, "jwks_uri"),
+        revocation_endpoint=oauth.endpoint_in(document, "revocation_endpoint", is_required=False),
+        needs_secret_in_form="client_secret_post" in methods and "client_secret_basic" not in methods,
+        responses_name_issuer=document.get("authorization_response_iss_parameter_supported") is True,
+    )
 
 
 def _tokens_in(document: dict[str, Any]) -> Tokens:
