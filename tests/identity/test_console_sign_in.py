@@ -298,6 +298,19 @@ async def test_renewals_keep_open_forms_and_the_history(http, provider, monkeypa
     assert monitors[0].credentials.token == http.cookies["corgi_session"]
 
 
+async def test_session_id_with_another_token_gets_none_of_its_cached_data(http, provider):
+    await sign_in(http, provider)
+    await page_with(http, "/topics", "orders")
+    stolen = http.cookies[provider_sessions.RENEWAL_COOKIE].split(":")
+    token = provider.token("somebody-else")
+    renewal = ":".join([provider_sessions._digest(token), *stolen[1:]])
+    cookies = {"corgi_session": token, provider_sessions.RENEWAL_COOKIE: renewal}
+    async with http_client(str(http.base_url), cookies=cookies) as other:
+        response = await other.get("/topics")
+    assert response.status_code == 403
+    assert "orders" not in response.text
+
+
 async def test_concurrent_and_late_requests_share_one_renewal(http, provider):
     await sign_in_with_renewal_due(http, provider)
     async with http_client(str(http.base_url), cookies=httpx.Cookies(http.cookies)) as late:

@@ -12,7 +12,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
-from corgi import Corgi, DeadLetters, GroupSummary, Resolution, TopicDescription
+from corgi import Corgi, DeadLetters, GroupSummary, Identity, Resolution, TopicDescription
 from corgi.base.errors import CorgiError
 from corgi.base.letter_topics import LetterTopic, letter_topics
 from corgi.base.topic_settings import ParsedSettings
@@ -79,6 +79,17 @@ class Monitor:
     def is_refused(self) -> bool:
         """Whether the cluster has refused the credentials in the latest refresh of any feed."""
         return any(feed.error is not None and feed.error.code == "authentication-failed" for feed in self._feeds())
+
+    async def may_continue_with(self, credentials: Credentials) -> bool:
+        """Return whether the collected data may be shown to these credentials. A session's ID does not prove that."""
+        if credentials == self.credentials:
+            return True
+        previous = self.identity.value
+        if previous is None or self.is_refused:
+            return False
+        async with self._pool.lease(credentials) as mq:
+            current = await mq.whoami()
+        return _rights_of(current) == _rights_of(previous)
 
     def lease(self) -> contextlib.AbstractAsyncContextManager[Corgi]:
         """Borrow the caller's client for work that outlives a request."""
@@ -224,6 +235,10 @@ class Monitor:
         return DeadCounts(sizes, sum(counted.values()), unknown)
 
 
+def _rights_of(identity: Identity) -> tuple[object, ...]:
+    return identity.user, identity.admin, identity.permissions
+
+
 def _unlisted_redrive_topics(configs: Mapping[str, Mapping[str, str]], found: list[LetterTopic]) -> list[LetterTopic]:
     """Return the redrive topics that are named but not listed. They are deleted, or hidden from the caller."""
     sources = {(one.source, one.group) for one in found}
@@ -247,7 +262,7 @@ class Monitors:
         """Return the caller's monitor, and keep it sampling. A provider's session keeps it when its token changes."""
         key = session_id or credentials
         known = self._monitors.get(key)
-        if known is not None and known.credentials != credentials and known.is_refused:
+        if known is not None and not await known.may_continue_with(credentials):
             await self.drop(key)
         if key not in self._monitors and len(self._monitors) >= MONITORS_MAX:
             await self.drop(min(self._monitors, key=lambda other: self._monitors[other].used_at))
