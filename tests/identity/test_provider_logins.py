@@ -245,6 +245,12 @@ async def test_restarted_node_accepts_tokens_and_local_users_while_the_provider_
         for login in ({"token": token}, {"user": "admin", "password": PASSWORD}):
             async with corgi.connect(cluster.native, **login) as mq:
                 await mq.publish(name, b"x")
+        async with corgi.connect(cluster.native, user="admin", password=PASSWORD) as admin:
+
+            async def warns():
+                return "provider-keys-unavailable" in str(await admin.health())
+
+            await eventually(warns)
     finally:
         provider.is_down = False
 

@@ -303,6 +303,9 @@ class Driver:
             removed_names=self.peers.names.removed_names(),
         )
 
+    def _publish_failing_providers(self, count: int) -> None:
+        self.node.counters["identity_providers_failing"] = count
+
     def _publish_certificate(self) -> None:
         """Copy the certificate's state to the node's counters, from which `corgi status` derives its warnings."""
         if self.tls.identity is not None:
@@ -452,6 +455,7 @@ class Driver:
             from corgi.runtime.identity.verifier import Verifier  # its libraries slow down the start of other nodes
 
             verifier = Verifier(self._security.providers, self._data / PROVIDER_KEYS, self._own)
+            verifier.report_failing = self._publish_failing_providers
             users.authority.verify = verifier.verify
             self._close_verifier = verifier.close
         users.copy.restore(self._directory.read())

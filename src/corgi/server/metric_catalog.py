@@ -177,6 +177,9 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "key_index_bytes": MetricInfo("The size of the key index on disk."),
         "key_index_lag": MetricInfo("Offsets that the key index does not cover yet."),
     },
+    "Identity providers": {
+        "identity_providers_failing": MetricInfo("Identity providers whose keys the node could not fetch last time."),
+    },
     "TLS": {
         "tls_certificate_valid_seconds": MetricInfo("Time until the node's certificate or its CA expires."),
         "tls_files_rejected": MetricInfo(

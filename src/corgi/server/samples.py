@@ -26,6 +26,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
     yield from _memory(driver)
     yield from _consumers(driver)
     yield from _tls(driver)
+    yield from _providers(driver)
     for name, value in (memory_gauges(driver.node) | placement_gauges(driver.node)).items():
         yield Sample(name, value)
     services = driver.node.services
@@ -141,6 +142,12 @@ def _consumers(driver: Driver) -> Iterator[Sample]:
         labels = (("group", group), ("topic", topic))
         yield Sample("consumer_lag", messages, labels)
         yield Sample("consumer_behind_seconds", behind_s, labels)
+
+
+def _providers(driver: Driver) -> Iterator[Sample]:
+    failing = driver.node.counters.get("identity_providers_failing")
+    if failing is not None:
+        yield Sample("identity_providers_failing", failing)
 
 
 def _tls(driver: Driver) -> Iterator[Sample]:

@@ -87,6 +87,7 @@ def survey(
         if group["differing"]
     ]
     warnings = [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)]
+    warnings += [warning for reply in replies for warning in _provider_warnings(reply)]
     warnings += _restore_warnings(replies) + _cpu_warnings(replies) + _idle_warnings(replies, len(nodes))
     warnings += _freeze_warnings(replies)
     problems += map(Finding._make, clock_problems(replies) + memory_problems(reports) + object_problems(reports))
@@ -424,6 +425,13 @@ def _tls_warnings(reply: StatusReply) -> list[Finding]:
             )
         )
     return warnings
+
+
+def _provider_warnings(reply: StatusReply) -> list[Finding]:
+    if not reply.counters.get("identity_providers_failing"):
+        return []
+    text = f"node {reply.node} cannot fetch an identity provider's keys, so it refuses tokens of new keys: see its log"
+    return [Finding("provider-keys-unavailable", text)]
 
 
 def _queue_warnings(reply: StatusReply) -> list[Finding]:

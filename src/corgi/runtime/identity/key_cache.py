@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from math import inf
 from pathlib import Path
@@ -24,9 +25,10 @@ logger = logging.getLogger("corgi.node")
 
 
 class KeyCache:
-    """Keeps the keys current until it is closed."""
+    """Keeps the keys current until it is closed. ``fetched`` is called after each attempt to fetch them."""
 
-    def __init__(self, provider: Provider, folder: Path) -> None:
+    def __init__(self, provider: Provider, folder: Path, fetched: Callable[[], None]) -> None:
+        self._fetched = fetched
         self._provider = provider
         self._folder = folder
         self._loop = asyncio.get_running_loop()
@@ -37,6 +39,11 @@ class KeyCache:
         self._next_fetch = asyncio.Event()  # set once a fetch that begins after now has ended
         self._began_at = -inf
         self._task = self._loop.create_task(self._keep_current())
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last fetch has failed."""
+        return bool(self._failure)
 
     def matching(self, key_id: str | None) -> list[Key]:
         """Return the keys with this ID, or all keys for a token that names none."""
@@ -60,6 +67,7 @@ class KeyCache:
             self._next_fetch = asyncio.Event()
             self._began_at = self._loop.time()
             await self._fetch()
+            self._fetched()
             ended.set()
             await self._store()
             timer = self._loop.call_later(REFRESH_S / 10 if self._failure else REFRESH_S, self._is_wanted.set)

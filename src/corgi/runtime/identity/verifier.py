@@ -21,14 +21,19 @@ Deliver = Callable[[Callable[[], None]], None]
 
 
 class Verifier:
-    """``deliver`` runs a call as an event of the node. ``folder`` holds the copies of the keys."""
+    """``deliver`` runs a call as an event of the node. ``folder`` holds the copies of the keys.
+
+    Attributes:
+        report_failing: Receives the number of providers whose keys cannot be fetched.
+    """
 
     def __init__(self, providers: Sequence[Provider], folder: Path, deliver: Deliver) -> None:
+        self.report_failing: Callable[[int], None] = lambda _: None
         self._providers = providers
         self._deliver = deliver
         self._loop = asyncio.get_running_loop()
         self._thread = ThreadPoolExecutor(1, "corgi-tokens")
-        self._caches = {provider.name: KeyCache(provider, folder) for provider in providers}
+        self._caches = {provider.name: KeyCache(provider, folder, self._fetched) for provider in providers}
         self._tasks: set[asyncio.Task[OutsideIdentity]] = set()
         self._waiting_for_keys = 0
 
@@ -48,6 +53,9 @@ class Verifier:
         for cache in self._caches.values():
             cache.close()
         self._thread.shutdown(wait=False, cancel_futures=True)
+
+    def _fetched(self) -> None:
+        self.report_failing(sum(cache.is_failing for cache in self._caches.values()))
 
     async def _verify(self, token: bytes) -> OutsideIdentity:
         unverified = await self._loop.run_in_executor(self._thread, access_tokens.parse, token, self._providers)
