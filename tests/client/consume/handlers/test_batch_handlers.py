@@ -185,6 +185,25 @@ async def test_messages_skipped_in_a_thread_are_delivered_again(real_mq, name):
     assert handled == [0, 2, 3, 5]
 
 
+async def test_a_cancelled_job_after_a_rejection_repeats_nothing(mq, name):
+    handled = []
+
+    async def handler(messages):
+        if not handled:
+            await mq.jobs.cancel(f"{name}/0@1", group="g")
+        for message in messages:
+            if message.offset == 0:
+                message.reject("invalid")
+            elif not message.cancelled:
+                handled.append(int(message.value))
+
+    await fill(mq, name, "aaa")
+    async with running(mq, name, handler, batch_wait="1s"):
+        await eventually(lambda: handled)
+        await asyncio.sleep(5)
+    assert handled == [2]
+
+
 @both_kinds
 async def test_a_rejection_after_a_bulk_insert_repeats_nothing(mq, name, queues):
     async def handler(messages):  # calls_of has read every value

@@ -204,7 +204,7 @@ class BatchRunner(HandlerRunner):
             message, verdict, was_read = outcome
             lane = source.lane_of(message)
             if lane in after_rejection:
-                is_skipped = verdict is None and raised is None and not was_read
+                is_skipped = verdict is None and raised is None and not (was_read or message.cancelled)
                 after_rejection[lane].append(outcome._replace(verdict=_SKIPPED) if is_skipped else outcome)
             elif lane in stopped or verdict is _SKIPPED:
                 stopped.add(lane)
