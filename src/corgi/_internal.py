@@ -3,7 +3,7 @@
 ``corgi.integration`` has deprecated aliases for some of these names, which must therefore keep working.
 """
 
-from corgi.client.admin.job_fates import Fate, fates_of, was_run_now
+from corgi.client.admin.job_fates import Fate, fates_of, is_replaced, was_run_now
 from corgi.client.admin.job_search import RETRY_OF
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, retries_of
 from corgi.client.admin.mirrors import consumer_groups
@@ -44,6 +44,7 @@ __all__ = [
     "finish_running",
     "group_warnings_to",
     "history_of",
+    "is_replaced",
     "job_by_id",
     "jobs_of_task",
     "keep_running",

@@ -133,6 +133,36 @@ async def test_interrupted_purge_ends_no_task(virtual_cluster, monkeypatch, dela
         assert not await application.unsettled_notices()
 
 
+@pytest.mark.parametrize("runs", [False, True])
+async def test_purged_task_is_reported_after_its_queue_is_recreated(virtual_cluster, runs) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
+        await ensure_task_queue(mq, QUEUE, partitions=1)
+        await mq.publish(QUEUE, b"task", headers=TASK)
+        await mq.queues.purge_all(QUEUE, group=GROUP)
+        await mq.topics.delete(QUEUE)
+        await ensure_task_queue(mq, QUEUE, partitions=1)
+        await mq.publish(QUEUE, b"task", headers=TASK | {"id": b"t2"})  # it has the same job ID
+        if runs:
+            async with mq.receiver(QUEUE, group=GROUP) as receiver:
+                [task] = await receiver.receive()
+                await task.ack()
+            await mq.topics.trim(QUEUE, {0: 1})
+    async with serving(virtual_cluster) as application:
+        await asyncio.sleep(10)
+        assert application.ended == [("t1", "purged")]
+
+
+async def test_notice_that_a_standby_has_copied_is_checked(virtual_cluster) -> None:
+    async with serving(virtual_cluster) as application:
+        mq = application.mq
+        await mq.publish(QUEUE, b"task", headers=TASK)
+        own = {end_notices.REASON: b"purged", end_notices.JOB: f"{QUEUE}/0@0".encode(), end_notices.TOPIC_ID: b"9999"}
+        await mq.publish(ended_topic(QUEUE), b"task", headers=TASK | own)
+        await asyncio.sleep(endings.ABANDONED_S + 10)
+        assert not application.ended
+        assert not await application.unsettled_notices()
+
+
 async def test_late_worker_tells_purged_timers_from_fired_ones(virtual_cluster, monkeypatch) -> None:
     async with corgi.connect(virtual_cluster.servers) as mq:
         await ensure_task_queue(mq, QUEUE)

@@ -12,6 +12,7 @@ from corgi.base.records import RecordFields
 
 REASON = "corgi-ended"  # one of the three below
 JOB = "corgi-job"  # the job's ID
+TOPIC_ID = "corgi-topic-id"  # as decimal text; a topic that is created again repeats the job IDs of its predecessor
 RUNNING = "corgi-running"  # present if a worker had the job, and may still run it
 DUE = "corgi-due"  # of a delayed job: milliseconds since 1970, as decimal text
 
@@ -19,15 +20,24 @@ CANCELLED = "cancelled"
 PURGED = "purged"
 EXPIRED = "expired"
 
-_DROPPED = frozenset((REASON, JOB, RUNNING, DUE, PRIORITY, EXPIRES_AT, DEDUP_ID))  # they would apply to the notice
+# In a copy, these headers would apply to the notice.
+_DROPPED = frozenset((REASON, JOB, TOPIC_ID, RUNNING, DUE, PRIORITY, EXPIRES_AT, DEDUP_ID))
 
 
 def notice_of(
-    job: RecordFields, job_id: str, reason: str, now_ms: int, bytes_max: int, *, running: bool, due_ms: int | None
+    job: RecordFields,
+    job_id: str,
+    reason: str,
+    now_ms: int,
+    bytes_max: int,
+    *,
+    topic_id: int,
+    running: bool,
+    due_ms: int | None,
 ) -> RecordFields:
     """Return the notice of a job, for a batch of at most ``bytes_max`` bytes."""
     _, value, job_headers, _ = job
-    own = [(REASON, reason.encode()), (JOB, job_id.encode())]
+    own = [(REASON, reason.encode()), (JOB, job_id.encode()), (TOPIC_ID, b"%d" % topic_id)]
     if running:
         own.append((RUNNING, b"true"))
     if due_ms is not None:

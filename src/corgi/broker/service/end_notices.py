@@ -211,7 +211,10 @@ class _Writer:
 
     async def add(self, job: RecordFields, job_id: str, *, running: bool = False, due_ms: int | None = None) -> None:
         bytes_max = self._target.settings.max_batch_bytes
-        notice = notice_of(job, job_id, self._reason, self._host.wall_ms(), bytes_max, running=running, due_ms=due_ms)
+        now_ms = self._host.wall_ms()
+        notice = notice_of(
+            job, job_id, self._reason, now_ms, bytes_max, topic_id=self.source.topic, running=running, due_ms=due_ms
+        )
         self._notices.append(notice)
         self.total_bytes += dead_letters.size_of(notice)
         if len(self._notices) >= COMMAND_NOTICES_MAX or self.total_bytes - self._flushed_bytes >= COMMAND_BYTES:

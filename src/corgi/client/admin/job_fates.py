@@ -6,17 +6,20 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 
+from corgi.base import end_notices
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.client.admin.job_search import TASK_ID
 from corgi.client.admin.jobs import Jobs, parse_job_id
 from corgi.client.core.routing import TopicRoute
+from corgi.client.messages import Message
 from corgi.client.trace.finder import ask_leader, check_partition
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import FOUND_MAX
 from corgi.wire.steering_messages import CheckTimers, CheckTimersReply
 from corgi.wire.trace_bounds import TRACED_MAX
-from corgi.wire.trace_messages import EventInfo, TraceMessages, TraceMessagesReply
+from corgi.wire.trace_messages import EventInfo, RecordInfo, TraceMessages, TraceMessagesReply
 
 
 class Fate(Enum):
@@ -44,6 +47,24 @@ async def fates_of(jobs: Jobs, ids: Iterable[str], group: str) -> dict[str, Fate
         partitions.setdefault((topic, partition), {})[position] = id_
     checks = [_check_partition(jobs._shell, *place, group, names) for place, names in partitions.items()]
     return {id_: fate for fates in await asyncio.gather(*checks) for id_, fate in fates.items()}
+
+
+async def is_replaced(jobs: Jobs, notice: Message[bytes]) -> bool:
+    """Return whether the job of an end notice has gone with its topic, so that its ID may now be another job's.
+
+    A standby has other topic IDs too, so a job that matches the notice counts as the same.
+    """
+    topic, partition, offset = parse_job_id((notice.header(end_notices.JOB) or b"").decode(errors="replace"))
+    topic_id = notice.header(end_notices.TOPIC_ID)
+    if topic_id is None or isinstance(offset, bytes):
+        return False
+    route = await route_of(jobs._shell, topic)
+    if topic_id == b"%d" % route.topic:
+        return False
+    reply = await ask_leader(
+        jobs._shell, route, partition, TraceMessages(route.topic, partition, (offset,)), TraceMessagesReply
+    )
+    return not any(_is_copy(notice, trace.record) for trace in reply.traces)
 
 
 async def was_run_now(jobs: Jobs, id_: str, group: str) -> bool:
@@ -96,6 +117,12 @@ async def _events_of(
             raise CorgiError("malformed-frame", "the node's reply has no traces")
         events += [[event for event in trace.events if event.group == group] for trace in reply.traces]
     return events
+
+
+def _is_copy(notice: Message[bytes], job: RecordInfo | None) -> bool:
+    if job is None:
+        return False
+    return notice.header(TASK_ID) == dict(job.headers).get(TASK_ID) and notice.value in (None, job.value)
 
 
 def _fate_after(events: Iterable[EventInfo]) -> Fate:

@@ -20,7 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from corgi import Corgi, CorgiError, Received
-from corgi._internal import Fate, fates_of, job_by_id, jobs_of_task, retries_of
+from corgi._internal import Fate, fates_of, is_replaced, job_by_id, jobs_of_task, retries_of
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.jobs.lifecycle import TaskEndedError
@@ -210,7 +210,7 @@ async def _ending_of(mq: Corgi, notice: Received[bytes], fates: Mapping[str, Fat
             return Ending(notice, reason) if await _has_stopped(mq, notice) else None
         if fate is Fate.FORGOTTEN:
             fate = Fate.PROCEEDED if await _is_published(mq, notice) else Fate.ENDED
-        if fate is Fate.ENDED:
+        if fate is Fate.ENDED or await is_replaced(mq.jobs, notice):
             return Ending(notice, reason)
         if fate is Fate.UNFINISHED:
             _check_later(notice, is_ending=reason == end_notices.EXPIRED)  # its leader persists, with no new notice
