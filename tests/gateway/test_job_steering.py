@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 from browser_support import browser_page
-from console_support import HOSTILE
-from gateway_support import embedded_site
+from console_support import HOSTILE, page_with
+from gateway_support import embedded_site, gateway_for
 from playwright.async_api import expect
 
 import corgi
@@ -124,6 +124,24 @@ async def test_a_viewer_lists_jobs_and_cannot_change_them() -> None:
                 with pytest.raises(corgi.CorgiError, match="read on the consumer group"):
                     await action(subject, group="g")
         assert (await mq.queues.stats("mail", group="g")).delayed == 1
+
+
+async def test_a_viewer_sees_the_counts_and_the_pause() -> None:
+    async with (
+        Broker(groups=1, admin_password="admin-secret") as broker,
+        corgi.connect(broker.servers, user="admin", password="admin-secret") as mq,
+        gateway_for(broker.servers) as (_, http),
+        busy_queue(mq),
+    ):
+        await mq.queues.pause("mail", group="g")
+        await mq.users.add("support", consume="mail", view_jobs="g")
+        token = (await mq.tokens.create("support")).secret
+        http.headers["authorization"] = f"Bearer {token}"
+        assert "Failing" in await page_with(http, "/queues?topic=mail&group=g", "g is paused")
+        await mq.users.grant("support", consume="mail.dead.g", view_jobs="g.replay")
+        await mq.topics.create("mail.dead.g", colocate_with="mail")
+        async with corgi.connect(broker.servers, token=token) as viewer:
+            assert (await viewer.queues.stats("mail", group="g")).failing == 1
 
 
 async def test_steering_is_audited() -> None:

@@ -7,8 +7,8 @@ from functools import partial
 
 from msgspec.structs import asdict
 
-from corgi import Corgi, QueueDescription
-from corgi._internal import checked_stats
+from corgi import Corgi, CorgiError, QueueDescription
+from corgi._internal import checked_stats, count_messages
 from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.console.formats import count, text_of, url
 from corgi.gateway.console.pages.topics import consumers_of
@@ -99,7 +99,13 @@ async def control(visit: Visit) -> Result:
 
 async def _stats(topic: str, group: str, mq: Corgi) -> dict[str, object]:
     """Return the fields of ``QueueStats``. "dead" is None if the caller may not count the dead letters."""
-    stats, dead_known = await checked_stats(mq.queues, topic, group)
+    try:
+        stats, dead_known = await checked_stats(mq.queues, topic, group)
+    except CorgiError as error:
+        if error.code != "permission-denied":
+            raise
+        stats = await count_messages(mq.queues, topic, group)  # the role `view-jobs` does not cover dead letters
+        dead_known = False
     return asdict(stats) | {"failing": stats.failing, "dead": stats.dead if dead_known else None}
 
 
