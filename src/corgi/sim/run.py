@@ -439,7 +439,9 @@ class _Run:
         if self._run_until(self.world.now + WAIT_S, waits.have_ended):
             return True
         waits.report()
-        return self._until(max(self.world.now, self.phases.seconds_min))
+        if self._until(max(self.world.now, self.phases.seconds_min)):
+            return True
+        return self._run_until(self.world.now + DRAIN_S, equal)  # background work may have begun another write
 
     def _run_until(self, limit: float, done: Callable[[], bool]) -> bool:
         """Run until ``done``, polled every 50 ms, or until ``limit``. Return whether there was a violation."""
@@ -449,7 +451,7 @@ class _Run:
         return False
 
     def _run_while_draining(self, limit: float, done: Callable[[], bool]) -> bool:
-        """Like ``_run_until``, but continue beyond ``limit`` while slow consumers or replicas catch up."""
+        """Like ``_run_until``, but continue beyond ``limit`` while slow consumers, replicas or spools catch up."""
         backlog = 0
         limit -= PROGRESS_S
         for extension in itertools.count():
@@ -467,6 +469,7 @@ class _Run:
         groups = [group for process in processes for group in process.node.local_groups.here]
         return (
             sum(max(group.replica.learner.known - group.machine.applied, 0) for group in groups)
+            + sum(len(computer.disk.spool) for computer in self.cluster.computers.values())
             + (0 if queues is None else len(queues.unsettled()))
             + (0 if classic is None else sum(classic.backlog().values()))
         )
