@@ -186,7 +186,12 @@ groups:
           summary: "This node has no date, so delays, schedules and tokens do not work on it."
           description: "Start the missing nodes, or correct the clocks that corgi status names."
       - alert: CorgiConsumerBehind
-        expr: max by (job, group, topic) (corgi_consumer_behind_seconds) > 600
+        expr: |
+          max by (job, group, topic) (corgi_consumer_behind_seconds) > 600
+          unless (
+            sum by (job, group, topic) (corgi_jobs_postponed) > 0
+            and sum by (job, group, topic) (corgi_jobs{state="ready"}) == 0
+          )
         for: 10m
         labels:
           severity: warning
@@ -226,7 +231,7 @@ groups:
             corgi_jobs{state="retrying"} - ignoring (state) corgi_jobs_postponed
             or ignoring (state) corgi_jobs{state="retrying"}
           ) > 0
-          and max by (job, group, topic) (corgi_jobs_oldest_seconds) > 900
+          and max by (job, group, topic) (corgi_jobs_failing_seconds or corgi_jobs_oldest_seconds) > 900
           unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
         for: 15m
         labels:

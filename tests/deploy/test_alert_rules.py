@@ -190,6 +190,22 @@ corgi_jobs_oldest_seconds{{{labels}}} 3600
     evaluate(tmp_path, {1: scrape}, {firing: {f'{{alertname="Corgi{name}"}}': 1.0 for name in alerts}})
 
 
+@pytest.mark.parametrize(("ready", "failing_s", "alerts"), [(0, 5, []), (9, 1000, ["ConsumerBehind", "JobsRetrying"])])
+def test_age_of_a_postponed_job_raises_no_alert(tmp_path: Path, ready: int, failing_s: int, alerts: list[str]) -> None:
+    labels = 'group="g",topic="t"'
+    scrape = f"""
+corgi_jobs{{{labels},state="ready"}} {ready}
+corgi_jobs{{{labels},state="running"}} 1
+corgi_jobs{{{labels},state="retrying"}} 2
+corgi_jobs_postponed{{{labels}}} 1
+corgi_jobs_oldest_seconds{{{labels}}} 3600
+corgi_jobs_failing_seconds{{{labels}}} {failing_s}
+corgi_consumer_behind_seconds{{{labels}}} 3600
+"""
+    firing = 'group by (alertname) (ALERTS{alertstate="firing", alertname=~"Corgi(Jobs|Consumer).*"})'
+    evaluate(tmp_path, {1: scrape}, {firing: {f'{{alertname="Corgi{name}"}}': 1.0 for name in alerts}})
+
+
 def test_the_query_of_the_autoscaling_guide_counts_waiting_jobs(outage: Outage, tmp_path: Path) -> None:
     guide = MONITORING.parents[1] / "docs" / "guides" / "operations" / "autoscaling.md"
     [query] = re.findall(r"query: (.*)", guide.read_text())

@@ -224,3 +224,18 @@ async def test_postponed_jobs_and_workers_are_counted(virtual_cluster: Any) -> N
             await asyncio.sleep(120)  # an idle worker still counts
             assert series() == [1, 1]
         await eventually(lambda: series() == [1, 0])
+
+
+async def test_age_of_failing_jobs_omits_postponed_ones(virtual_cluster: Any) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
+        await mq.topics.create("jobs", queues=True, partitions=1)
+        async with mq.receiver("jobs", group="workers") as receiver:
+            await mq.publish("jobs", b"postponed", key="a")
+            await (await receiver.receive())[0].postpone("1h")
+            await asyncio.sleep(100)
+            await mq.publish("jobs", b"failing", key="b")
+            await (await receiver.receive())[0].retry("1h")
+            await asyncio.sleep(20)
+            totals = scrape(virtual_cluster)
+    ages = [totals[name, "workers", "jobs"] for name in ("jobs_oldest_seconds", "jobs_failing_seconds")]
+    assert ages == pytest.approx([120, 20], abs=5)

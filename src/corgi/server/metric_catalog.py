@@ -83,6 +83,7 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
             (*_CONSUMER, "state"),
         ),
         "jobs_oldest_seconds": MetricInfo("The age of the oldest ready, running or retrying job, or 0.", _CONSUMER),
+        "jobs_failing_seconds": MetricInfo("The age of the oldest retrying job that is not postponed.", _CONSUMER),
         "jobs_postponed": MetricInfo("The retrying jobs that were postponed, and so are not failing.", _CONSUMER),
         "jobs_workers": MetricInfo(
             "The most workers that are attached to one partition that this node leads.", _CONSUMER

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from corgi.base.dead_letters import bookkeeper
-from corgi.base.ids import FIRST_USER_TOPIC, TopicId
+from corgi.base.ids import FIRST_USER_TOPIC, Offset, TopicId
 from corgi.base.letter_topics import LetterTopic, letter_topics, slices_in_use, unresolved
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -26,6 +26,7 @@ from corgi.state.settled import Settled, SettledKey
 from corgi.state.topics import Topic
 
 STATES = ("ready", "running", "retrying", "delayed", "dead")
+FAILING_SCAN_RUNS = 2_000  # bounds one step of a census
 NO_GROUP = ""  # stands for the future consumer group of a topic that has none yet
 
 
@@ -47,6 +48,7 @@ class Jobs:
         postponed: The retrying jobs that their handlers have postponed.
         workers: The largest number of workers that are attached to one of the partitions.
         oldest_s: The age of the oldest unsettled message, or 0.
+        failing_s: The age of the oldest message that waits for a retry after a failure, or 0.
         paused: Whether the whole consumer group is paused.
         dead_letter_queue: Whether the topic is the redrive topic of another one.
     """
@@ -55,6 +57,7 @@ class Jobs:
     postponed: int = 0
     workers: int = 0
     oldest_s: float = 0.0
+    failing_s: float = 0.0
     paused: bool = False
     dead_letter_queue: bool = False
 
@@ -166,9 +169,23 @@ class JobCensus:
         if work is not None:
             jobs.workers = max(jobs.workers, len(work.workers))
         jobs.paused |= settled.controls.paused
-        first = settled.next_open(log.start)
-        if first < log.end and log.find(first) < log.count and (published_ms := log.timestamp_near(first)) >= 0:
-            jobs.oldest_s = max(jobs.oldest_s, (self._host.wall_ms() - published_ms) / 1000)
+        jobs.oldest_s = max(jobs.oldest_s, self._age_s(log, settled.next_open(log.start)))
+        if counts.retrying > counts.postponed:
+            jobs.failing_s = max(jobs.failing_s, self._age_s(log, _first_failing(log, settled)))
+
+    def _age_s(self, log: PartitionLog, offset: Offset) -> float:
+        if offset >= log.end or log.find(offset) >= log.count:
+            return 0.0
+        published_ms = log.timestamp_near(offset)
+        return (self._host.wall_ms() - published_ms) / 1000 if published_ms >= 0 else 0.0
+
+
+def _first_failing(log: PartitionLog, settled: Settled) -> Offset:
+    """Return the offset of the oldest failing job. After many postponed or leased ones, return the next offset."""
+    for number, (first, _, tried) in enumerate(settled.tries.runs_in(log.start, log.end)):
+        if number == FAILING_SCAN_RUNS or not (tried.postponed or tried.holder):
+            return Offset(first)
+    return log.end
 
 
 def _leads(group: PaxosGroup) -> bool:
