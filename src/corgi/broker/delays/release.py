@@ -214,6 +214,7 @@ class Release(Service):
         self._set_aside.discard(topic)
         for term in self._terms.values():
             term.schedule = Schedule()
+        self.wake()
 
     def _message(self, group: PaxosGroup, id_: bytes, timer: Timer, messages: TimerMessages) -> Buffer | None:
         """Return the batch to publish: empty if it is lost, None while it is being read."""

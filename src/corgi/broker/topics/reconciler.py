@@ -168,6 +168,8 @@ class PartitionReconciler:
         work.busy.add(topic)
 
     def _of(self, group: PaxosGroup) -> _Work:
+        """Return a Paxos group's work, to add to it."""
+        self.wake()
         work = self.work.get(group.id)
         if work is None:
             work = self.work[group.id] = _Work()
