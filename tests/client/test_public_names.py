@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import copy
 import dataclasses
+import enum
 import inspect
 import pickle
 from collections.abc import Callable
@@ -66,6 +67,8 @@ def sample(kind: Any) -> Any:
         return {sample(arguments[0]): sample(arguments[1])}
     if not inspect.isclass(origin) or not origin.__module__.startswith("corgi"):  # a union, literal or type variable
         return sample(getattr(kind, "__supertype__", arguments[0])) if arguments else "anything"
+    if issubclass(origin, enum.Enum):
+        return next(iter(origin))
     if issubclass(origin, BaseException):
         own = get_type_hints(origin.__init__) if "__init__" in vars(origin) else {"text": str}
         return origin(*[sample(hint) for name, hint in own.items() if name != "return"])

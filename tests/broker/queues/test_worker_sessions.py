@@ -76,7 +76,9 @@ class Host:
         letters = DeadLetters(self, None, None)  # these tests write none
         receipts = Receipts(self, Leasing(self, self.leading, letters))
         notices = EndNotices(self, lambda *_: None)
-        self.settling = Settling(self, router, self.leading, receipts, letters, revocations, self.queues.heard, notices)
+        self.settling = Settling(
+            self, router, self.leading, receipts, letters, revocations, self.queues.heard, notices, lambda *_: None
+        )
 
     def later(self, call: Any) -> None:
         call()
