@@ -23,7 +23,7 @@ from corgi.kafka import primitives
 from corgi.kafka.codec import Body, Fixed, Int32, NullSince, Since, Tag, Uuid, read_body, write_body
 from corgi.kafka.primitives import Reader, put_uvarint
 from corgi.kafka.table import APIS
-from effort import cases
+from effort import CAMPAIGN, cases
 
 pytestmark = pytest.mark.long
 
@@ -103,7 +103,7 @@ def test_kio_and_kafka_python_read_and_write_the_same_bytes(
 ) -> None:
     kio = load(message[0], version)
 
-    @settings(max_examples=cases(15))
+    @settings(max_examples=15 if CAMPAIGN else cases(8))
     @given(instances(kind, version))
     def agree(body: Body) -> None:
         ours = written(body, version, flexible)

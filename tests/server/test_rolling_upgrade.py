@@ -24,6 +24,7 @@ from corgi.client.admin.health import survey
 from corgi.client.corgi import Corgi
 from corgi.client.messages import Message
 from corgi.server.local_node import LocalNode
+from effort import CAMPAIGN
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually
 
@@ -79,7 +80,7 @@ async def status_when(mq: Corgi, good: Callable[[dict[str, Any]], bool]) -> dict
     return await eventually(good_report, lambda: last.get("problems"))
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", RELEASES if CAMPAIGN else [min(RELEASES), [*RELEASES][-1]])
 async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, release: str) -> None:
     commit, old_level = RELEASES[release]
     cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))

@@ -41,7 +41,7 @@ def test_focus_all_takes_each_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [run_seed(seed, Options(focus="all", nodes=1)).options.focus for seed in (0, 1)] == list(FOCUSES)[:2]
 
 
-@pytest.mark.parametrize("name", FOCUSES if CAMPAIGN else ["limping", "leases", "users"])
+@pytest.mark.parametrize("name", FOCUSES if CAMPAIGN else ["leases", "users"])
 @pytest.mark.extended
 def test_focus_is_deterministic(name: str) -> None:
     assert len({run_seed(3, Options(focus=name)).trace_hash for _ in range(2)}) == 1
