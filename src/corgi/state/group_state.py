@@ -378,6 +378,7 @@ class GroupState:
                 log.close()
                 self.moved(log)
         self.partitions = {}
+        self.held = {}
 
     def advance_retry_horizon(self) -> int:
         """Return the time up to which ended timers and claims may be forgotten, once they are old enough."""
