@@ -57,7 +57,8 @@ def request_json(
                 if len(content) > RESPONSE_BYTES_MAX:
                     raise CorgiError("unreachable", f"the response of {url} is too large")
     except (OSError, HTTPException) as error:
-        raise CorgiError("unreachable", f"{url} cannot be reached: {getattr(error, 'reason', error)}") from None
+        text = f"{url} cannot be reached: {getattr(error, 'reason', error)}"
+        raise CorgiError("unreachable", text, hint="check the URL, and that the identity provider is running") from None
     except ValueError:  # its text may quote a header
         raise CorgiError("unreachable", f"the request for {url} has an invalid character") from None
     return response.status, _object_in(content)
