@@ -363,8 +363,11 @@ class Process:
         self._end_turn(timed=late >= 0.0)
         if node.stopped:
             self.cluster.exited(self)
-        elif deadline is not None:
+            return
+        if deadline is not None:
             self._arm(deadline)
+        if node.unflushed and not self._turn_due:  # like runtime.drive
+            self._due()
 
     def _handle(self, call: str | Callable[..., None], arguments: tuple[Any, ...]) -> bool:
         """Record one event and pass it to the node. Return whether it requires a flush."""
