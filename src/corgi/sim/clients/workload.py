@@ -10,6 +10,7 @@ from corgi.sim.clients import classic_members
 from corgi.sim.clients.available_topic import AvailableTopic
 from corgi.sim.clients.classic_members import ClassicGroup
 from corgi.sim.clients.client import TRANSIENT, Client, failure
+from corgi.sim.clients.consumers import INPUT
 from corgi.sim.clients.context import RunContext, Topic
 from corgi.sim.clients.offset_queries import OffsetUser
 from corgi.sim.clients.population import Population
@@ -185,6 +186,8 @@ class Workload:
         count = context.world.stream("surveyors").choice(OFFSET_USERS)
         self.offset_users = [OffsetUser(context, f"w{number}", 0.7) for number in range(count)]
         self.population = Population(context, groups=groups, transactions=transactions)
+        if self.population.groups:  # the other producers may never choose their topic
+            self.plain.append(PlainProducer(context, "group-input", 0.3, INPUT))
         drawn = context.world.stream("classic")
         some = drawn.random() < classic_members.SHARE if classic is None else classic
         self.classic = ClassicGroup(context, drawn) if some else None
