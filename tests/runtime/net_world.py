@@ -94,6 +94,7 @@ class FakeNode(Witness):
         self.detector = SimpleNamespace(peers={})
         opens = SimpleNamespace(open=lambda *_: None)
         self.services = SimpleNamespace(spools=opens, key_indexes=opens, node_requests=SimpleNamespace(), users=Mock())
+        self.services.users.lacks_administrator = False
         self.services.supervisor = Mock()
         self.services.fetches = Mock()
         self.count = Mock()

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import threading
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from corgi.runtime import derived_files
+from corgi.runtime import bounded_wait, derived_files
 from corgi.runtime.derived_files import DerivedFolder
+from waiting import PATIENCE_S, eventually
 
 
 def opened(path: Path, headroom: int = 0) -> closing[DerivedFolder]:
@@ -46,3 +49,37 @@ async def test_the_last_free_space_is_left_to_the_log(tmp_path: Path) -> None:
     with opened(tmp_path, headroom=2**62) as files:
         assert (await result(files.append, "a", b"abc")).code == "disk-full"
         assert files.sizes() == {}
+
+
+async def test_read_gives_up_on_a_hung_disk_until_it_responds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    responds, pread = threading.Event(), os.pread
+    reads: list[int] = []
+
+    def hung(descriptor: int, length: int, offset: int) -> bytes:
+        reads.append(offset)
+        responds.wait(PATIENCE_S)
+        return pread(descriptor, length, offset)
+
+    def readable() -> bool:
+        with suppress(TimeoutError):
+            return files.read("a", 2, 1) == b"c"
+        return False
+
+    monkeypatch.setattr(bounded_wait, "WAIT_S", 0.05)
+    with opened(tmp_path) as files:
+        files.starting = False
+        await result(files.append, "a", b"abc")
+        monkeypatch.setattr(os, "pread", hung)
+        for offset in (0, 1):
+            with pytest.raises(TimeoutError):
+                files.read("a", offset, 1)
+        responds.set()
+        await eventually(readable)
+    assert 1 not in reads
+
+
+async def test_read_has_no_time_limit_at_startup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(bounded_wait.BoundedWait, "call")
+    with opened(tmp_path) as files:
+        await result(files.append, "a", b"abc")
+        assert files.read("a", 0, 3) == b"abc"

@@ -4,9 +4,10 @@ import asyncio
 import errno
 import logging
 import socket
+import threading
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -14,6 +15,7 @@ from typing import Any, cast
 import pytest
 from net_world import CLUSTER, HOST, FakeNode, Probe, options
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId
 from corgi.base.limits import KIB
@@ -22,7 +24,8 @@ from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import Heartbeat
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver, FolderWriter
-from corgi.runtime.folder import Folder
+from corgi.runtime.durable import replace_file
+from corgi.runtime.folder import Folder, read_identity
 from corgi.runtime.node_timer import LATE_S
 from corgi.wire import messages as m
 from waiting import PATIENCE_S, eventually
@@ -429,6 +432,33 @@ async def test_driver_stops_despite_errors_while_closing(tmp_path: Path) -> None
     with pytest.raises(ValueError, match="a fault"):
         await driver.stop()
     await asyncio.wait_for(driver.wait(), PATIENCE_S)
+
+
+async def test_hung_disk_only_postpones_a_feature_level(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    responds = threading.Event()
+    writes: list[Path] = []
+
+    def hung(path: Path, content: bytes) -> None:
+        writes.append(path)
+        responds.wait(PATIENCE_S)
+        replace_file(path, content)
+
+    def recorded() -> bool:
+        with suppress(CorgiError):
+            fake(driver).membership.levels.note(levels.NEWEST, ())
+            return True
+        return False
+
+    with Folder.rejoin(tmp_path, CLUSTER, NodeId(1), 4, segment_bytes=256 * KIB) as folder:
+        driver = driver_of(tmp_path, notes=FolderWriter.of(folder))
+        await driver.start()
+        monkeypatch.setattr("corgi.runtime.bounded_wait.WAIT_S", 0.05)
+        monkeypatch.setattr("corgi.runtime.folder.replace_file", hung)
+        assert [recorded(), recorded(), driver.running] == [False, False, True]
+        responds.set()
+        await eventually(recorded)
+        await driver.stop()
+    assert (read_identity(tmp_path).level, len(writes)) == (levels.NEWEST, 1)
 
 
 async def test_no_marker_is_written_without_memory_groups(tmp_path: Path) -> None:

@@ -268,7 +268,8 @@ class DerivedFiles(Protocol):
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Return these bytes at once, or fewer if they cannot be read.
 
-        This is the only port call that may wait for the disk, as a page fault in a mapped file would.
+        This is the only port call that may wait for the disk, as a page fault in a mapped file would. If the disk does
+        not respond within a second, it raises TimeoutError, and does so without waiting until the disk has responded.
         """
         ...
 

@@ -10,6 +10,7 @@ import shutil
 from collections import OrderedDict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -17,8 +18,10 @@ from corgi.base import lazy_numpy
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Stored
 from corgi.runtime import platform
+from corgi.runtime.bounded_wait import BoundedWait
 from corgi.runtime.file_shortage import despite_shortage
 from corgi.runtime.folder import DERIVED
+from corgi.runtime.page_cache import NOWAIT
 from corgi.runtime.segments import NO_SPACE, write_fully
 from corgi.runtime.store import DeliverLocal
 
@@ -28,7 +31,10 @@ T = TypeVar("T")
 
 
 class DerivedFolder:
-    """Writes in one thread, which starts on first use. ``headroom`` bytes of the disk are left free for the log."""
+    """Writes in one thread, which starts on first use. ``headroom`` bytes of the disk are left free for the log.
+
+    While ``starting`` is set, ``read`` waits for the disk without a limit, so that a slow start discards no file.
+    """
 
     def __init__(self, folder: Path, loop: asyncio.AbstractEventLoop, own: DeliverLocal, headroom: int) -> None:
         self._folder = folder / DERIVED
@@ -36,8 +42,10 @@ class DerivedFolder:
         self._own = own
         self._headroom = headroom
         self._thread = ThreadPoolExecutor(1, "corgi-derived")
+        self._reader = BoundedWait("corgi-index")
         self._open: OrderedDict[str, int] = OrderedDict()  # descriptors for ``read``, least recently used first
         self._closed = False
+        self.starting = True
 
     def sizes(self) -> dict[str, int]:
         try:
@@ -46,16 +54,13 @@ class DerivedFolder:
             return {}
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        try:
-            descriptor = self._open.get(name)
-            if descriptor is None:
-                if len(self._open) >= OPEN_FILES_MAX:
-                    os.close(self._open.popitem(last=False)[1])
-                descriptor = self._open[name] = os.open(self._folder / name, os.O_RDONLY)
-            self._open.move_to_end(name)
-            return os.pread(descriptor, length, offset)
-        except OSError:
-            return b""
+        if (data := self._read_cached(name, offset, length)) is not None:
+            return data
+        fetch = partial(self._fetch, name, offset, length)
+        data = fetch() if self.starting else self._reader.call(fetch)
+        if data:
+            self._keep_open(name)
+        return data
 
     def fetch(self, name: str, offset: int, length: int, done: Callable[[bytes], None]) -> None:
         self._run(lambda: self._fetch(name, offset, length), done)
@@ -75,8 +80,31 @@ class DerivedFolder:
         """Wait for the call in progress and cancel the others. No ``done`` is called afterwards."""
         self._closed = True
         self._thread.shutdown(cancel_futures=True)
+        self._reader.close()
         while self._open:
             os.close(self._open.popitem()[1])
+
+    def _read_cached(self, name: str, offset: int, length: int) -> bytes | None:
+        """Return the bytes if the file is open and they are all in the page cache."""
+        descriptor = self._open.get(name)
+        if descriptor is None:
+            return None
+        self._open.move_to_end(name)
+        data = bytearray(length)
+        try:
+            found = os.preadv(descriptor, (data,), offset, NOWAIT)
+        except OSError:  # not cached, or the file system cannot tell
+            return None
+        return bytes(data) if found == length else None
+
+    def _keep_open(self, name: str) -> None:
+        """Open a file that has just been read, so that the open does not block."""
+        if name in self._open or not NOWAIT:
+            return
+        if len(self._open) >= OPEN_FILES_MAX:
+            os.close(self._open.popitem(last=False)[1])
+        with contextlib.suppress(OSError):
+            self._open[name] = os.open(self._folder / name, os.O_RDONLY)
 
     def _run(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
         def finished(future: asyncio.Future[T]) -> None:
@@ -86,7 +114,7 @@ class DerivedFolder:
         if not self._closed:
             self._loop.run_in_executor(self._thread, work).add_done_callback(finished)
 
-    # -- in the thread ------------------------------------------------------------------------------------------------
+    # -- in a thread --------------------------------------------------------------------------------------------------
 
     def _descriptor(self, path: Path, flags: int) -> int:
         return despite_shortage(lambda: os.open(path, flags, 0o600), lambda: self._closed)

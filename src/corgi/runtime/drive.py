@@ -14,6 +14,7 @@ import os
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import ParamSpec
 
@@ -28,6 +29,7 @@ from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
 from corgi.paxos.founding import Founding
 from corgi.paxos.messages import Heartbeat, PeerMessage
+from corgi.runtime.bounded_wait import BoundedWait
 from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.clock import MonotonicClock, system_random
 from corgi.runtime.derived_files import DerivedFolder
@@ -53,6 +55,7 @@ from corgi.wire.tls_messages import DescribeTlsReply
 RECOVERY_SLICE_S = 0.004  # recovery yields to the event loop after this long
 FOUNDING_S = 5.0
 FOUNDING_POLL_S = 0.005
+ADMINISTRATOR_S = 5.0  # for the peers or an election to bring the user directory up to date
 PLAINTEXT_HOSTS_MAX = 10  # in the reply to DescribeTls
 STOP_S = 3.5  # time limit of a graceful shutdown
 
@@ -152,6 +155,7 @@ class Driver:
         self._disk_options = disk
         self._recovered = recovered
         self._note_level = notes.level if notes is not None else None
+        self._level_writer = BoundedWait("corgi-level")
         self._note_founders = notes.founders if notes is not None else None
         self._notes = notes if options.memory_groups else None  # a clean shutdown matters only to memory groups
         self._sync_failed = False  # a failed sync is not yet recorded
@@ -415,12 +419,12 @@ class Driver:
         try:
             await self._recover()
             self.node.start()
-            self.node.services.users.check_administrator()
         except CorgiError as error:
             self._sync_failed = error.code == "disk-failed"
             raise
         self.node.services.spools.open(self._spool, self._spool.sizes())
         self.node.services.key_indexes.open(self._derived)
+        self._derived.starting = False
         self._started = True
         assert self.listener is not None
         if self._founding is not None:
@@ -430,6 +434,14 @@ class Driver:
         await self.kafka.listen(self.node, self._kafka_options)
         self.peers.start(options.addresses if addresses is None else addresses)
         self._turn.wake()
+        await self._check_administrator()
+
+    async def _check_administrator(self) -> None:
+        """Refuse to lock everybody out. A node that was killed or down may first have to learn of the administrator."""
+        users = self.node.services.users
+        await self._wait_while(lambda: users.lacks_administrator, ADMINISTRATOR_S)
+        if self.failure is None:
+            users.check_administrator()
 
     def _founding_changed(self) -> None:
         """Show the incarnation to clients, and stop a node that was fenced or must start over."""
@@ -475,8 +487,12 @@ class Driver:
         self.disk.start()
 
     def _level_noted(self, level: Level, gone: Iterable[NodeId]) -> None:
+        """Record a feature level. After a CorgiError, the node keeps its level and tries again."""
         if self._note_level is not None:
-            self._note_level(level, gone)
+            try:
+                self._level_writer.call(partial(self._note_level, level, gone))
+            except TimeoutError:
+                raise CorgiError("timeout", f"the disk of {self._data} does not respond") from None
         self.peers.require(level)
 
     def _advertised(self, addresses: Mapping[NodeId, tuple[str, int]] | None) -> NodeOptions:
@@ -535,6 +551,7 @@ class Driver:
             self.snapshots.close()
             self._spool.close()
             self._derived.close()
+            self._level_writer.close()
             await self._directory.close()
             rests = self.disk.failed is None
             await self.disk.close()

@@ -10,12 +10,14 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import threading
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from random import SystemRandom
 from types import TracebackType
+from typing import Any
 
 import msgspec
 
@@ -95,6 +97,7 @@ class Folder:
 
     def __init__(self, path: Path, lock: int, identity: Identity) -> None:
         self._lock = lock
+        self._writing = threading.Lock()
         self._identity = identity
         self.path = path
 
@@ -287,27 +290,27 @@ class Folder:
 
         Like all ``mark_`` methods, it raises CorgiError "disk-full" or "invalid-configuration".
         """
-        self._note(replace(self._identity, recovering=False))
+        self._note(recovering=False)
 
     def mark_memory_recovered(self) -> None:
         """Durably record that the memory groups may vote."""
-        self._note(replace(self._identity, memory_lost=""))
+        self._note(memory_lost="")
 
     def mark_level(self, level: Level, gone: Iterable[NodeId] = ()) -> None:
         """Durably record the feature level. Releases that do not support it then refuse the folder."""
-        self._note(replace(self._identity, format=_format_of(level), level=level, gone=tuple(sorted(gone))))
+        self._note(format=_format_of(level), level=level, gone=tuple(sorted(gone)))
 
     def mark_founders(self, founders: Iterable[NodeId]) -> None:
         """Durably record the nodes that first hosted the Paxos groups."""
-        self._note(replace(self._identity, founders=tuple(founders)))
+        self._note(founders=tuple(founders))
 
     def mark_members(self, members: Iterable[Known]) -> None:
         """Durably record the member list of a node that has none in its configuration."""
-        self._note(replace(self._identity, members=tuple(members)))
+        self._note(members=tuple(members))
 
     def mark_founding(self, state: FoundingState) -> None:
         """Durably record a step of the founding, or the incarnation."""
-        self._note(replace(self._identity, founding=state))
+        self._note(founding=state)
 
     def start_over(self, incarnation: Incarnation, segment_bytes: int = SEGMENT_BYTES) -> None:
         """Turn the folder of a stopped node that has never voted into that of a node that rejoins ``incarnation``.
@@ -326,19 +329,24 @@ class Folder:
     def mark_clean(self) -> None:
         """Durably record a clean shutdown, with all writes durable."""
         if self.memory_groups:
-            self._note(replace(self._identity, clean=True))
+            self._note(clean=True)
 
     def mark_sync_failed(self) -> None:
         """Record a failed sync, which the next start treats as a power loss."""
         if self.memory_groups:
-            self._note(replace(self._identity, kernel=""))
+            self._note(kernel="")
 
-    def _note(self, identity: Identity) -> None:
-        try:
-            _write(self.path, identity)
-        except OSError as error:
-            raise _unusable(self.path, error) from error
-        self._identity = identity
+    def _note(self, **changes: Any) -> None:
+        """Durably change the identity, unless it has these values. Any thread may call this."""
+        with self._writing:
+            identity = replace(self._identity, **changes)
+            if identity == self._identity:
+                return
+            try:
+                _write(self.path, identity)
+            except OSError as error:
+                raise _unusable(self.path, error) from error
+            self._identity = identity
 
     def close(self) -> None:
         """Release the lock. Safe to call twice."""

@@ -15,7 +15,7 @@ CALL_S = 0.000_2
 
 
 class SimDerivedFiles(MemoryFiles):
-    """Keeps the files on the simulated disk."""
+    """Keeps the files on the simulated disk. Once ``starting`` is unset, reads time out while the disk is stuck."""
 
     def __init__(self, process: StorageHost, disk: SimDisk, chance: Random) -> None:
         super().__init__(self._soon)
@@ -23,6 +23,12 @@ class SimDerivedFiles(MemoryFiles):
         self._disk = disk
         self._chance = chance
         self.files = self._disk.derived
+        self.starting = True
+
+    def read(self, name: str, offset: int, length: int) -> bytes:
+        if not self.starting and self._disk.stuck_until > self._process.world.now:
+            raise TimeoutError
+        return super().read(name, offset, length)
 
     def append(self, name: str, data: bytes, done: Stored) -> None:
         if self._disk.full:

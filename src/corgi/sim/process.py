@@ -231,6 +231,7 @@ class Process:
             self.node.start()
             self.node.services.spools.open(self.spool, self.spool.sizes())
             self.node.services.key_indexes.open(self.derived)
+            self.derived.starting = False
         except Exception:  # noqa: BLE001 - whatever a node raises is a finding
             self._failed()
             return False

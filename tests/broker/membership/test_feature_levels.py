@@ -102,7 +102,8 @@ def test_failed_level_write_is_retried() -> None:
         raise CorgiError("disk-full")
 
     levels_of_one.note = full
-    levels_of_one.raise_now(())
+    with pytest.raises(CorgiError, match="cannot record the feature level"):
+        levels_of_one.raise_now(())
     cluster.run(2.0)
     assert applied(cluster) == {levels.FIRST}
     levels_of_one.note = note

@@ -10,12 +10,14 @@ from corgi.base.batch import MAGIC
 from corgi.base.compiled_codec import encoder
 from corgi.broker.key_index import memtable, merging
 from corgi.broker.key_index.indexer import Indexer
+from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.queues.dispatch import ready_queues, scanner
 from corgi.broker.queues.settlement.overtaken import OvertakenGroups
 from corgi.broker.queues.storage import queue_files
 from corgi.broker.service.scopes import BACKOFF_MIN_S
 from corgi.state import settled
 from corgi.wire.group_messages import DeleteGroup, ResetGroup
+from corgi.wire.lookup_messages import LookUpKey
 from corgi.wire.messages import DeleteRecords, DeleteTopic, Produce
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 from corgi.wire.queue_messages import FindHotQueues, FindQueues, SettleMessages, StillWorking, StopWork, Work, WorkEnded
@@ -242,6 +244,62 @@ def test_a_lost_run_is_rebuilt_and_its_messages_are_not_skipped(damage: str) -> 
     assert (first.taken, first.pushes[-1].error) == ([], errors.NOT_LEADER)
     assert world.read(b"star", group="second").taken == star
     assert (world.counted("key_index_damage"), world.counted("queue_state_rebuilds")) == (1, 0)
+
+
+@pytest.fixture
+def hung(monkeypatch: pytest.MonkeyPatch, small_runs: None) -> set[MemoryFiles]:
+    """Return the set of the derived files whose reads time out."""
+    hung: set[MemoryFiles] = set()
+    read = MemoryFiles.read
+
+    def read_unless_hung(files: MemoryFiles, name: str, offset: int, length: int) -> bytes:
+        if files in hung:
+            raise TimeoutError
+        return read(files, name, offset, length)
+
+    monkeypatch.setattr(MemoryFiles, "read", read_unless_hung)
+    return hung
+
+
+def test_hung_disk_pauses_the_key_index_and_keeps_its_runs(hung: set[MemoryFiles]) -> None:
+    world = QueueCluster()
+    star = publish_mixed(world, 5)
+    files = world.services.key_indexes.files
+    before = files.sizes()
+    hung.add(files)
+    first = world.read(b"star")
+    assert (first.taken, first.pushes[-1].error) == ([], errors.NOT_LEADER)
+    hung.clear()
+    world.run(1.5)
+    assert files.sizes() == before
+    assert world.read(b"star", group="second").taken == star
+    assert (world.counted("key_index_stalls"), world.counted("key_index_damage")) == (1, 0)
+
+
+def test_lookup_waits_for_a_hung_disk_without_spinning(hung: set[MemoryFiles]) -> None:
+    world = QueueCluster()
+    publish_mixed(world, 5)
+    reader = Client()
+    hung.add(world.services.key_indexes.files)
+    assert world.request(LookUpKey(TOPIC, 0, b"star"), client=reader, run_s=3.0) is None
+    assert 2 <= world.counted("key_index_stalls") <= 5
+    hung.clear()
+    world.run(1.5)
+    assert [reply.error for reply in reader.replies] == [errors.OK]
+
+
+def test_merge_continues_after_a_hung_disk(hung: set[MemoryFiles]) -> None:
+    world = QueueCluster()
+    indexes = world.services.key_indexes
+    hung.add(indexes.files)
+    star = publish_mixed(world, 4)
+    world.run(3.0)
+    unmerged = indexes.gauges()["key_index_runs"]
+    assert 2 <= world.counted("key_index_stalls") <= 5
+    hung.clear()
+    world.run(2.5)
+    assert indexes.gauges()["key_index_runs"] < unmerged
+    assert world.read(b"star").taken == star
 
 
 @pytest.mark.usefixtures("small_runs")

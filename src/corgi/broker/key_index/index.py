@@ -33,7 +33,7 @@ def _end_of(run: Run) -> Offset:
 
 
 class KeyIndex:
-    """Maps key hashes to offsets, and offsets to key hashes. Lookups may raise ``DamagedRun``.
+    """Maps key hashes to offsets, and offsets to key hashes. Lookups may raise ``UnreadableRun``.
 
     Hashes have 63 bits and a seed that clients do not know, so they are treated as unique. See ``names`` for
     messages without a key, and for priorities.

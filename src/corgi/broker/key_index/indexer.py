@@ -85,6 +85,10 @@ class Indexer:
         self._follower.wake()
         self._maintainer.wake()
 
+    def spare_disk(self) -> None:
+        """Write and merge no runs until the next ``retry``."""
+        self._write_failed = True
+
     def close(self) -> None:
         self._follower.cancel()
         self._maintainer.cancel()
@@ -276,7 +280,10 @@ class Indexer:
     def _merge(self, task: Task, runs: Sequence[Run]) -> Steps[None]:
         name = self._new_name()
         if size := (yield from self._write(task, name, merge(runs))):
-            merged = Run.open(name, size, partial(self._files.read, name))
+            try:
+                merged = Run.open(name, size, partial(self._files.read, name))
+            except TimeoutError:
+                merged = None
             if merged is None:
                 self._files.delete(name)
                 self._write_failed = True

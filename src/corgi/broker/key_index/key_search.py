@@ -27,7 +27,7 @@ LastBatch = dict[tuple[PartitionLog, Entry], dict[int, DecodedRecord]]
 
 
 class KeySearch:
-    """One search. Its steps may raise ``DamagedRun`` or CorgiError.
+    """One search. Its steps may raise ``UnreadableRun`` or CorgiError.
 
     The index may still list messages that compaction has removed, so every posting is checked against the log.
     """

@@ -23,7 +23,7 @@ from corgi.broker.access.permissions import on_topic
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.indexer import RECORD_COST
 from corgi.broker.key_index.key_search import KeySearch, LastBatch
-from corgi.broker.key_index.runs import DamagedRun
+from corgi.broker.key_index.runs import UnreadableRun
 from corgi.broker.key_index.service import TICK_S, KeyIndexes
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.delivering import DeliveryService
@@ -162,7 +162,7 @@ class KeyLookups(Service):
             try:
                 steps = search.oldest(first, end, message.limit) if message.limit else search.newest(first, end)
                 records = yield from steps
-            except DamagedRun as error:
+            except UnreadableRun as error:
                 self._indexes.failed(index, error)
                 continue
             if self._indexes.of(lookup.group, log) is not index:
@@ -262,7 +262,7 @@ class KeyLookups(Service):
 
     def _abandon(self, watch: _Watch, log: PartitionLog, error: Exception) -> None:
         """Fail the waiting requests with an error that makes their clients ask again."""
-        if not isinstance(error, CorgiError | DamagedRun):
+        if not isinstance(error, CorgiError | UnreadableRun):
             self._host.scopes.work_failed("key lookup", log, error)
         for lookup in [lookup for lookups in watch.by_hash.values() for lookup in lookups]:
             self._fail(lookup, CorgiError("unsettled", str(error)))

@@ -18,10 +18,10 @@ class MemoryFiles:
         return {name: len(content) for name, content in self.files.items()}
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        return bytes(self.files.get(name, b"")[offset : offset + length])
+        return self._slice(name, offset, length)
 
     def fetch(self, name: str, offset: int, length: int, done: Callable[[bytes], None]) -> None:
-        self._later(lambda: done(self.read(name, offset, length)))
+        self._later(lambda: done(self._slice(name, offset, length)))
 
     def append(self, name: str, data: bytes, done: Stored) -> None:
         self.files.setdefault(name, bytearray()).extend(data)
@@ -31,3 +31,6 @@ class MemoryFiles:
         self.files.pop(name, None)
 
     def warm_up(self) -> None: ...
+
+    def _slice(self, name: str, offset: int, length: int) -> bytes:
+        return bytes(self.files.get(name, b"")[offset : offset + length])

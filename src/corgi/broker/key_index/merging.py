@@ -67,7 +67,7 @@ def aligned(streams: Sequence[Iterator[Postings]]) -> Iterator[list[Postings]]:
 
 
 def merge(runs: Sequence[Run]) -> Iterator[bytes]:
-    """Yield the file of a run that replaces these adjacent runs, one step at a time. Raises ``DamagedRun``."""
+    """Yield the file of a run that replaces these adjacent runs, one step at a time. Raises ``UnreadableRun``."""
     first, last = runs[0].footer, runs[-1].footer
     log_bytes, complete = sum(run.footer.log_bytes for run in runs), all(run.footer.complete for run in runs)
     expiring = any(run.footer.expiring for run in runs)

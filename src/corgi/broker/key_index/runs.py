@@ -82,12 +82,23 @@ class Footer(msgspec.Struct, frozen=True, array_like=True):
 _decode_footer = msgspec.msgpack.Decoder(Footer).decode
 
 
-class DamagedRun(Exception):
-    """A block of the run could not be read, or failed its checksum."""
+class UnreadableRun(Exception):
+    """A block of a run cannot be read."""
+
+
+class DamagedRun(UnreadableRun):
+    """The block is missing, or failed its checksum."""
 
     def __init__(self, run: Run) -> None:
         super().__init__(f"the key index file {run.name} is damaged or missing")
         self.run = run
+
+
+class StalledRun(UnreadableRun):
+    """The disk does not respond, which says nothing about the file."""
+
+    def __init__(self, run: Run) -> None:
+        super().__init__(f"a read of the key index file {run.name} has timed out")
 
 
 class KeyCounter:
@@ -193,7 +204,7 @@ def _block_type(postings: int) -> np.dtype[np.void]:
 
 
 class Run:
-    """Reads a run. Every method that reads postings may raise ``DamagedRun``.
+    """Reads a run. Every method that reads postings may raise ``UnreadableRun``.
 
     ``unsaved`` holds the whole file while it is not on disk; ``read`` is used otherwise. The footer's most
     frequent keys are only in ``top``, because as tuples they would take most of the run's memory.
@@ -225,7 +236,10 @@ class Run:
 
     @classmethod
     def open(cls, name: str, size: int, read: Read) -> Run | None:
-        """Return the run in a file of this size, or None if it is incomplete, damaged or of another format."""
+        """Return the run in a file of this size, or None if it is incomplete, damaged or of another format.
+
+        Raises the TimeoutError of ``read``.
+        """
         trailer = read(size - _TRAILER.size, _TRAILER.size) if size >= _TRAILER.size else b""
         if len(trailer) != _TRAILER.size:
             return None
@@ -292,7 +306,10 @@ class Run:
         size = self.footer.block * POSTING_BYTES
         if self.unsaved is not None:
             return memoryview(self.unsaved)[number * size : (number + count) * size]
-        data = memoryview(self.read(number * size, count * size))
+        try:
+            data = memoryview(self.read(number * size, count * size))
+        except TimeoutError:
+            raise StalledRun(self) from None
         for i in range(count):
             if len(data) != count * size or crc32c(data[i * size : (i + 1) * size]) != self._checksums[number + i]:
                 raise DamagedRun(self)

@@ -1,7 +1,8 @@
 """The key indexes of all queue partitions that this node hosts, and of compacted partitions that are read by key.
 
-An index is derived state. If one of its files is damaged, the index is reopened without that run. If its own code
-fails, it is discarded and rebuilt from the log. The node keeps running in both cases.
+An index is derived state. If one of its files is damaged, the index is reopened without that run. If the disk does
+not respond, it is reopened with all its runs after a pause. If its own code fails, it is discarded and rebuilt from the
+log. The node keeps running in each case.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from corgi.base.ports import DerivedFiles
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.indexer import RECORD_COST, SUFFIX, BatchRecovered, Environment, Indexer, owner_of
 from corgi.broker.key_index.memory_files import MemoryFiles
-from corgi.broker.key_index.runs import DamagedRun, Run
+from corgi.broker.key_index.runs import DamagedRun, Run, StalledRun, UnreadableRun
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
@@ -152,17 +153,24 @@ class KeyIndexes(Service):
         indexer = self.indexers.get(index.log)
         if indexer is None or indexer.index is not index:
             return
-        if isinstance(error, DamagedRun | BatchRecovered):
+        if isinstance(error, StalledRun):
+            self._host.count("key_index_stalls")
+            self._paused[index.log] = indexer.group
+            self._reopen(indexer, None).spare_disk()
+        elif isinstance(error, DamagedRun | BatchRecovered):
             self._host.count("key_index_damage")
             self._host.note("key-index-damaged", indexer.group, f"{error}; indexing the log again")
-            damaged = error.run if isinstance(error, DamagedRun) else None
-            wrong = [run for run in index.runs if run is damaged or not run.footer.complete]
-            self._drop(indexer, wrong)  # the new indexer must see the lost batches for itself
-            self._start(indexer.group, index.log, index.runs)
+            self._reopen(indexer, error.run if isinstance(error, DamagedRun) else None)
         else:
             self._host.scopes.work_failed(KEY_INDEX, index.log, error)
             self._paused[index.log] = indexer.group
             self._drop(indexer, index.runs)
+
+    def _reopen(self, indexer: Indexer, damaged: Run | None) -> Indexer:
+        """Replace an index by one with its intact runs. The new indexer must see any lost batches for itself."""
+        index = indexer.index
+        self._drop(indexer, [run for run in index.runs if run is damaged or not run.footer.complete])
+        return self._start(indexer.group, index.log, index.runs)
 
     def _appended(self, group: GroupId, log: PartitionLog) -> None:
         indexer = self.indexers.get(log)
@@ -208,7 +216,7 @@ class KeyIndexes(Service):
                 continue
             try:
                 offsets = yield from _newest(index, index.names_of_key(key), end, limit)
-            except DamagedRun as error:
+            except UnreadableRun as error:
                 self.failed(index, error)
             if self.of(group, log) is not index:
                 offsets = None

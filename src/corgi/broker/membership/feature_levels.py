@@ -142,7 +142,7 @@ class FeatureLevels:
     def raise_now(self, gone: tuple[NodeId, ...]) -> Level:
         """Raise the cluster to the newest level at an operator's request. Return the recorded level.
 
-        Raises CorgiError "unsupported-version", naming the members that are still awaited.
+        Raises CorgiError "unsupported-version", naming the members that are still awaited, or "timeout".
         """
         if self.noted < levels.NEWEST and (awaited := self.awaited(gone)):
             names = ", ".join(map(str, awaited))
@@ -152,6 +152,12 @@ class FeatureLevels:
                 "upgrade or start it, or name it with --gone if it is permanently lost",
             )
         self._want(levels.NEWEST, gone)
+        if self.noted < levels.NEWEST:
+            raise CorgiError(
+                "timeout",
+                "the node cannot record the feature level, because its disk is full or does not respond",
+                hint="it keeps trying; `corgi status` shows the state of the disk",
+            )
         return self.noted
 
     def gauges(self) -> dict[str, float]:

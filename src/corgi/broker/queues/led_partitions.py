@@ -18,7 +18,7 @@ from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.settlements import Cause
 from corgi.broker.key_index.index import KeyIndex
-from corgi.broker.key_index.runs import DamagedRun
+from corgi.broker.key_index.runs import UnreadableRun
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.partition import DISPATCHER, Capacity, GroupConsumers, Partition, Shared
@@ -205,7 +205,7 @@ class LedPartitions(Service):
 
         def rebuild() -> None:
             try:
-                if isinstance(error, DamagedRun) and part.index is not None:
+                if isinstance(error, UnreadableRun) and part.index is not None:
                     self._indexes.failed(part.index, error)
                 else:
                     self._host.count("dispatchers_discarded")

@@ -11,7 +11,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import KeyIndex
-from corgi.broker.key_index.runs import DamagedRun, Run
+from corgi.broker.key_index.runs import Run, UnreadableRun
 from corgi.broker.queues.dispatch.dispatcher import Dispatcher
 from corgi.broker.queues.dispatch.queue_state import Taker
 from corgi.broker.queues.dispatch.sources import Source, Unkeyed
@@ -230,7 +230,7 @@ class Partition:
         self.queues = index is not None
         self.shared = shared
         subject = work_subject(DISPATCHER, log)
-        self.scope = Scope(shared.host.scopes, subject, discard=partial(shared.failed, self), expected=(DamagedRun,))
+        self.scope = Scope(shared.host.scopes, subject, discard=partial(shared.failed, self), expected=(UnreadableRun,))
         self.wake = shared.wake
         self.current = False
         self.ended = False

@@ -49,14 +49,19 @@ class Users(Service):
         """Return the guard of a native connection. The port passes it to the node in place of itself."""
         return Guard(self._host, self.authority, port, self.declarations, self.dispatch, self.changes.audit)
 
-    def check_administrator(self) -> None:
-        """Raise CorgiError "invalid-configuration" if this node would lock everybody out.
+    @property
+    def lacks_administrator(self) -> bool:
+        """Whether this node requires a login and knows of no administrator.
 
-        A node that has yet to get the directory from its peers cannot tell, and is not refused.
+        A new node that has yet to get the directory from its peers cannot tell, so this is false for it.
         """
         policy, options = self.authority.policy, self._host.options
         knows = self.copy.directory.version or (options.node in options.first_replicas and not options.recovering)
-        if policy.files.native == "required" and knows and not policy.access.superusers:
+        return policy.files.native == "required" and bool(knows) and not policy.access.superusers
+
+    def check_administrator(self) -> None:
+        """Raise CorgiError "invalid-configuration" if this node would lock everybody out."""
+        if self.lacks_administrator:
             raise CorgiError(
                 "invalid-configuration",
                 'authentication = "required", but the cluster has no administrator',

@@ -125,7 +125,7 @@ class QueueContext:
     def rebuilds(self, term: Term) -> int:
         """Return how often a leader has discarded dispatchers, for a damaged key index or an injected exception."""
         leaders = [process.node for process in self._processes() if process.id == term.node]
-        names = ("key_index_damage", "dispatchers_discarded")
+        names = ("key_index_damage", "key_index_stalls", "dispatchers_discarded")
         return sum(int(node.counters.get(name, 0)) for node in leaders for name in names)
 
     def _processes(self) -> list[Process]:
