@@ -7,12 +7,13 @@ from hypothesis import strategies as st
 from state_values import TOPIC, Driver, batch, data
 
 from corgi.base import errors, levels
-from corgi.base.command import CommandKind
-from corgi.base.ids import CHECKPOINTS, TRANSACTIONS, Offset, Slot
+from corgi.base.command import CommandKind, encode_value
+from corgi.base.ids import CHECKPOINTS, TRANSACTIONS, GroupId, Offset, Slot
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 from corgi.state.commands import encode_feature_level, encode_log_time
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.index import Cleaned
+from corgi.state.machine import Machine
 from corgi.state.rules import MALFORMED, UNSUPPORTED
 from corgi.state.timeline import MARK_MS, MARKS_MAX, PART, Timeline
 from corgi.state.transaction_records import PREPARED, encode_record
@@ -92,6 +93,14 @@ def test_timeline_never_overestimates_age(steps: list[tuple[int, int, bool]], as
     truth = next((slot for slot, at in enumerate(decided, 1) if at >= asked_ms), len(decided) + 1)
     assert timeline.since(asked_ms) <= truth
     assert Timeline(timeline.marks()).since(asked_ms) == timeline.since(asked_ms)
+
+
+def test_first_values_without_a_date_do_not_postpone_deletions() -> None:
+    machine = Machine(GroupId(1), 4)
+    for slot, date_ms in enumerate((0, 0, NOW_MS), 1):
+        machine.apply(Slot(slot), encode_value(date_ms, []))
+    assert machine.timeline.held_ms() == NOW_MS
+    assert [machine.timeline.since(NOW_MS + later_ms) for later_ms in (-1, 1)] == [0, 4]
 
 
 def test_only_stable_log_time_counts_at_startup() -> None:

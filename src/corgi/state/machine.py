@@ -154,7 +154,7 @@ class Machine(GroupState):
         if date_ms > self.log_time_ms:
             self.log_time_ms = date_ms
             if date_ms >= self.timeline.next_ms:
-                self.timeline.mark(self.applied, date_ms)
+                self.timeline.extend(self.applied, date_ms)
         if self.level < levels.ELAPSED_TIME:
             self.elapsed_ms = Elapsed(self.log_time_ms)
             return

@@ -43,6 +43,15 @@ class Timeline:
         self.next_ms = log_time_ms + MARK_MS
         self._behind_since_ms = None
 
+    def extend(self, slot: Slot, log_time_ms: int) -> None:
+        """Mark the slot that is being applied.
+
+        The first values of a new cluster may have no date. They get a mark too, which shows that no history is missing.
+        """
+        if not self._slots and slot > 1:
+            self.mark(Slot(1), log_time_ms - 1)
+        self.mark(slot, log_time_ms)
+
     def dates(self, slot: Slot) -> bool:
         """Return whether a mark gives this slot a minimum age."""
         return bool(self._slots) and slot <= self._slots[-1]
