@@ -432,7 +432,7 @@ class _Run:
         for drainer in drainers:
             drainer.start()
         # A Paxos group may still move to its preferred leader if a node started late.
-        equal = self.cluster.replicas_equal
+        equal = self.scenario.replicas_equal
         if self._run_until(self.world.now + DRAIN_S, lambda: all(d.idle() for d in drainers) and equal()):
             return True
         self.history.unfinished.extend(drainer.describe() for drainer in drainers if not drainer.idle())

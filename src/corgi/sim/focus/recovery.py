@@ -78,6 +78,9 @@ class Recovery(Scenario):
             return ["no recovery has succeeded"]
         return super().unfinished() + ([] if self._is_healthy(self._new) else self._new.describe())
 
+    def replicas_equal(self) -> bool:
+        return super().replicas_equal() and (self._new is None or self._new.replicas_equal())
+
     def verify(self) -> None:
         if self._new is not None:
             self._new.compare_states()

@@ -63,6 +63,10 @@ class Scenario:
         """Describe the work that the run still waits for. Polled after producing has stopped."""
         return [f"{machine.name} is running" for machine in self.machines if machine.alive]
 
+    def replicas_equal(self) -> bool:
+        """Return whether no write is in flight in any cluster whose states are compared at the end."""
+        return self.cluster.replicas_equal()
+
     def verify(self) -> None:
         """Report violations to ``context.violate``. The nodes are still running, and their replicas are equal."""
 
