@@ -7,14 +7,17 @@ many attempts they cost.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 
-from corgi.base.command import Buffer
+from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Slot
+from corgi.base.ids import CHECKPOINTS, Slot
 from corgi.broker.queues.dispatch.timed_leases import holder_number
 from corgi.client.consume.received import Received
 from corgi.client.core.links import Answer
+from corgi.state.cursors import read_checkpoint
 from corgi.state.machine import Machine
+from corgi.state.settled import Settlement, lease_runs, read_settlement
 from corgi.wire.messages import WireMessage
 from corgi.wire.poll_messages import Poll, PollReply
 from corgi.wire.queue_messages import SettleMessages
@@ -55,12 +58,23 @@ class Attempts:
         for offset, attempt in answer.leased:
             self._deliveries[offset].add((holder, attempt))
 
-    def applied(self, machine: Machine, _slot: Slot, _value: Buffer) -> None:
-        """Record the holders that the log names for timed leases."""
-        for offset, tried in [entry for _, one in machine.settled.items() for entry in one.tries.entries()]:
-            self._holders[offset].add(tried.holder)
+    def applied(self, _machine: Machine, _slot: Slot, value: Buffer) -> None:
+        """Record the holders that the log names for timed leases. The state omits a lease that ends in its own slot."""
+        for settlement in _settlements_in(value):
+            for first, end, _, _ in lease_runs(settlement):
+                for offset in range(first, end):
+                    self._holders[offset].add(settlement.holder)
 
     def limit(self, offset: int) -> int:
         """Return the most attempts that the message can have used."""
         unanswered = sum(self._open_polls[holder] for holder in self._holders[offset])
         return self._starts[offset] + len(self._deliveries[offset]) + unanswered
+
+
+def _settlements_in(value: Buffer) -> Iterator[Settlement]:
+    commands = [command for command in iter_commands(value) if command.kind == CommandKind.DATA]
+    for command in commands:
+        for topic, _, at, length in decode_data(command.body, command.body_at).appends:
+            record = read_checkpoint(value[at : at + length])[1] if topic == CHECKPOINTS else None
+            if record is not None and (settlement := read_settlement(record)) is not None:
+                yield settlement
