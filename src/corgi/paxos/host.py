@@ -106,7 +106,7 @@ class Host(Protocol):
         ...
 
     def has_all_heartbeats(self) -> bool:
-        """Return whether every connected peer has sent a heartbeat since it connected."""
+        """Return whether every peer that has just connected has sent a heartbeat."""
         ...
 
     def loss_accepted(self, group: GroupId, first: Slot) -> None:

@@ -7,7 +7,7 @@ import pytest
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.base.impairments import Cause
 from corgi.base.limits import HEARTBEAT_S
-from corgi.broker.peers.failure_detector import GAPS_FORGIVEN, PATIENCE_MAX, FailureDetector
+from corgi.broker.peers.failure_detector import FIRST_HEARTBEAT_S, GAPS_FORGIVEN, PATIENCE_MAX, FailureDetector
 from corgi.paxos.messages import Heartbeat, Lead
 from memory_cluster import TestClock
 
@@ -207,6 +207,12 @@ def test_reconnected_peer_needs_a_new_heartbeat(detector: FailureDetector, clock
     detector.connected(PEER)
     assert not detector.has_all_heartbeats()
     detector.on_heartbeat(PEER, beat(clock, 1))
+    assert detector.has_all_heartbeats()
+
+
+def test_election_does_not_wait_long_for_a_first_heartbeat(detector: FailureDetector, clock: TestClock) -> None:
+    assert not detector.has_all_heartbeats()
+    clock.time += FIRST_HEARTBEAT_S + 0.01
     assert detector.has_all_heartbeats()
 
 

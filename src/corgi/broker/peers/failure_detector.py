@@ -37,6 +37,7 @@ PATIENCE_MAX = 2.5  # in multiples of the suspicion time
 TRIP_LEARNED = 0.02  # how far one heartbeat moves the estimate towards a longer round trip
 WATCH_S = 0.5  # heartbeats go to a distant peer for this long after either side last requested them
 ROUND_MAX_S = 0.5
+FIRST_HEARTBEAT_S = 0.5  # how long an election waits for that of a new connection
 
 
 class PeerView:
@@ -510,4 +511,7 @@ class FailureDetector:
         return [peer for peer in able if self.linked(peer)]
 
     def has_all_heartbeats(self) -> bool:
-        return all(view.has_heartbeat for view in self.neighbours.values() if view.connected)
+        """Return whether every neighbour that has just connected has sent a heartbeat. One that hangs never will."""
+        since = self.clock.now() - FIRST_HEARTBEAT_S
+        new = [view for view in self.neighbours.values() if view.connected and view.connected_at > since]
+        return all(view.has_heartbeat for view in new)
