@@ -13,6 +13,7 @@ from fork_server import ForkServer
 # The plugin of `corgi.testing` is registered here, not by its entry point (see addopts in pyproject.toml).
 pytest_plugins = [
     "corgi.testing.plugin",
+    "suites.alone",
     "suites.contained_errors",
     "suites.isolation",
     "suites.journal",

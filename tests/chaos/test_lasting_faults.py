@@ -83,7 +83,9 @@ def test_lasting_faults_need_a_request_and_three_nodes(tmp_path: Path) -> None:
 @pytest.mark.campaign
 @pytest.mark.long
 @pytest.mark.parametrize("network", ["auto", "proxies"])
-@pytest.mark.parametrize("kind", LASTING_FAULTS)
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=[pytest.mark.alone] if kind == "starved-cpu" else []) for kind in LASTING_FAULTS]
+)
 def test_cluster_routes_around(kind: str, network: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["chaos", "--seconds", "1", "--seed", "1", "--faults", kind, "--partitions", "3", "--rate", "10"]
     code = main([*words, "--network", network, "--dir", str(tmp_path / "run"), "--output", "json"])

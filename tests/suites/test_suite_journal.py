@@ -113,3 +113,23 @@ def test_incomplete_last_line_is_dropped(tmp_path: Path) -> None:
     journal.file.write_text(journal.file.read_text() + '{"test": "sec')
     Journal(tmp_path, "code", keep=False).add("third", "passed", 0.0)
     assert list(Journal(tmp_path, "code", keep=False).passed()) == ["first", "third"]
+
+
+OVERLAPS = """
+import pathlib, time, pytest
+
+@pytest.mark.parametrize("name", ["a", "b", pytest.param("alone", marks=pytest.mark.alone), "c", "d", "e"])
+def test_overlap(name):
+    own = pathlib.Path("build", f"{name}.runs")
+    own.touch()
+    time.sleep(0.3)
+    running = {path.stem for path in own.parent.glob("*.runs")}
+    own.unlink()
+    assert "alone" not in running or running == {"alone"}
+"""
+
+
+def test_no_test_runs_beside_one_that_must_be_alone(checkout: Path) -> None:
+    (checkout / "test_sample.py").write_text(OVERLAPS)
+    status, output = run(checkout, "-p", "suites.alone", "-p", "xdist.plugin", "-n2")
+    assert status == 0, output
