@@ -130,7 +130,7 @@ QUEUE_MUTANTS: dict[str, Mutant] = {
     "settled-before-applied": Mutant(
         "a settlement is answered when it is applied",
         (answer_settlements_at_once,),
-        ("queue-again", "key-order", "queue-attempts"),
+        ("queue-again", "key-order", "queue-attempts", "queue-in-two-hands"),
         rate=0.16,
         options=replace(QUEUES, nodes=3, faults=("isolate", "pause")),
     ),
