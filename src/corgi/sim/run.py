@@ -410,7 +410,8 @@ class _Run:
         if self._run_while_draining(limit, finished):
             return True
         unsettled = self.workload.queues is not None and self.workload.queues.unsettled()
-        if unsettled and self.context.time.holds_dates(0.0, self.world.now):
+        needs_dates = unsettled or self.scenario.needs_dates()
+        if needs_dates and self.context.time.holds_dates(0.0, self.world.now):
             self._waited_s = HOLD_S
             if self._run_while_draining(limit + HOLD_S, finished):
                 return True

@@ -78,6 +78,10 @@ class Objects(Scenario):
         idle = [] if self.cluster.coverage["objects_committed"] else ["nothing was uploaded"]
         return super().unfinished() + idle + [f"object-orphaned: {name}" for name in orphans]
 
+    def needs_dates(self) -> bool:
+        """An orphan is deleted by its age, and batches are uploaded by theirs."""
+        return bool(self.unfinished())
+
     def verify(self) -> None:
         for group in self.referenced:
             self._check_present(group)

@@ -63,6 +63,10 @@ class Scenario:
         """Describe the work that the run still waits for. Polled after producing has stopped."""
         return [f"{machine.name} is running" for machine in self.machines if machine.alive]
 
+    def needs_dates(self) -> bool:
+        """Return whether unfinished work depends on the confirmed date, which lags for a while after a clock step."""
+        return False
+
     def replicas_equal(self) -> bool:
         """Return whether no write is in flight in any cluster whose states are compared at the end."""
         return self.cluster.replicas_equal()
