@@ -6,6 +6,7 @@ import pytest
 
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
+from corgi.base.limits import GROUPS_MAX
 from corgi.broker.node.peer_dispatch import PeerDispatch
 from corgi.paxos import messages as m
 from memory_cluster import Cluster
@@ -26,9 +27,16 @@ def test_two_parts_cannot_register_for_one_type() -> None:
         )
 
 
-@pytest.mark.parametrize("group", [GroupId(-1), GroupId(99)])
-def test_message_for_unknown_group_is_malformed(group: GroupId) -> None:
+@pytest.mark.parametrize("group", [GroupId(-1), GroupId(GROUPS_MAX)])
+def test_message_for_impossible_group_is_malformed(group: GroupId) -> None:
     node = Cluster(groups=1).nodes[NodeId(1)]
     for message in m.Commit(group, Ballot(1), Slot(1)), m.ReadSlot(group, Slot(1)), m.Rejoin(group, 1):
-        with pytest.raises(CorgiError, match="does not exist"):
+        with pytest.raises(CorgiError, match="cannot exist"):
             node.peer_events.dispatch.received(NodeId(2), message, memoryview(b""))
+
+
+def test_message_that_overtakes_the_addition_of_its_group_is_dropped() -> None:
+    node = Cluster(groups=1).nodes[NodeId(1)]
+    added = GroupId(len(node.groups))
+    node.peer_message(NodeId(2), m.Prepare(added, Ballot(65538), Slot(1)), memoryview(b""))
+    assert added not in node.active

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import NodeId
+from corgi.base.limits import GROUPS_MAX
 from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.recovery.unsynced_votes import MemoryDoubt
@@ -61,11 +62,13 @@ class PeerDispatch:
             raise CorgiError("malformed-frame", f"{type(message).__name__} is not allowed on a data connection")
         if self._unsynced_votes.reserved and not self._may_handle(message):
             return
+        group = getattr(message, "group", META_GROUP)
+        if not 0 <= group < GROUPS_MAX:
+            raise CorgiError("malformed-frame", f"Paxos group {group} cannot exist")
+        if group >= len(self._ctx.groups):  # the sender has learned first that it was added
+            return
         if self._ctx.spread and not self._concerns(message):
             return
-        group = getattr(message, "group", META_GROUP)
-        if not 0 <= group < len(self._ctx.groups):
-            raise CorgiError("malformed-frame", f"Paxos group {group} does not exist on this node")
         self._ctx.active.add(group)
         handler(sender, message, payload)
 
@@ -73,10 +76,9 @@ class PeerDispatch:
         """Return whether the message is relevant to this node.
 
         For an absent group, that is only commands, queries, the messages that bring the group here, and reads of its
-        former data, which are answered with "not found". Messages for an added group that is not known yet are dropped.
+        former data, which are answered with "not found".
         """
-        group: int = getattr(message, "group", -1)
-        return type(message) in _WHERE_ABSENT if group in self._local_groups.absent else group < len(self._ctx.groups)
+        return getattr(message, "group", -1) not in self._local_groups.absent or type(message) in _WHERE_ABSENT
 
     def _may_handle(self, message: PeerMessage) -> bool:
         """Return False for messages of a memory group whose state this node may neither share nor extend yet."""
