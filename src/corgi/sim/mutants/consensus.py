@@ -192,7 +192,7 @@ CONSENSUS_MUTANTS: dict[str, Mutant] = {
         "an accept is answered after it is durable", (vote_before_durable,), ("answer-not-durable",)
     ),
     "quorum-minus-one": Mutant("a quorum is a majority", (quorum_minus_one,), SAFETY),
-    "skip-noops": Mutant("gaps are filled", (skip_noops,), ("stuck",), rate=0.1, options=GAPS),
+    "skip-noops": Mutant("gaps are filled", (skip_noops,), ("stuck", "no-progress"), rate=0.1, options=GAPS),
     "no-command-deduplication": Mutant(
         "a command is applied once",
         (forget_outcomes, take_every_copy),  # leaders drop most duplicates earlier
