@@ -27,7 +27,8 @@ class BoundedWait:
         """
         if self._latest is not None and not self._latest.done():
             raise TimeoutError
-        future = self._latest = self._thread.submit(operation)
+        future = self._thread.submit(operation)
+        self._latest = future
         return future.result(WAIT_S)
 
     def close(self) -> None:
