@@ -139,6 +139,6 @@ def test_earlier_release_gets_plain_accepts_at_once() -> None:
 
 @pytest.mark.parametrize(("group", "lengths", "size"), [(1, (), 0), (1, (5,), 4), (1, (2, 2), 4), (9999, (0,), 0)])
 def test_malformed_round_is_refused(cluster: Watched, group: int, lengths: tuple[int, ...], size: int) -> None:
-    accept = Accept(GroupId(group), cluster.nodes[LEADER].groups[1].replica.ballot, Slot(9999), Slot(0))
+    accept = Accept(GroupId(group), cluster.nodes[LEADER].groups[1].replica.ballot, Slot(99), Slot(0))
     with pytest.raises(CorgiError, match=r"Round|cannot exist"):
         cluster.nodes[NodeId(2)].peer_message(LEADER, Round((), (accept,), lengths), memoryview(bytes(size)))
