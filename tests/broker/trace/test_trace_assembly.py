@@ -101,6 +101,16 @@ def test_a_later_commit_gets_no_credit_after_history_is_deleted(world: TracedPar
     assert world.kinds(10) == ["done"]
 
 
+def test_retention_is_not_blamed_for_the_deletion_of_a_reopened_message(world: TracedPartition) -> None:
+    world.settle(done=((3, 4),), by="w1")
+    world.settle(reset=2, cause=Cause.RESET)
+    world.settle(reset=2, cause=Cause.RESET)
+    world.settle(done=((2, 4),), cause=Cause.RETENTION)
+    assert world.kinds(3) == ["done", "reopened", "expired"]
+    assert world.trace(3).events[-1].text == "it was deleted before it was acknowledged again"
+    assert world.trace(2).events[-1].text == "retention deleted it before it was acknowledged"
+
+
 def test_a_reset_skips_or_reopens(world: TracedPartition) -> None:
     world.own()
     world.commit(4, CommitDetail(((0, 4),)))

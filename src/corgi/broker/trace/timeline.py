@@ -36,6 +36,8 @@ _EXPLANATIONS: dict[int, str] = {
     Cause.NOTHING_TO_DELIVER: "there was nothing to deliver",
     Cause.RESET: "the consumer group was reset past the message",
 }
+# With cleanup="settled", a reset also reopens the offsets of messages that were deleted when they were acknowledged.
+_DELETED_AFTER_REOPENING = "it was deleted before it was acknowledged again"
 _RESET = BROKER_NAMES[Cause.RESET]
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NO_OUTCOME = Outcome()
@@ -47,6 +49,7 @@ class _Group:
 
     settled: bool | None = None
     last: EventInfo | None = None  # the event that settled it, if there is one
+    reopened: bool = False
 
 
 class Timeline:
@@ -94,8 +97,8 @@ class Timeline:
             self._settled(record, body, why, outcome or _NO_OUTCOME)
         elif body.reset >= 0:
             if self._group(name).settled:
-                self._add(EventInfo(time, "reopened", name, by))
-            self._groups[name] = _Group(settled=False)
+                self._open(EventInfo(time, "reopened", name, by))
+            self._group(name).settled = False
         if offset in body.reopened:
             self._open(EventInfo(time, "reopened", name, by))
         for at, not_before_ms, attempt in body.tries:
@@ -117,6 +120,8 @@ class Timeline:
         places = tuple(outcome.places)
         if why is not None:
             event = EventInfo(time, "dead", name, by, text=why, places=places)
+        elif body.cause == Cause.RETENTION and group.reopened:
+            event = EventInfo(time, settled_kind(body.cause), name, by, text=_DELETED_AFTER_REOPENING)
         else:
             explanation = _EXPLANATIONS.get(body.cause, "")
             event = EventInfo(time, settled_kind(body.cause), name, by, text=explanation, places=places)
@@ -269,7 +274,7 @@ class Timeline:
         self._add(event)
 
     def _open(self, event: EventInfo) -> None:
-        self._groups[event.group] = _Group(settled=False)
+        self._groups[event.group] = _Group(settled=False, reopened=True)
         self._add(event)
 
     def _settle(self, event: EventInfo) -> None:

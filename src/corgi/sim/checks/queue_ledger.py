@@ -116,9 +116,10 @@ class QueueLedger:
             if log.start != record.start:
                 record.trimmed(log.start, before)
             if (record.start, record.end, record.version) != (log.start, log.end, log.cleaned.commands):
+                passed = [at for at in range(record.start, log.start) if at in record.deleted]
                 deleted = self._read(record, log, slot, value)
                 record.deleted |= dict.fromkeys(deleted, self._time.now)
-                self._note_retention(record, log, deleted, before)
+                self._note_retention(record, log, deleted.union(passed), before)
                 record.overtakes += any(
                     offset < log.start and not one.has(offset) and not before.get(group, one).has(offset)
                     for group, one in record.settled.items()
@@ -132,7 +133,10 @@ class QueueLedger:
     def _note_retention(
         self, record: PartitionRecord, log: PartitionLog, deleted: set[int], before: Mapping[str, Settled]
     ) -> None:
-        """Record the messages that retention took from each group. ``log_starts`` checks that they were due."""
+        """Record the messages that retention took from each group. ``log_starts`` checks that they were due.
+
+        ``deleted`` includes the earlier holes that the log start has just passed. They are open only after a reset.
+        """
         if log.settings.retention != (UNLIMITED, UNLIMITED):
             for group in record.settled:
                 done = Settled() if log.settings.queue_dead_letters else before.get(group, Settled())
