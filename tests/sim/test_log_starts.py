@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from check_support import Scene
@@ -15,7 +16,7 @@ from corgi.base.records import encode_batch
 from corgi.sim.checks.chunks import Chunks
 from corgi.sim.checks.log_starts import LogStarts
 from corgi.sim.world import WALL_AT_ZERO_MS
-from corgi.state.commands import encode_log_start, encode_partition_open
+from corgi.state.commands import encode_log_start, encode_partition_close, encode_partition_open
 from corgi.state.reclaim import encode_reclaim
 from corgi.wire.messages import DeleteRecords
 from state.state_values import TOPIC, Driver, batch
@@ -141,3 +142,22 @@ def test_age_retention_deletes_only_old_messages(stamped_s: int, now: float, *, 
     scene.world.now = now
     replica.begin_at(13)
     assert scene.names == ([] if sound else ["log-start"])
+
+
+def test_replica_that_raises_is_not_the_first_to_apply(starts: LogStarts, found: list[str]) -> None:
+    failing, sound = Replica(starts, 1), Replica(starts, 2)
+    starts.asked(DeleteRecords(((TOPIC, 0, 4),)))
+    failing.machine.apply = Mock(side_effect=RuntimeError)
+    failing.machine.apply = starts.watched(NodeId(1), failing.machine)
+    with pytest.raises(RuntimeError):
+        failing.begin_at(4)
+    sound.begin_at(4)
+    assert not found
+
+
+def test_partition_that_the_same_value_closes_is_not_judged(starts: LogStarts, found: list[str]) -> None:
+    replica = Replica(starts, 1)
+    close = replica.command(CommandKind.PARTITION_CLOSE, encode_partition_close(TOPIC, [0], 2))
+    replica.apply(close, replica.command(CommandKind.LOG_START, encode_log_start([(TOPIC, 0, Offset(4))])))
+    assert (TOPIC, 0) not in replica.machine.partitions
+    assert not found

@@ -86,12 +86,15 @@ class LogStarts:
         def watching(slot: Slot, value: Buffer) -> list[Outcome]:
             first = slot > self._seen.get(group, 0)
             if first:
-                self._seen[group] = slot
                 self._applied_at[group, slot] = self._time.now
                 if any(command.kind in (*MOVING, *REWRITING, *COPYING) for command in iter_commands(value)):
                     moving.add(slot)
-            if slot not in moving:
-                return apply(slot, value)
+            outcomes = checking(slot, value, first=first) if slot in moving else apply(slot, value)
+            if first:  # not earlier: if ``apply`` raises, the next replica is the first to apply the slot
+                self._seen[group] = slot
+            return outcomes
+
+        def checking(slot: Slot, value: Buffer, *, first: bool) -> list[Outcome]:
             moves = _moves(machine, value, self._chunks)
             mirrored = [(log, log.start) for log in machine.partitions.values() if log.mirror is not None]
             outcomes = apply(slot, value)
@@ -208,7 +211,10 @@ def _rewritten(value: Buffer, outcomes: list[Outcome]) -> list[PartitionKey]:
 
 
 def _effective(moves: list[_Move], outcomes: list[Outcome]) -> list[_Move]:
-    """Return the furthest move of each partition. A command that is fenced or abandoned must move nothing."""
-    valid = [move for move in moves if outcomes[move.command].error not in (NOT_LEADER, UNSETTLED)]
+    """Return the furthest move of each partition. A command that is fenced or abandoned must move nothing.
+
+    A partition that the same value has closed has no start to judge.
+    """
+    valid = [move for move in moves if move.log.open and outcomes[move.command].error not in (NOT_LEADER, UNSETTLED)]
     valid.sort(key=lambda move: move.wanted)
     return list({(move.log.topic, move.log.partition): move for move in valid}.values())
