@@ -126,6 +126,27 @@ def test_callback_exception_is_reported() -> None:
     assert "ZeroDivisionError" in bench.faults[0]
 
 
+def test_only_exceptions_that_nothing_awaits_are_unretrieved() -> None:
+    bench = Bench()
+    seen: list[list[str]] = []
+
+    async def fail(text: str, iterations: int) -> None:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        raise ValueError(text)
+
+    async def program() -> None:
+        lost = asyncio.ensure_future(fail("lost", 0))
+        with pytest.raises(ValueError, match="first"):
+            await asyncio.gather(fail("first", 0), *[fail("later", count) for count in range(1, 6)])
+        seen.append([str(error) for error in bench.loop.unretrieved()])
+        assert lost.done()
+
+    bench.begin(program)
+    bench.world.run(1)
+    assert seen == [["lost"]]
+
+
 def test_shutdown_finishes_coroutines_after_the_simulation_ends() -> None:
     bench = Bench()
     ended: list[str] = []

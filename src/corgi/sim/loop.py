@@ -87,8 +87,12 @@ class SimLoop(asyncio.BaseEventLoop):
         return False
 
     def unretrieved(self) -> list[BaseException | None]:
-        """Return the exceptions of tasks that nobody awaited. asyncio reports them only in a garbage collection."""
-        return [task.exception() for task in self._tasks if task._log_traceback]
+        """Return the exceptions of tasks that nobody awaited. asyncio reports them only in a garbage collection.
+
+        A task whose done callback has yet to run, such as that of a gather, is still awaited.
+        """
+        awaited = {id(argument) for handle in self._runnable for argument in handle._args or ()}
+        return [task.exception() for task in self._tasks if task._log_traceback and id(task) not in awaited]
 
     @property
     def still_until(self) -> float:
@@ -186,9 +190,9 @@ class SimLoop(asyncio.BaseEventLoop):
         now = self.time()
         while self._timers and self._timers[0][0] <= now:
             self._runnable.append(heapq.heappop(self._timers)[2])
-        ready, self._runnable = self._runnable, deque()
         with self.running():
-            for handle in ready:
+            for _ in range(len(self._runnable)):
+                handle = self._runnable.popleft()
                 if not handle.cancelled():
                     handle._run()
         self._arm()

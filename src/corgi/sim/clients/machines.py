@@ -232,8 +232,7 @@ class Machine:
         if error is not None:
             self.failed(f"its program raised {error!r}")
         for lost in self.loop.unretrieved():
-            if not (isinstance(lost, CorgiError) and lost.code == "closed"):  # a gather is about to retrieve that
-                self.failed(f"one of its tasks raised {lost!r}")
+            self.failed(f"one of its tasks raised {lost!r}")
         if self.alive:
             self.alive = False
             self._ended(self)
