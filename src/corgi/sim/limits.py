@@ -92,6 +92,9 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
 
 Chosen = Mapping[tuple[str, str], int]  # (module, constant) -> value
 
+# In every run, because the real value is longer than a run. No simulated listing needs more than a second.
+ALWAYS: Chosen = {("broker.groups.object_stores", "LISTING_S"): 20}
+
 
 def choose(chance: Random, wanted: bool | None) -> Chosen:
     """Draw the limits of one run. With ``wanted`` None the seed decides whether any are shrunk."""
@@ -111,8 +114,9 @@ def choose(chance: Random, wanted: bool | None) -> Chosen:
 
 
 def unknown() -> list[str]:
-    """Return the entries of ``LIMITS`` that name no constant. Runs skip them, and a test reports them."""
-    return [f"{module}.{name}" for module in LIMITS for name in LIMITS[module] if _value(module, name) is None]
+    """Return the entries of the tables that name no constant. Runs skip them, and a test reports them."""
+    listed = [*ALWAYS, *[(module, name) for module in LIMITS for name in LIMITS[module]]]
+    return [f"{module}.{name}" for module, name in listed if _value(module, name) is None]
 
 
 @contextmanager

@@ -171,7 +171,7 @@ def run_seed(seed: int, options: Options | None = None, *, trace: bool = False) 
         options = replace(options, focus=list(FOCUSES)[seed % len(FOCUSES)])
     chosen = limits.choose(World(seed).stream("limits"), _focused(seed, options).shrink)
     try:
-        with limits.shrunk(chosen), group_warnings_to(None):
+        with limits.shrunk({**limits.ALWAYS, **chosen}), group_warnings_to(None):
             run = _Run(seed, options, trace)
             if chosen:
                 run.cluster.count("runs_with_shrunk_limits")
