@@ -94,6 +94,15 @@ def test_unfinished_work_continues_in_every_iteration(services: Services) -> Non
     assert services.iterate() == services.iterate() == ["flush low", "ask low"]
 
 
+def test_service_that_the_poll_itself_wakes_is_not_forgotten(services: Services) -> None:
+    def notice_a_clock_step() -> float:
+        services.low.wake()
+        return services.clock.time
+
+    services.low.next_deadline = notice_a_clock_step
+    assert services.agenda.forgotten() == []
+
+
 def test_forgotten_deadline_is_reported_and_found_by_the_next_patrol(services: Services) -> None:
     services.low.due = services.clock.time + 5
     assert services.agenda.forgotten() == ["low"]

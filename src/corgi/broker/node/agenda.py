@@ -128,6 +128,8 @@ class Agenda:
             if rank in self.ready or hook.scope.paused:
                 continue
             deadline = self._services[rank].next_deadline()
+            if rank in self.ready:  # the poll has read the clock, and found that it has stepped
+                continue
             recorded = self._deadlines.get(rank, inf)
             if deadline is not None and max(deadline, self._clock.now()) + ROUNDING_S < recorded:
                 names.append(hook.scope.subject.name)
