@@ -158,6 +158,20 @@ def test_publisher_leaves_a_node_with_a_hung_disk(story: Story) -> None:
     assert sorted(story.end()) == [0, 1, 2]
 
 
+def test_publisher_leaves_a_replaced_leader_that_has_acknowledged_nothing(story: Story) -> None:
+    leader = story.machine.shell.core.routing.preferred(0)
+    story.cluster.computers[leader].disk.stuck_until = story.world.now + 10
+    with story.machine.loop.running():
+        pending = story.publisher.publish_nowait("t", b"1", timestamp=1)
+    story.wait(1.2)
+    story.cut(leader)
+    majority_since = story.world.now
+    assert story.do(pending).offset == 1
+    assert story.world.now - majority_since < 2
+    story.publish(2)
+    assert story.end() == [0, 1, 2]
+
+
 def test_full_spools_and_disks_are_reported(story: Story) -> None:
     first = story.publish(1)
     story.node(first).options = replace(story.node(first).options, spool_bytes=1)

@@ -39,7 +39,7 @@ from corgi.client.core.links import Answer, Chance, Clock, Link
 from corgi.client.core.options import ACKS, QUORUM, ClientOptions
 from corgi.client.core.pace import Pace
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
-from corgi.client.core.spooling import ANSWER_S, Spooling, SpoolQueue
+from corgi.client.core.spooling import Spooling, SpoolQueue
 from corgi.wire.messages import Produce, ProduceReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 
@@ -398,7 +398,7 @@ class Sender:
             self._hedge(late, now)
 
     def _leave_hanging_spools(self, now: float) -> None:
-        late = [one for one in self._out if type(one.group) is SpoolQueue and now - one.sent_at >= ANSWER_S]
+        late = [sending for sending in self._out if self._spooling.is_overdue(sending, now)]
         for sending in late:
             sending.group.refused_by.add(sending.node)
         self._hedge(late, now)

@@ -90,6 +90,18 @@ class Spooling:
         group.node, group.term, group.leave_at = node, self._term(group), float("inf")
         return node
 
+    def is_overdue(self, sending: ProduceRequest, now: float) -> bool:
+        """Return whether this is a Spool request that should go to another node.
+
+        A node that has been replaced as leader may be half broken. Only earlier batches in its spool are worth a wait.
+        """
+        group = sending.group
+        if not isinstance(group, SpoolQueue):
+            return False
+        if now - sending.sent_at >= ANSWER_S:
+            return True
+        return not group.unstored and self._routing.replaced(group.group, sending.node, sending.term)
+
     def answered(
         self,
         group: SpoolQueue,
