@@ -20,7 +20,9 @@ from corgi.sim.focus.scenario import Scenario
 from corgi.sim.limping import CAUSES, Limp
 from corgi.sim.network import NetworkOptions
 
-TOPIC, JOBS = "orders", "jobs"
+TOPIC = "orders"
+JOBS = "jobs"
+AVAILABLE = "events"
 PARTITIONS = 3
 VALUE_BYTES = 1500  # more than a packet
 LOAD_FROM_S = 5.5  # by then each node leads a Paxos group
@@ -30,7 +32,7 @@ SETTLED_AFTER_S = 6.5  # slowness is noticed later than a stall
 EVERYWHERE_SHARE = 0.2  # of the runs give all nodes the same fault
 EVERYWHERE = ("narrow-data", "crawling-disk", "stalled-data")
 WATCH_S = 0.1
-WRITES = ("plain", "plain", "deduplicated", "plain", "plain", "job", "plain")
+WRITES = ("plain", "plain", "deduplicated", "available", "plain", "job", "available")
 
 
 class _Client(ConsumerApi, TransactionApi):
@@ -90,6 +92,9 @@ class Limping(Scenario):
         mq = _Client(machine.shell)
         await until_done(lambda: mq.topics.create(TOPIC, partitions=PARTITIONS, exist_ok=True))
         await until_done(lambda: mq.topics.create(JOBS, partitions=PARTITIONS, queues=True, exist_ok=True))
+        await until_done(
+            lambda: mq.topics.create(AVAILABLE, partitions=PARTITIONS, availability="available", exist_ok=True)
+        )
         self._worker = self.spawn("worker", self._work)
         await asyncio.sleep(LOAD_FROM_S - self.world.now)
         tasks = [machine.loop.create_task(self._transact(mq))]
@@ -110,6 +115,8 @@ class Limping(Scenario):
             await mq.publish(JOBS, key, key=key, timestamp=0)
             while key not in self._handled:  # noqa: ASYNC110 - the worker is another process
                 await asyncio.sleep(WATCH_S)
+        elif kind == "available":
+            await mq.publish(AVAILABLE, bytes(VALUE_BYTES), key=key, timestamp=0)
         else:
             dedup_id = key.decode() if kind == "deduplicated" else None
             await mq.publish(TOPIC, bytes(VALUE_BYTES), key=key, timestamp=0, dedup_id=dedup_id)
