@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import threading
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -83,3 +85,30 @@ async def test_read_has_no_time_limit_at_startup(tmp_path: Path, monkeypatch: py
     with opened(tmp_path) as files:
         await result(files.append, "a", b"abc")
         assert files.read("a", 0, 3) == b"abc"
+
+
+async def test_read_does_not_wait_for_a_free_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with opened(tmp_path) as files:
+        files.starting = False
+        await result(files.append, "a", b"abc")
+        with monkeypatch.context() as shortage:
+            shortage.setattr(os, "open", opens := Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+            with pytest.raises(TimeoutError):
+                files.read("a", 0, 3)
+        assert opens.call_count == 1
+        assert files.read("a", 0, 3) == b"abc"
+
+
+@pytest.mark.parametrize("nowait", [derived_files.NOWAIT, 0])
+async def test_uncached_read_of_an_open_file_needs_no_descriptor(
+    nowait: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(derived_files, "NOWAIT", nowait)
+    with opened(tmp_path) as files:
+        files.starting = False
+        await result(files.append, "a", b"abc")
+        assert files.read("a", 0, 1) == b"a"
+        with monkeypatch.context() as shortage:
+            shortage.setattr(os, "preadv", Mock(side_effect=BlockingIOError))
+            shortage.setattr(os, "open", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+            assert files.read("a", 1, 2) == b"bc"

@@ -270,6 +270,7 @@ class DerivedFiles(Protocol):
 
         This is the only port call that may wait for the disk, as a page fault in a mapped file would. If the disk does
         not respond within a second, it raises TimeoutError, and does so without waiting until the disk has responded.
+        It also raises that if the file is not open and no file descriptor is free.
         """
         ...
 

@@ -19,6 +19,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ports import Stored
 from corgi.runtime import platform
 from corgi.runtime.bounded_wait import BoundedWait
+from corgi.runtime.client_limit import NO_FILES
 from corgi.runtime.file_shortage import despite_shortage
 from corgi.runtime.folder import DERIVED
 from corgi.runtime.page_cache import NOWAIT
@@ -54,12 +55,19 @@ class DerivedFolder:
             return {}
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        if (data := self._read_cached(name, offset, length)) is not None:
-            return data
-        fetch = partial(self._fetch, name, offset, length)
-        data = fetch() if self.starting else self._reader.call(fetch)
-        if data:
-            self._keep_open(name)
+        if self.starting:
+            return self._fetch(name, offset, length)
+        descriptor = self._open.get(name)
+        if descriptor is not None:
+            self._open.move_to_end(name)
+            if (cached := _read_cached(descriptor, offset, length)) is not None:
+                return cached
+            return self._reader.call(partial(_read, descriptor, offset, length))
+        if len(self._open) >= OPEN_FILES_MAX:
+            os.close(self._open.popitem(last=False)[1])
+        if data := self._reader.call(partial(_open_and_read, self._folder / name, offset, length)):
+            with contextlib.suppress(OSError):  # the file has just been read, so this does not block
+                self._open[name] = os.open(self._folder / name, os.O_RDONLY)
         return data
 
     def fetch(self, name: str, offset: int, length: int, done: Callable[[bytes], None]) -> None:
@@ -83,28 +91,6 @@ class DerivedFolder:
         self._reader.close()
         while self._open:
             os.close(self._open.popitem()[1])
-
-    def _read_cached(self, name: str, offset: int, length: int) -> bytes | None:
-        """Return the bytes if the file is open and they are all in the page cache."""
-        descriptor = self._open.get(name)
-        if descriptor is None:
-            return None
-        self._open.move_to_end(name)
-        data = bytearray(length)
-        try:
-            found = os.preadv(descriptor, (data,), offset, NOWAIT)
-        except OSError:  # not cached, or the file system cannot tell
-            return None
-        return bytes(data) if found == length else None
-
-    def _keep_open(self, name: str) -> None:
-        """Open a file that has just been read, so that the open does not block."""
-        if name in self._open or not NOWAIT:
-            return
-        if len(self._open) >= OPEN_FILES_MAX:
-            os.close(self._open.popitem(last=False)[1])
-        with contextlib.suppress(OSError):
-            self._open[name] = os.open(self._folder / name, os.O_RDONLY)
 
     def _run(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
         def finished(future: asyncio.Future[T]) -> None:
@@ -149,3 +135,34 @@ class DerivedFolder:
     def _delete(self, name: str) -> None:
         with contextlib.suppress(OSError):
             (self._folder / name).unlink()
+
+
+def _read_cached(descriptor: int, offset: int, length: int) -> bytes | None:
+    """Return the bytes if they are all in the page cache."""
+    if not NOWAIT:
+        return None
+    data = bytearray(length)
+    try:
+        found = os.preadv(descriptor, (data,), offset, NOWAIT)
+    except OSError:  # not cached, or the file system cannot tell
+        return None
+    return bytes(data) if found == length else None
+
+
+def _read(descriptor: int, offset: int, length: int) -> bytes:
+    """Read in the thread. The event loop closes the descriptor only after it has taken or given up the result."""
+    try:
+        return os.pread(descriptor, length, offset)
+    except OSError:
+        return b""
+
+
+def _open_and_read(path: Path, offset: int, length: int) -> bytes:
+    """Read in the thread. Without a free descriptor, raise TimeoutError at once, because the event loop is waiting."""
+    try:
+        with open(os.open(path, os.O_RDONLY), "rb", buffering=0) as file:
+            return _read(file.fileno(), offset, length)
+    except OSError as error:
+        if error.errno in NO_FILES:
+            raise TimeoutError from error
+        return b""
