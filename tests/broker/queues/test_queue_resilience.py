@@ -295,11 +295,25 @@ def test_merge_continues_after_a_hung_disk(hung: set[MemoryFiles]) -> None:
     star = publish_mixed(world, 4)
     world.run(3.0)
     unmerged = indexes.gauges()["key_index_runs"]
-    assert 2 <= world.counted("key_index_stalls") <= 5
+    assert 2 <= world.counted("key_index_merge_stalls") <= 5
     hung.clear()
     world.run(2.5)
     assert indexes.gauges()["key_index_runs"] < unmerged
     assert world.read(b"star").taken == star
+
+
+def test_stalled_merge_does_not_interrupt_consumers(hung: set[MemoryFiles], monkeypatch: pytest.MonkeyPatch) -> None:
+    world = QueueCluster()
+    with monkeypatch.context() as no_merges:
+        no_merges.setattr(merging, "FAN_IN", 4)
+        publish_mixed(world, 3)
+        reader = world.read(b"late")
+    hung.add(world.services.key_indexes.files)
+    world.run(3.0)
+    world.publish(b"late")
+    assert not [push for push in reader.pushes if isinstance(push, WorkEnded)]
+    assert reader.taken == [60]
+    assert world.counted("key_index_merge_stalls") >= 2
 
 
 @pytest.mark.usefixtures("small_runs")

@@ -24,7 +24,7 @@ from corgi.base.records import may_hold, read_batch
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.memtable import Memtable
 from corgi.broker.key_index.merging import choose_merge, merge
-from corgi.broker.key_index.runs import Run
+from corgi.broker.key_index.runs import Run, StalledRun
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.delivery.turns import Job
 from corgi.delivery.values import Values
@@ -278,18 +278,21 @@ class Indexer:
             yield from self.index.shrunk(old.first, old.end)
 
     def _merge(self, task: Task, runs: Sequence[Run]) -> Steps[None]:
+        """Merge runs. A read that times out only postpones the merge, because consumers may not need the disk."""
         name = self._new_name()
-        if size := (yield from self._write(task, name, merge(runs))):
-            try:
-                merged = Run.open(name, size, partial(self._files.read, name))
-            except TimeoutError:
-                merged = None
-            if merged is None:
-                self._files.delete(name)
-                self._write_failed = True
-            else:
-                self.index.replace(runs, [merged])
-                self._environment.add_to_counter("key_index_merges")
+        try:
+            if not (size := (yield from self._write(task, name, merge(runs)))):
+                return
+            merged = Run.open(name, size, partial(self._files.read, name))
+        except (StalledRun, TimeoutError):
+            self._environment.add_to_counter("key_index_merge_stalls")
+            merged = None
+        if merged is None:
+            self._files.delete(name)
+            self._write_failed = True
+        else:
+            self.index.replace(runs, [merged])
+            self._environment.add_to_counter("key_index_merges")
 
     def _write(self, task: Task, name: str, pieces: Iterable[bytes]) -> Steps[int]:
         """Write a file, and return its size or 0 on failure. An unfinished file is deleted."""
