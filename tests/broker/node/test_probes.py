@@ -6,6 +6,7 @@ from corgi.base.ids import NodeId
 from corgi.base.stop_check import LAG_SLOTS_MAX
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
 from corgi.client.admin.stop_check import StopCheck, check_stop
+from corgi.server.config import check
 from memory_cluster import Cluster
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
@@ -93,3 +94,9 @@ def test_an_isolated_or_stopping_node_is_not_ready() -> None:
     assert not is_safe(cluster, TWO)
     cluster.nodes[TWO].stop()
     assert unready_reasons(cluster.nodes[TWO]) == ["the node is stopping"]
+
+
+def test_node_that_waits_to_learn_of_an_administrator_is_not_ready() -> None:
+    node = started().nodes[ONE]
+    node.services.users.authority.configure(check({"node": 1, "data": "data", "authentication": "required"}).security)
+    assert unready_reasons(node) == ["the node is waiting for the user directory"]

@@ -24,6 +24,8 @@ def unready_reasons(node: Node) -> list[str]:
         return ["the node is stopping"]
     if node.counters.get("awaits_founding"):
         return ["the node is waiting for the other members, to found the cluster or to rejoin it"]
+    if node.services.users.lacks_administrator:  # it may be about to exit, so a rolling restart must not continue
+        return ["the node is waiting for the user directory"]
     if blocked := why_blocked(node.options.node, node.election.progress.vitals.impairments):
         return [f"the node {blocked}"]
     groups = _groups_in_use(node)
