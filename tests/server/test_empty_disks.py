@@ -171,3 +171,15 @@ async def test_a_recovery_from_two_of_five_keeps_every_kind_of_state(tmp_path: P
             assert [one.value for one in await receiver.receive(timeout=PATIENCE_S)] == [b"delayed"]
         wanted = [len(one) for one in sets]
         await cluster.health(lambda r: r["healthy"] and [len(group["replicas"]) for group in r["groups"]] == wanted)
+
+
+async def test_empty_node_that_requires_a_login_rejoins_without_first_admin(tmp_path: Path) -> None:
+    async with FixedCommandCluster(tmp_path / "cluster") as cluster:
+        async with corgi.connect(cluster.native) as mq:
+            await mq.users.add("root", password="a long enough secret", admin=True)
+        cluster.down(1)
+        cluster.wipe(1)
+        config = cluster.node(1).config
+        config.write_text(f'authentication = "required"\n{config.read_text()}')
+        await cluster.up(1)
+        assert cluster.incarnation(1) == cluster.incarnation(2)

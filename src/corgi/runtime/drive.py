@@ -437,10 +437,13 @@ class Driver:
         await self._check_administrator()
 
     async def _check_administrator(self) -> None:
-        """Refuse to lock everybody out. A node that was killed or down may first have to learn of the administrator."""
+        """Refuse to lock everybody out. A node that was killed or down may first have to learn of the administrator.
+
+        A node that must rejoin has an empty disk, and gets the directory after it has started over.
+        """
         users = self.node.services.users
-        await self._wait_while(lambda: users.lacks_administrator, ADMINISTRATOR_S)
-        if self.failure is None:
+        await self._wait_while(lambda: users.lacks_administrator and not self.must_rejoin.is_set(), ADMINISTRATOR_S)
+        if self.running and not self.must_rejoin.is_set():
             users.check_administrator()
 
     def _founding_changed(self) -> None:
