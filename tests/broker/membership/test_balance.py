@@ -74,6 +74,17 @@ def test_busy_groups_on_the_same_three_nodes_are_copied_to_other_leaders() -> No
     assert len({after[group][0] for group in after if traffic[group]}) == 6
 
 
+def test_busy_group_that_fits_nowhere_is_exchanged_for_a_quieter_one() -> None:
+    before = placed(founded(6), unlabelled(3))
+    traffic = [100 if nodes[0] == 1 else 45 for nodes in before.values()]
+    assert worst(before, traffic, 3, 1) > 1.5
+    after = placed(before, unlabelled(3), traffic)
+    assert worst(after, traffic, 3, 1) < 1.2
+    assert sum(before[group] != after[group] for group in before) == 2
+    assert placed(after, unlabelled(3), traffic) == after
+    assert [transfer.reason for transfer in described(before, 3, traffic).transfers] == ["traffic", "balance"]
+
+
 def test_group_that_overloads_any_node_stays() -> None:
     before = placed(founded(12), unlabelled(6))
     figures = [1000] + [1] * 11

@@ -9,7 +9,7 @@ above theirs. The three kinds of moves therefore cannot undo each other for ever
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from corgi.base.ids import GroupId, NodeId
@@ -22,6 +22,14 @@ SHARE_MIN = 0.05  # of the source's load; a lighter group is not worth moving, u
 Placement = dict[GroupId, tuple[NodeId, ...]]  # the preferred leader comes first
 MayReplace = Callable[[Sequence[NodeId], NodeId, NodeId], bool]  # replica set, source, target
 _Option = tuple[tuple[float, ...], GroupId, tuple[NodeId, ...]]  # cost, group, its new replica set
+
+
+class _NewSet(NamedTuple):
+    """A replica set with another leader. ``rank`` is lowest if the fullest node gives up its replica."""
+
+    copies: int
+    rank: int
+    nodes: tuple[NodeId, ...]
 
 
 class Weights(NamedTuple):
@@ -120,7 +128,34 @@ class Balance:
                 if found:
                     _, group, nodes = min(found)
                     self._change(places, group, nodes)
+                if found or (scale is self.traffic and (yield from self._exchange(places, source))):
                     sources = scale.overloaded()
+
+    def _exchange(self, places: Placement, source: NodeId) -> Generator[None, None, bool]:
+        """Exchange the leaders of a busy group and a quieter one, for a node whose groups are too busy for any other.
+
+        Return whether there was such a pair. Both nodes end at least GAIN below the source's former load.
+        """
+        if source not in self._targets:
+            return False
+        traffic = self.traffic
+        pairs = []
+        for group in traffic.worth_moving(source):
+            for other, target in self.leaders.items():
+                difference = traffic.weights[group] - traffic.weights[other]
+                load = max(traffic.loads[source] - difference, traffic.loads.get(target, 0) + difference)
+                if load > (1 - GAIN) * traffic.loads[source] or target not in self._targets:
+                    continue
+                there = min(self._led_by(target, group, places[group]), default=None)
+                back = min(self._led_by(source, other, places[other]), default=None)
+                if there is not None and back is not None:
+                    pairs.append((there.copies + back.copies, load, group, there.nodes, other, back.nodes))
+            yield
+        if pairs:
+            _, _, group, nodes, other, other_nodes = min(pairs)
+            self._change(places, group, nodes)
+            self._change(places, other, other_nodes)
+        return bool(pairs)
 
     def _size_options(self, group: GroupId, nodes: tuple[NodeId, ...], source: NodeId) -> Iterator[_Option]:
         size = self.size
@@ -131,17 +166,21 @@ class Balance:
 
     def _traffic_options(self, group: GroupId, nodes: tuple[NodeId, ...], source: NodeId) -> Iterator[_Option]:
         """Yield the new leaders. One without a replica comes last, because it must copy the group."""
-        traffic, size = self.traffic, self.size
+        traffic = self.traffic
         for target in self._targets:
-            if not traffic.gains(group, source, target):
-                continue
-            cost = traffic.worse_load(group, source, target), traffic.after(group, target)
-            if target in nodes:
-                yield (0, *cost), group, tuple(dict.fromkeys((target, *nodes)))
-                continue
-            for old in nodes:
-                if size.allows(group, old, target) and self._may_replace(nodes, old, target):
-                    yield (1, *cost, -size.loads[old]), group, (target, *(node for node in nodes if node != old))
+            if traffic.gains(group, source, target):
+                cost = traffic.worse_load(group, source, target), traffic.after(group, target)
+                for choice in self._led_by(target, group, nodes):
+                    yield (choice.copies, *cost, choice.rank), group, choice.nodes
+
+    def _led_by(self, leader: NodeId, group: GroupId, nodes: tuple[NodeId, ...]) -> Iterator[_NewSet]:
+        """Yield the replica sets with which a node can lead a group."""
+        if leader in nodes:
+            yield _NewSet(0, 0, tuple(dict.fromkeys((leader, *nodes))))
+            return
+        for old in nodes:
+            if self.size.allows(group, old, leader) and self._may_replace(nodes, old, leader):
+                yield _NewSet(1, -self.size.loads[old], (leader, *(node for node in nodes if node != old)))
 
     def _change(self, places: Placement, group: GroupId, nodes: tuple[NodeId, ...]) -> None:
         for node in places[group]:
