@@ -7,7 +7,7 @@ of each topic's ID here. And a topic with durability=memory can lose its end, wh
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from corgi.base import errors, handover, levels, mirrors
 from corgi.base.batch import HEADER_BYTES, parse_header
@@ -17,7 +17,7 @@ from corgi.base.incarnation import UPGRADED
 from corgi.base.mirrors import CopiedCursor
 from corgi.client.admin.health import linked_nodes
 from corgi.client.admin.mirrors import describe_handovers, unfreeze
-from corgi.client.admin.topics import END, START
+from corgi.client.admin.topics import COMPACTED, END, START
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
 from corgi.client.corgi import Corgi
@@ -133,6 +133,20 @@ class CorgiSource:
     def topic_id(self, topic: SourceTopic) -> TopicId:
         return _number(topic)
 
+    def deletes_settled(self, name: str) -> bool:
+        info = self._infos.get(name)
+        return info is not None and bool(info.settings.settling_groups)
+
+    async def cleaned_ends(self, partitions: Sequence[Position]) -> dict[Place, int]:
+        async def read(lane: int, some: Sequence[Position]) -> dict[Place, int]:
+            starts, cleaned = await asyncio.gather(
+                self._offsets(lane, some, START), self._offsets(lane, some, COMPACTED)
+            )
+            return {one.place: max(start, end) for one, start, end in zip(some, starts, cleaned, strict=True)}
+
+        parts = await asyncio.gather(*[read(lane, some) for lane, some in _requests(partitions)])
+        return {place: end for part in parts for place, end in part.items()}
+
     async def group_kinds(self) -> dict[str, str]:
         return {group.name: group.kind for group in await self._mq.groups.list()}
 
@@ -194,21 +208,16 @@ class CorgiSource:
         return found
 
     async def bounds(self, partitions: Sequence[Position]) -> dict[Place, Bounds]:
-        lanes: dict[int, list[Position]] = {}
-        for one in partitions:
-            lanes.setdefault(one.topic.leaders[one.partition].lane, []).append(one)
         found = {}
-        for lane, every in lanes.items():
-            for at in range(0, len(every), PARTITIONS_PER_REQUEST):
-                some = every[at : at + PARTITIONS_PER_REQUEST]
-                starts, ends = await self._offsets(lane, some, START), await self._offsets(lane, some, END)
-                tails = await self.fetch(
-                    lane, [one._replace(offset=end) for one, end in zip(some, ends, strict=True)], 1, 0
-                )
-                for one, start, end in zip(some, starts, ends, strict=True):
-                    if tails[one.place].problem:
-                        raise CorgiError("mirror-source-failed", tails[one.place].problem)
-                    found[one.place] = Bounds(start, min(end, tails[one.place].bounds.stable), end)
+        for lane, some in _requests(partitions):
+            starts, ends = await self._offsets(lane, some, START), await self._offsets(lane, some, END)
+            tails = await self.fetch(
+                lane, [one._replace(offset=end) for one, end in zip(some, ends, strict=True)], 1, 0
+            )
+            for one, start, end in zip(some, starts, ends, strict=True):
+                if tails[one.place].problem:
+                    raise CorgiError("mirror-source-failed", tails[one.place].problem)
+                found[one.place] = Bounds(start, min(end, tails[one.place].bounds.stable), end)
         return found
 
     async def truncated(self, positions: Sequence[Position]) -> dict[Place, bool]:
@@ -254,6 +263,16 @@ class CorgiSource:
             return False
         header = parse_header(fetched.records)
         return header.base_offset < position.offset and header.leader_epoch != position.epoch
+
+
+def _requests(partitions: Sequence[Position]) -> Iterator[tuple[int, list[Position]]]:
+    """Divide partitions into those of one request each, and yield them with their lane."""
+    lanes: dict[int, list[Position]] = {}
+    for one in partitions:
+        lanes.setdefault(one.topic.leaders[one.partition].lane, []).append(one)
+    for lane, every in lanes.items():
+        for at in range(0, len(every), PARTITIONS_PER_REQUEST):
+            yield lane, every[at : at + PARTITIONS_PER_REQUEST]
 
 
 def _topic_id(topic: TopicId, incarnation: str | None) -> str:

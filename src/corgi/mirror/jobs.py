@@ -9,10 +9,14 @@ The loss of the primary may repeat recent work, but must not lose old work. A se
 The deletion of settled jobs, the end of a timer, the next time of a schedule and a deduplication ID have the same
 effect. So only new timers are written at once. Everything else from one cycle is written in the next, after that
 cycle's new timers, and after the messages up to the end offsets that it has read. If the source's topics have changed,
-they are listed again first, and one more cycle reads the new ones.
+they are listed again first, and one more cycle reads the new ones. If it may have deleted one of those messages before
+it was copied, the cycle is repeated (``mirror.cleanup``).
+
+A named timer that replaces another ends that one too. It is written after the messages, and before everything else.
 
 A partition whose messages or timers cannot be copied gets none of these. While it holds back the others
-(``mirror.holds``), they get everything but settlements. Whatever is withheld is dropped, and read again later.
+(``mirror.holds``), they get everything but settlements. Those with ``cleanup=settled`` get only retries and controls,
+because the message of a timer, a schedule or an ID may be deleted. Whatever is withheld is dropped, and read again.
 
 A mirror takes over a partition with an empty write, which fences any other. It then reads the partition's job state in
 both clusters. The fenced mirror takes it back only if the job state stops being refreshed. The target ignores
@@ -22,21 +26,31 @@ the items of consumer groups that have progress of their own there.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from math import inf
 from typing import TypeAlias
 
 from corgi.base import job_state, mirrors
 from corgi.base.errors import CorgiError
-from corgi.base.job_state import CopiedSchedule, CopiedTimer, GroupControls, Item, JobEntry, Progress, Reclaimed
+from corgi.base.job_state import (
+    CopiedSchedule,
+    CopiedTimer,
+    GroupControls,
+    Item,
+    JobEntry,
+    Progress,
+    Reclaimed,
+    Retries,
+)
 from corgi.base.levels import STANDBY_OWN_GROUPS
 from corgi.base.limits import MIB
+from corgi.mirror.cleanup import CleanupWatch
 from corgi.mirror.holds import Holds, carries_jobs
 from corgi.mirror.job_feed import JobFeed, Numbered, Page
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.plan import Selection
-from corgi.mirror.source import JobSource, SourceTopic
+from corgi.mirror.source import JobSource, Position, SourceTopic
 from corgi.mirror.target import Target
 from corgi.wire.messages import TopicInfo
 
@@ -44,6 +58,7 @@ REPORT_S = 2.0  # between the entries for a partition without changes
 TAKEOVER_S = 6.0  # after which the job state of another mirror counts as abandoned
 STALL_S = 6.0  # without progress, after which the messages of a partition are no longer waited for
 RETRY_S = 1.0  # after a failure
+GAPS_MAX = 20  # cycles in a row that the source's cleanup may void without a warning
 REFUSED_S = 5.0  # after one of the REFUSALS
 FULL = ("overloaded", "disk-full", "too-many-dedup-ids", "too-many-schedules")
 REFUSALS = ("unsupported-version", "permission-denied")
@@ -60,14 +75,17 @@ class _Partition:
         round: The round of the next write, or None if this mirror has not taken the partition over.
         surplus: Until the source's whole state was read, the deletion of each thing in the target, with its digest.
         new: The items of the current cycle that must wait. ``due`` has the earlier ones.
+        ending: The names of the timers whose end was read, but not written.
+        successors: By name, the timers that replace one whose message may not be copied yet.
         excused: Whether the other partitions may go on without this one, which is deleted or refuses its job state.
         lacks_timers: It carries jobs and refuses its timers, which may be follow-ups.
         partial: Items were withheld, so its whole job state has to be copied again.
         due_at: When the source had the state that the target has after ``due``.
     """
 
-    def __init__(self, name: str, source: Numbered, lane: int, target: TopicInfo) -> None:
-        self.name = f"{name}/{source[1]}"
+    def __init__(self, topic: SourceTopic, source: Numbered, lane: int, target: TopicInfo) -> None:
+        self.name = f"{topic.name}/{source[1]}"
+        self.topic = topic
         self.source = source
         self.lane = lane
         self.target = target
@@ -84,6 +102,8 @@ class _Partition:
         self.surplus: dict[Item, bytes] | None = None
         self.new: list[Item] = []
         self.due: list[Item] = []
+        self.ending: set[bytes] = set()
+        self.successors: dict[bytes, CopiedTimer] = {}
         self.read_at: float | None = None
         self.due_at: float | None = None
         self.report_at = 0.0
@@ -93,13 +113,31 @@ class _Partition:
     def carries_jobs(self) -> bool:
         return carries_jobs(self.target.name, self.target.config)
 
+    @property
+    def needs_messages(self) -> bool:
+        """Whether its next write has to wait for messages."""
+        return bool(self.due or self.partial or self.successors)
+
+    def defer(self, item: Item) -> None:
+        """Keep an item for the next cycle."""
+        self.new.append(item)
+        if (name := _timer_name(item)) is not None:
+            self.ending.add(name)
+
+    def add_successors(self, timers: dict[bytes, CopiedTimer]) -> None:
+        """Keep named timers, and drop the waiting ends of their predecessors, which would remove them."""
+        self.successors |= timers
+        self.ending -= timers.keys()
+        self.due = [item for item in self.due if _timer_name(item) not in timers]
+        self.new = [item for item in self.new if _timer_name(item) not in timers]
+
     def keep_only(self, items: list[Item]) -> None:
         """Withhold the rest of ``due``."""
         self.partial |= len(items) < len(self.due)
         self.due = items
 
     def needs_write(self, now: float) -> bool:
-        return self.due_at is not None and (bool(self.due) or now >= self.report_at)
+        return self.due_at is not None and (bool(self.due or self.successors) or now >= self.report_at)
 
 
 class JobCopier:
@@ -123,6 +161,8 @@ class JobCopier:
         self._source = source
         self._target = target
         self._selection = selection
+        self._cleanup = CleanupWatch(source, target)
+        self._gaps = 0  # the cycles in a row that the source's cleanup has voided
         self._writer = target.new_writer()
         self._warn = warn
         self._relist = relist
@@ -155,13 +195,14 @@ class JobCopier:
     def incomplete(self) -> list[str]:
         """Return the partitions whose job state differs from what the latest cycle has read."""
         partitions = self._partitions.values()
-        return [one.name for one in partitions if one.new or one.due or one.partial or not one.report_at]
+        return [one.name for one in partitions if one.new or one.needs_messages or not one.report_at]
 
     async def cycle(self, topics: Sequence[Pair], pace: Pace, patience_s: float = inf) -> None:
         """Read the changes, and write those of the previous cycle. Raises CorgiError, and then starts again.
 
         It waits up to ``patience_s`` for the messages that must be copied first.
         """
+        uncopied = list(self._holds.uncopied)  # a copy that is created meanwhile is not among ``topics``
         try:
             self._follow(topics)
             await self._take_over()
@@ -171,10 +212,12 @@ class JobCopier:
                 one.due, one.new, one.due_at = one.due + one.new, [], one.read_at
             now = monotonic()
             writing = [one for one in owned if one.needs_write(now)]
+            if not self._relisted and any(one.needs_messages for one in writing):
+                await self._cleanup.begin(copy for _, copy in topics)
             ends = await self._read_lanes(confirm=bool(writing)) if owned else {}
             self._source.check_same([source for source, _ in topics])
             if writing and all(one.read_at is not None or one.excused for one in self._partitions.values()):
-                await self._finish_cycle(writing, ends, pace, patience_s)
+                await self._finish_cycle(writing, ends, uncopied, pace, patience_s)
         except CorgiError:
             for one in self._partitions.values():
                 one.forget()
@@ -182,31 +225,43 @@ class JobCopier:
             raise
 
     async def _finish_cycle(
-        self, writing: list[_Partition], ends: dict[_Partition, int], pace: Pace, patience_s: float
+        self, writing: list[_Partition], ends: dict[_Partition, int], uncopied: list[str], pace: Pace, patience_s: float
     ) -> None:
-        if any(one.due or one.partial for one in writing):
+        succeeding = [one for one in self._partitions.values() if one.successors]
+        if succeeding or any(one.needs_messages for one in writing):
             if self._relist is not None and not self._relisted and self._topics_version != self._listed_version:
                 await self._relist()
                 self._listed_version, self._relisted = self._topics_version, True
                 return
             stalled = await self._wait_for_messages(ends, pace, patience_s)
-            self._withhold(writing, stalled)
+            if stalled is None:
+                self._relisted = False
+                return
+            holding = [*uncopied, *[one.name for one, holds in stalled.items() if holds]]
+            holding += [one.name for one in self._partitions.values() if one.lacks_timers]
+            ready = [one for one in succeeding if one not in stalled and not (holding and self._deletes_settled(one))]
+            if not await self._write_successors(ready):
+                return
+            self._withhold(writing, stalled, holding)
         await self._write_due([one for one in writing if one.round is not None])
 
-    def _withhold(self, writing: list[_Partition], stalled: dict[_Partition, bool]) -> None:
-        """Drop the items that must not be written. ``stalled`` says of each such partition whether it holds others."""
-        holding = [*self._holds.uncopied, *[one.name for one, holds in stalled.items() if holds]]
-        holding += [one.name for one in self._partitions.values() if one.lacks_timers]
+    def _withhold(self, writing: list[_Partition], stalled: Collection[_Partition], holding: list[str]) -> None:
+        """Drop the items that must not be written. ``holding`` names the topics and partitions that hold all others."""
         if holding:
             self._warn(f"settlements wait for {holding[0]}, which may have their follow-ups; repair or exclude it")
         for one in writing:
             if one in stalled:
                 one.keep_only([])
+            elif holding and self._deletes_settled(one):
+                one.keep_only([item for item in one.due if isinstance(item, Retries | GroupControls)])
             elif holding:
                 one.keep_only([item for item in one.due if not isinstance(item, Progress | Reclaimed)])
             elif one.partial:
                 one.forget()
                 one.retry_at = 0.0
+
+    def _deletes_settled(self, one: _Partition) -> bool:
+        return self._source.deletes_settled(one.topic.name)
 
     def _follow(self, topics: Sequence[Pair]) -> None:
         before, self._partitions = self._partitions, {}
@@ -214,7 +269,7 @@ class JobCopier:
             for number, leader in enumerate(source.leaders[: len(target.groups)]):
                 one = before.get((target.topic, number))
                 if one is None:
-                    one = _Partition(source.name, (self._source.topic_id(source), number), leader.lane, target)
+                    one = _Partition(source, (self._source.topic_id(source), number), leader.lane, target)
                 self._partitions[one.place] = one
 
     # -- taking over --------------------------------------------------------------------------------------------------
@@ -281,13 +336,15 @@ class JobCopier:
             await self._write(self._sort(page, by_source))
         for one in partitions:
             if one.round is not None:
-                one.new += one.surplus or ()
+                for deletion in one.surplus or ():
+                    one.defer(deletion)
                 one.surplus, one.read_at, one.excused = None, began, False
                 one.lacks_timers = False
 
     def _sort(self, page: Page, by_source: dict[Numbered, _Partition]) -> dict[_Partition, list[Item]]:
         """Keep the items that must wait, and return the new timers."""
         timers: dict[_Partition, list[Item]] = {}
+        successors: dict[_Partition, dict[bytes, CopiedTimer]] = {}
         for topic, number, item in page.changes:
             one = by_source[topic, number]
             if one.round is None or not self._is_selected(item):
@@ -296,13 +353,15 @@ class JobCopier:
             deletion = None if one.surplus is None else _deletion(item)
             present = None if one.surplus is None or deletion is None else one.surplus.pop(deletion, None)
             if not isinstance(item, CopiedTimer) or item.due_ms == job_state.ENDED:
-                one.new.append(item)
-            elif present is None or present != _digest(item):
+                one.defer(item)
+            elif present is not None and present == _digest(item):
+                continue
+            elif item.named and (present is not None or item.id in one.ending or item.id in one.successors):
+                successors.setdefault(one, {})[item.id] = item
+            else:
                 timers.setdefault(one, []).append(item)
-        for one, started in timers.items():  # the waiting end of a named timer must not remove its successor
-            if ended := {_deletion(item) for item in started if isinstance(item, CopiedTimer) and item.named}:
-                one.due = [item for item in one.due if not (isinstance(item, CopiedTimer) and item in ended)]
-                one.new = [item for item in one.new if not (isinstance(item, CopiedTimer) and item in ended)]
+        for one, named in successors.items():
+            one.add_successors(named)
         return timers
 
     def _note(self, one: _Partition, item: Item) -> None:
@@ -321,10 +380,14 @@ class JobCopier:
 
     async def _wait_for_messages(
         self, ends: dict[_Partition, int], pace: Pace, patience_s: float
-    ) -> dict[_Partition, bool]:
-        """Wait until the copies reach ``ends``. Return those that have stalled, and whether each holds the others."""
+    ) -> dict[_Partition, bool] | None:
+        """Wait until the copies reach ``ends``. Return those that have stalled, and whether each holds the others.
+
+        Return None if a copy may have skipped a job.
+        """
         began, stalled = monotonic(), {}
-        while lagging := [one for one, end in ends.items() if one.copied_end < end]:
+        while True:
+            lagging = [one for one, end in ends.items() if one.copied_end < end]
             found = await self._target.describe((one.target, one.place[1]) for one in lagging)
             for one in lagging:
                 info = found.get(one.place)
@@ -337,7 +400,10 @@ class JobCopier:
                 if info.end < ends[one] and self._holds.stalled_s(place, info.end) >= STALL_S:
                     stalled[one] = not self._holds.sets_aside(place, one.target.config, info.end)
                     del ends[one]
-            behind = next((one for one in lagging if one.copied_end < ends.get(one, 0)), None)
+            reached = [one for one, end in ends.items() if one.copied_end >= end]
+            if await self._has_gap([Position(one.topic, one.place[1], ends.pop(one)) for one in reached]):
+                return None
+            behind = next(iter(ends), None)
             if behind is None:
                 break
             waited_s = monotonic() - began
@@ -346,12 +412,30 @@ class JobCopier:
             if waited_s >= TAKEOVER_S:
                 self._warn(f"the job state waits for the messages of {behind.name}")
             await asyncio.sleep(min(pace.linger_s / 2 + waited_s / 4, RETRY_S))
+        self._gaps = 0
         return stalled
+
+    async def _has_gap(self, reached: list[Position]) -> bool:
+        gap = await self._cleanup.find_gap(reached)
+        if gap is None:
+            return False
+        self._gaps += 1
+        if self._gaps >= GAPS_MAX:
+            self._warn(f"settlements wait, because the source deletes jobs of {gap[0]} faster than they are copied")
+        return True
+
+    async def _write_successors(self, partitions: list[_Partition]) -> bool:
+        """Return whether all were written."""
+        await self._write({one: list(one.successors.values()) for one in partitions})
+        for one in partitions:
+            one.successors = {}
+        return all(one.round is not None for one in partitions)
 
     async def _write_due(self, partitions: list[_Partition]) -> None:
         await self._write({one: one.due for one in partitions}, completes=True)
         for one in partitions:
             if one.round is not None:
+                one.ending.difference_update(map(_timer_name, one.due))
                 one.due, one.report_at = [], monotonic() + REPORT_S
 
     async def _write(self, items: dict[_Partition, list[Item]], *, completes: bool = False) -> None:
@@ -369,7 +453,7 @@ class JobCopier:
     def _entry(self, one: _Partition, items: list[Item], *, completes: bool) -> JobEntry:
         assert one.round is not None
         age_ms = -1
-        if completes and one.due_at is not None and not one.partial:
+        if completes and one.due_at is not None and not (one.partial or one.successors):
             age_ms = round((monotonic() - one.due_at) * 1000)
         return JobEntry(*one.place, one.round, self._writer, tuple(items), age_ms)
 
@@ -443,6 +527,10 @@ def _deletion(item: Item) -> Item | None:
     if isinstance(item, CopiedSchedule):
         return CopiedSchedule(item.name)
     return GroupControls(item.group, None) if isinstance(item, GroupControls) else None
+
+
+def _timer_name(item: Item) -> bytes | None:
+    return item.id if isinstance(item, CopiedTimer) and item.named else None
 
 
 def _digest(item: Item) -> bytes:

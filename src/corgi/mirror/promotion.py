@@ -462,6 +462,7 @@ class _Promoter:
                     f"{info.name} has {len(topic.leaders)} partitions in the source, and {len(info.groups)} here"
                 )
             self._positions += [Position(topic, p, 0) for p in range(min(len(topic.leaders), len(info.groups)))]
+        absent = []
         for name, topic in sorted(topics.items()):
             if (
                 self._is_wanted(name)
@@ -469,6 +470,11 @@ class _Promoter:
                 and (name not in present or relation(topic, present[name])[0] == "skip")
             ):
                 problems.append(f"the source's {name} has no copy; to leave it behind, name it with --exclude")
+                if name not in present:
+                    absent.append(name)
+        for name, settings in (await source.settings(absent, self._target.replicas)).items():
+            if carries_jobs(name, settings.values):
+                self._holds.uncopied.append(name)
 
     def _is_wanted(self, name: str) -> bool:
         return self._wanted.has_topic(name) and any(one.has_topic(name) for one in self._selections)

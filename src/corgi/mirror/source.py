@@ -116,6 +116,14 @@ class JobSource(Protocol):
 
     def topic_id(self, topic: SourceTopic) -> TopicId: ...
 
+    def deletes_settled(self, name: str) -> bool:
+        """Return whether a topic had ``cleanup=settled`` in the last listing."""
+        ...
+
+    async def cleaned_ends(self, partitions: Sequence[Position]) -> dict[Place, int]:
+        """Return the offset of each partition from which on no message has been deleted."""
+        ...
+
     async def group_kinds(self) -> dict[str, str]:
         """Return the kind of each consumer group, such as "share", by its name."""
         ...

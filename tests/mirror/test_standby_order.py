@@ -1,0 +1,185 @@
+"""A standby never gets progress before the follow-up jobs that depend on it, and unrelated trouble does not stop it."""
+
+from functools import partial
+from math import inf
+
+import pytest
+from mirror_fixture import false_on_error, two_clusters
+from standby_support import job_state_of, same, take
+
+from corgi.mirror import jobs, results
+from corgi.mirror.holds import Holds
+from corgi.mirror.partition import Partition
+from waiting import eventually
+
+pytestmark = pytest.mark.long
+
+QUEUE = {"partitions": 1, "queues": True, "keyless": True}
+SETTLED = {"cleanup": "settled", "cleanup_groups": ["workers"]}
+
+
+class Stalls:
+    """The topics whose messages are not copied, and those for which the mirror has waited."""
+
+    def __init__(self, monkeypatch):
+        self.topics = set()
+        self.awaited = set()
+        self.awaited_by_offsets = set()
+        fetched, stalled_s, lags = Partition.fetched, Holds.stalled_s, results._lags
+
+        def fetched_unless_stalled(partition, *arguments):
+            return [] if partition.source.name in self.topics else fetched(partition, *arguments)
+
+        def note_wait(holds, place, end):
+            self.awaited.add(place[0])
+            return stalled_s(holds, place, end)
+
+        async def note_lags(*arguments, **options):
+            found = await lags(*arguments, **options)
+            self.awaited_by_offsets.update(name for name, _ in found)
+            return found
+
+        monkeypatch.setattr(results, "_lags", note_lags)
+        monkeypatch.setattr(Partition, "fetched", fetched_unless_stalled)
+        monkeypatch.setattr(Holds, "stalled_s", note_wait)
+
+    def begin(self, *topics):
+        self.topics.update(topics)
+        self.awaited.clear()
+
+
+@pytest.fixture
+def stalls(monkeypatch):
+    return Stalls(monkeypatch)
+
+
+@pytest.fixture
+async def world(monkeypatch):
+    """The topic "jobs" has one finished job and two that wait."""
+    monkeypatch.setattr(jobs, "STALL_S", inf)
+    monkeypatch.setattr(jobs, "RETRY_S", 0.05)
+    monkeypatch.setattr(jobs, "REPORT_S", 0.05)
+    monkeypatch.setattr(results, "STALL_S", inf)
+    async with two_clusters(native=True) as found:
+        await found.source.topics.create("jobs", **QUEUE)
+        await found.source.publish_many("jobs", [b"job"] * 3)
+        await take(found.source, 1)
+        yield found
+
+
+def unsettled(world):
+    return job_state_of(world.target_broker)[1]["workers"][0]
+
+
+async def copy_a_pause(world, monkeypatch):
+    """Wait for a later change that no other topic holds back."""
+    monkeypatch.setattr(jobs, "STALL_S", 0.0)
+    await world.source.queues.pause("jobs", group="workers")
+    await eventually(lambda: job_state_of(world.target_broker)[1]["workers"][2].paused)
+
+
+async def finish_second_job(world, topic="second"):
+    """Handle a job by publishing a third one, and wait until the primary has deleted it."""
+
+    async def is_deleted():
+        return (await world.source.topics.offsets(topic, "earliest"))[0] > 0
+
+    await world.source.publish("third", b"C")
+    await take(world.source, 1, topic=topic)
+    await eventually(is_deleted)
+
+
+async def test_settlement_waits_for_the_follow_up_of_a_deleted_follow_up(world, stalls, monkeypatch):
+    await world.source.topics.create("second", **QUEUE, **SETTLED)
+    await world.source.topics.create("third", **QUEUE)
+    async with world.mirror():
+        await same(world)
+        before = unsettled(world)
+        stalls.begin("second", "third")
+        await world.source.publish("second", b"B")
+        await take(world.source, 1)
+        await eventually(lambda: "second" in stalls.awaited)
+        await finish_second_job(world)
+        stalls.topics.remove("second")
+        await eventually(lambda: "third" in stalls.awaited or unsettled(world) != before)
+        await copy_a_pause(world, monkeypatch)
+        assert unsettled(world) == before
+        stalls.topics.clear()
+        await same(world)
+
+
+async def test_timer_outlasts_its_deleted_message_while_follow_ups_are_held(world, stalls, monkeypatch):
+    await world.source.topics.create("second", **QUEUE, **SETTLED)
+    await world.source.topics.create("third", **QUEUE)
+    await world.source.publish("second", b"B", key="k", delay="1h")
+    await world.copy("second")
+    await world.source.jobs.run_all_now("second", group="workers")
+    await finish_second_job(world)
+    await world.source.queues.pause("second", group="workers")
+    monkeypatch.setattr(jobs, "STALL_S", 0.1)
+    stalls.begin("third")
+
+    async def has_pause():
+        return (await world.target.queues.stats("second", group="workers")).paused
+
+    async def has_no_timer():
+        return not (await world.target.timers.list("second")).total
+
+    async with world.mirror():
+        await eventually(partial(false_on_error, has_pause))
+        assert not await has_no_timer()
+        stalls.topics.clear()
+        await eventually(has_no_timer)
+
+
+async def test_named_timer_is_replaced_only_after_its_message_is_copied(world, stalls, monkeypatch):
+    await world.source.publish("jobs", b"old", key="k", delay="1h", timer_id="reminder")
+    await world.copy("jobs")
+    await world.source.jobs.run_all_now("jobs", group="workers")
+    await eventually(lambda: job_state_of(world.source_broker)[0] == 4)
+    await world.source.publish("jobs", b"new", key="k", delay="2h", timer_id="reminder")
+    async with world.mirror("jobs"):
+        stalls.begin("jobs")
+        before = job_state_of(world.target_broker)[2]
+        await eventually(lambda: "jobs" in stalls.awaited)
+        assert len(before) == 1
+        assert job_state_of(world.target_broker)[2] == before
+        stalls.topics.clear()
+        await same(world)
+
+
+async def test_settlement_waits_for_a_copy_that_is_created_again(world, stalls):
+    async def is_continued():
+        return (await world.state("next")).state != "stopped"
+
+    await world.source.topics.create("next", **QUEUE)
+    await world.source.topics.create("slow", partitions=1)
+    async with world.mirror():
+        await same(world)
+    before = unsettled(world)
+    await world.source.topics.delete("next")
+    await world.source.topics.create("next", **QUEUE)
+    await world.source.publish("next", b"follow-up")
+    await world.source.publish("slow", b"message")
+    await take(world.source, 1)
+    stalls.begin("next", "slow")
+    async with world.mirror():
+        await eventually(lambda: "slow" in stalls.awaited)
+        await world.target.topics.delete("next")
+        await eventually(partial(false_on_error, is_continued))
+        stalls.topics.remove("slow")
+        await eventually(lambda: "next" in stalls.awaited or unsettled(world) != before)
+        assert unsettled(world) == before
+        stalls.topics.clear()
+        await same(world)
+
+
+async def test_forced_promotion_withholds_settlements_while_jobs_have_no_copy(world):
+    async with world.mirror():
+        await same(world)
+    before = unsettled(world)
+    await world.source.topics.create("next", **QUEUE)
+    await world.source.publish("next", b"follow-up")
+    await take(world.source, 1)
+    await world.promote(force=True)
+    assert unsettled(world) == before
