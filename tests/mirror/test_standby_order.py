@@ -4,12 +4,17 @@ from functools import partial
 from math import inf
 
 import pytest
-from mirror_fixture import false_on_error, two_clusters
+from mirror_fixture import committed, false_on_error, two_clusters
 from standby_support import job_state_of, same, take
 
-from corgi.mirror import jobs, results
+from corgi import CorgiError
+from corgi.base.job_state import CopiedTimer
+from corgi.mirror import groups, jobs, results
 from corgi.mirror.holds import Holds
+from corgi.mirror.kafka.source import KafkaSource
 from corgi.mirror.partition import Partition
+from corgi.mirror.source import NO_LEADER, Leader
+from corgi.mirror.target import Target
 from waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -89,6 +94,14 @@ async def finish_second_job(world, topic="second"):
     await eventually(is_deleted)
 
 
+async def has_offset(world):
+    return await false_on_error(partial(committed, world.target, "g"))
+
+
+async def is_offset_decided(world):
+    return any("committed offsets wait" in line for line in world.said) or await has_offset(world)
+
+
 async def test_settlement_waits_for_the_follow_up_of_a_deleted_follow_up(world, stalls, monkeypatch):
     await world.source.topics.create("second", **QUEUE, **SETTLED)
     await world.source.topics.create("third", **QUEUE)
@@ -106,6 +119,24 @@ async def test_settlement_waits_for_the_follow_up_of_a_deleted_follow_up(world, 
         assert unsettled(world) == before
         stalls.topics.clear()
         await same(world)
+
+
+async def test_offset_waits_for_the_follow_up_of_a_deleted_result(world, stalls, monkeypatch):
+    await world.source.topics.create("second", **QUEUE, **SETTLED)
+    await world.source.topics.create("third", **QUEUE)
+    await world.source.publish("second", b"B")
+    await world.commit("g", 1, "jobs")
+    monkeypatch.setattr(groups, "JOB_STATE_S", 0.1)
+    stalls.begin("second", "third")
+
+    async with world.mirror():
+        await eventually(lambda: "second" in stalls.awaited_by_offsets)
+        await finish_second_job(world)
+        stalls.topics.remove("second")
+        await eventually(partial(is_offset_decided, world))
+        assert not await has_offset(world)
+        stalls.topics.clear()
+        await world.has_offsets("g", {0: 1})
 
 
 async def test_timer_outlasts_its_deleted_message_while_follow_ups_are_held(world, stalls, monkeypatch):
@@ -183,3 +214,57 @@ async def test_forced_promotion_withholds_settlements_while_jobs_have_no_copy(wo
     await take(world.source, 1)
     await world.promote(force=True)
     assert unsettled(world) == before
+
+
+async def test_offset_waits_for_a_delayed_result(world, monkeypatch):
+    write_jobs = Target.write_jobs
+
+    async def without_timers(target, group, entries):
+        if any(isinstance(item, CopiedTimer) for entry in entries for item in entry.items):
+            return [CorgiError("overloaded")] * len(entries)
+        return await write_jobs(target, group, entries)
+
+    async with world.mirror():
+        await same(world)
+        with monkeypatch.context() as patch:
+            patch.setattr(groups, "JOB_STATE_S", 0.1)
+            patch.setattr(Target, "write_jobs", without_timers)
+            await world.source.publish("jobs", b"result", delay="1h")
+            await world.commit("g", 1, "jobs")
+            await eventually(partial(is_offset_decided, world))
+            assert not await has_offset(world)
+        await world.has_offsets("g", {0: 1})
+        assert (await world.target.timers.list("jobs")).total == 1
+
+
+async def test_plain_topic_that_cannot_be_created_is_set_aside(world, monkeypatch):
+    create = Target.create
+
+    async def refuse_one(target, name, *arguments):
+        if name == "refused":
+            raise CorgiError("overloaded")
+        await create(target, name, *arguments)
+
+    monkeypatch.setattr(Target, "create", refuse_one)
+    await world.source.topics.create("refused", partitions=1)
+    await world.fill("refused", 1)
+    await world.commit("g", 1, "jobs")
+    async with world.mirror(hold_s=0.2):
+        await world.has_offsets("g", {0: 1})
+
+
+async def test_kafka_partition_without_a_leader_is_set_aside(monkeypatch):
+    topics = KafkaSource.topics
+
+    async def one_offline(source):
+        found = await topics(source)
+        return found | {"offline": found["offline"]._replace(leaders=(Leader(NO_LEADER, -1),))}
+
+    async with two_clusters(native=False) as world:
+        for name in ("t", "offline"):
+            await world.source.topics.create(name, partitions=1)
+            await world.fill(name, 1)
+        await world.commit("g", 1)
+        monkeypatch.setattr(KafkaSource, "topics", one_offline)
+        async with world.mirror(hold_s=0.2):
+            await world.has_offsets("g", {0: 1})

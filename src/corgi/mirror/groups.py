@@ -22,14 +22,17 @@ from corgi.base.limits import KIB
 from corgi.base.mirrors import CURSORS_MAX, OFFSET_MAX, CopiedCursor, MirrorEntry
 from corgi.mirror.holds import Holds
 from corgi.mirror.job_feed import Numbered
+from corgi.mirror.pace import monotonic
 from corgi.mirror.plan import Selection, relation
-from corgi.mirror.results import await_results
+from corgi.mirror.results import await_job_state, await_results
 from corgi.mirror.source import Place, Source
 from corgi.mirror.target import Target, Write
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
 ENTRY_BYTES = 256 * KIB  # of encoded cursors; the rest waits for the next pass
+JOB_STATE_S = 10.0  # the wait for job state, in addition to that for its messages
+JOB_CYCLES = 3  # which current job state may take, each with a wait for messages
 
 
 class GroupPass(NamedTuple):
@@ -220,9 +223,12 @@ async def _delete(
 async def _wait(
     source: Source, target: Target, selection: Selection, warn: Callable[[str], None], holds: Holds | None
 ) -> Place | None:
-    return await await_results(
+    began = monotonic()
+    lagging = await await_results(
         source, target, selection.has_topic, slow=lambda place: warn(_waiting_for(place)), holds=holds
     )
+    patience_s = JOB_STATE_S + JOB_CYCLES * (monotonic() - began)
+    return lagging or await await_job_state(source, target, selection.has_topic, patience_s)
 
 
 async def _lagging_copy(source: Source, target: Target, topics: Sequence[TopicInfo]) -> Place | None:
