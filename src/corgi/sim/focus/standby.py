@@ -96,8 +96,12 @@ class Standby(Scenario):
         self._seen: dict[int, int] = {}  # by partition: the offset up to which ``_copied`` is complete
         self._stalled: set[str] = set()
         self._promoted: dict[Place, JobState] = {}  # as of the promotion
+        self._awaits_timers = False  # delayed follow-ups are all that is known to remain in the standby
         self.cluster.on_apply.extend((self._note_copies, self._note_promotions))
         self.spawn("operator", self._operate)
+
+    def needs_dates(self) -> bool:
+        return self._awaits_timers
 
     async def _operate(self, machine: Machine) -> None:
         mq = _client(machine)
@@ -286,13 +290,19 @@ class Standby(Scenario):
         """Work off the standby. A job that the primary deleted before it was copied never reached it."""
         expected = {name for name, place in self._stored.items() if self._planned or place in self._copied}
         workers = self._start_workers(STANDBY)
-        while not await until_done(partial(_is_drained, mq)):  # noqa: ASYNC110 - there is no event
+        while not await until_done(partial(self._is_drained, mq)):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0.5)
         for name in sorted(expected):
             if self.tally.fails("standby-lost", name not in self._finished):
                 self.context.violate("standby-lost", f"the follow-up of job {name!r} ran in neither cluster")
         for worker in workers:
             worker.ask_to_stop()
+
+    async def _is_drained(self, mq: Corgi) -> bool:
+        """Look at the stages in the order in which a job passes them."""
+        has_jobs = await _lag(mq, STANDBY + JOBS)
+        self._awaits_timers = not has_jobs and bool((await mq.timers.list(STANDBY + FOLLOW_UPS)).next)
+        return not (has_jobs or self._awaits_timers or await _lag(mq, STANDBY + FOLLOW_UPS))
 
 
 def _client(machine: Machine) -> Corgi:
@@ -314,13 +324,6 @@ async def _read_all_groups(mq: Corgi) -> None:
 
 async def _is_protected(mq: Corgi) -> bool:
     return [topic.state for topic in await mq.mirrors()] == ["following"] * len(TOPICS)
-
-
-async def _is_drained(mq: Corgi) -> bool:
-    """Look at the stages in the order in which a job passes them."""
-    if await _lag(mq, STANDBY + JOBS) or (await mq.timers.list(STANDBY + FOLLOW_UPS)).next:
-        return False
-    return not await _lag(mq, STANDBY + FOLLOW_UPS)
 
 
 async def _lag(mq: Corgi, topic: str) -> int:
