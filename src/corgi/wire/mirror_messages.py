@@ -110,7 +110,7 @@ class HandoverInfo(WireMessage, frozen=True, array_like=True, gc=False):
     """A partition on either side of a handover (ADR 51).
 
     Attributes:
-        in_flight: The number of its jobs that workers have, as far as this node dispatches them.
+        in_flight: The number of its jobs that workers have. A worker that has yet to report counts as one.
         in_transaction: An open transaction may still change its messages or committed offsets.
         promoted_at: Its end offset when it was promoted, or -1.
         prepared: The number of its prepared messages that are not settled.

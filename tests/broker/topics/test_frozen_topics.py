@@ -118,6 +118,30 @@ async def test_draining_topic_settles_running_jobs_and_delivers_no_others(virtua
         assert [job.value for job in await receiver.receive(1, timeout=5)] == [b"follow-up"]
 
 
+@pytest.mark.virtual_cluster(nodes=3)
+@pytest.mark.parametrize("change", ["failure", "handover"])
+async def test_running_job_is_counted_across_a_leader_change(virtual_cluster, change):
+    mq = await connect(virtual_cluster)
+    observer = await corgi.connect(virtual_cluster.servers)
+    await mq.publish("jobs", b"running")
+    async with mq.receiver("jobs", group="workers") as receiver:
+        [job] = await receiver.receive(1, timeout=PATIENCE_S)
+        await freeze(mq, "jobs", stage=handover.DRAINING)
+        info = await info_of(observer._shell, "jobs")
+        leader = (await mq.topics.describe("jobs")).partitions[0].leader
+        if change == "failure":
+            virtual_cluster.cut_off(leader)
+        else:
+            replica = virtual_cluster.nodes.computers[leader].process.node.groups[info.groups[0]].replica
+            replica.handover(leader % 3 + 1)
+        for _ in range(300):
+            [found] = (await describe_handovers(observer._shell, [info])).values()
+            assert found.in_flight
+            await asyncio.sleep(0.01)
+        await job.ack()
+        assert (await state_of(observer, "jobs")).in_flight == 0
+
+
 async def test_attached_worker_is_told_of_the_freeze(virtual_cluster):
     mq = await connect(virtual_cluster)
     async with mq.receiver("jobs", group="workers") as receiver:

@@ -36,6 +36,7 @@ from corgi.state.group_state import GroupState
 from corgi.state.index import MirrorState, PartitionLog
 from corgi.state.mirrored import cursor_name, encode_mirrored, place_batches
 from corgi.state.outcomes import Outcome
+from corgi.state.settled import Settled
 from corgi.wire.mirror_messages import (
     DescribeMirror,
     DescribeMirrorReply,
@@ -50,7 +51,7 @@ REPORTS_BYTES = 2 * REPORT_BYTES_MAX  # a reply has no further reports after thi
 OWN_PROGRESS = "its jobs have progress of their own here; to follow the source instead, delete the consumer group here"
 _CRC_AT = CRC_FROM - 4
 
-InFlight = Callable[[TopicId, int], int]  # the number of jobs that workers have from a partition
+InFlight = Callable[[TopicId, int, Mapping[str, Settled]], int]  # the number of jobs that workers have from a partition
 PreparedDates = Callable[[GroupId], Mapping[tuple[TopicId, int], list[int]]]  # of the unsettled prepared messages
 
 
@@ -119,8 +120,12 @@ class Mirrors(Service):
         found = []
         for log in logs:
             place = log.topic, log.partition
-            sets = state.settled.by_partition.get(place, {}).values()  # they have the timed leases of earlier leaders
-            in_flight = self._in_flight(*place) or sum(1 for one in sets for _ in one.tries.locks(elapsed_ms))
+            sets = state.settled.by_partition.get(place, {})
+            if any(one.workers for one in sets.values()) and not self._host.groups[state.group].replica.leading:
+                raise CorgiError("not-leader", "only the leader knows which jobs its workers have")
+            in_flight = self._in_flight(*place, sets)
+            if not in_flight:  # the sets also have the timed leases of earlier leaders
+                in_flight = sum(1 for one in sets.values() for _ in one.tries.locks(elapsed_ms))
             dates = prepared.get(place, [])
             found.append(
                 HandoverInfo(

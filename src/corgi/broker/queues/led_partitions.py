@@ -8,7 +8,7 @@ Invariant: nothing remains of a partition once this node has learned that it no 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 from corgi.base import levels
@@ -236,11 +236,17 @@ class LedPartitions(Service):
         if self.is_primary_group(part, name):
             raise refusal_of(part.log)
 
-    def in_flight(self, topic: TopicId, partition: int) -> int:
-        """Return how many jobs of a partition are with workers. A session that has yet to report counts as one."""
+    def in_flight(self, topic: TopicId, partition: int, sets: Mapping[str, Settled]) -> int:
+        """Return how many jobs of a partition are with workers. ``sets`` has the settled set of each consumer group.
+
+        A session that has yet to report counts as one. A new leader knows such sessions only from the log.
+        """
         part = self.partitions.get((topic, partition))
-        works = () if part is None else part.works.values()
-        return sum([len(work.dispatch.in_flight.before(work.part.log.end)) + len(work.absent) for work in works])
+        works = {} if part is None else part.works
+        count = sum([len(settled.workers) for name, settled in sets.items() if name not in works])
+        for work in works.values():
+            count += len(work.dispatch.in_flight.before(work.part.log.end)) + len(work.absent)
+        return count
 
     def consumers_of(self, part: Partition, name: str) -> GroupConsumers:
         """Return the state of a consumer group, creating it on first use. Raises as ``check_own_group`` does."""
