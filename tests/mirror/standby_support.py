@@ -13,9 +13,9 @@ def machine_of(broker, topic="jobs"):
     return next(one.machine for one in node.groups if (found.topic, 0) in one.machine.partitions), found.topic
 
 
-def job_state_of(broker):
+def job_state_of(broker, name="jobs"):
     """Return the partition's job state, without anything that is specific to its cluster."""
-    machine, topic = machine_of(broker)
+    machine, topic = machine_of(broker, name)
     end = machine.partitions[topic, 0].end
     sets = {
         group: (list(one.open_ranges(0, end)), {at: tried.attempts for at, tried in one.tries.entries()}, one.controls)

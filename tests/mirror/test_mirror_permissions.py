@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 from mirror_fixture import MirrorFixture, false_on_error
+from standby_support import job_state_of, take
 
 import corgi
 from corgi.auth.access import Kind, Operation, Rule
@@ -16,7 +17,7 @@ from corgi.base.mirrors import CopiedCursor, Finding, MirrorEntry, MirrorOvervie
 from corgi.base.queue_controls import Controls
 from corgi.base.records import encode_batch
 from corgi.client.admin.users import _change, _rule_edits
-from corgi.mirror import unread
+from corgi.mirror import jobs, unread
 from corgi.mirror.kafka.connection import Login
 from corgi.mirror.target import Target, Write
 from corgi.testing.embedded import Broker
@@ -72,9 +73,9 @@ async def secured():
             yield admin, mq, (await Target(admin._shell).topics())["t"]
 
 
-async def allow(admin, *operations):
+async def allow(admin, *operations, topic="t"):
     await _change(
-        admin._shell, *_rule_edits("grant", [Rule("mirror", True, one, Kind.TOPIC, "t") for one in operations])
+        admin._shell, *_rule_edits("grant", [Rule("mirror", True, one, Kind.TOPIC, topic) for one in operations])
     )
 
 
@@ -217,6 +218,36 @@ async def test_copied_job_state_is_not_promoted_unverified(standby):
     await _change(world.source._shell, *_rule_edits("revoke", [Rule("mirror", True, Operation.ALTER, Kind.TOPIC, "t")]))
     with pytest.raises(corgi.CorgiError, match=r"are not copied.*promotion-refused"):
         await world.promote()
+
+
+@pytest.mark.long
+async def test_topic_without_alter_holds_back_only_the_settlements_of_others(standby, monkeypatch):
+    async def is_protected():
+        return (await world.state("t")).protected
+
+    async def has_timer_and_pause():
+        return (await target.timers.list("t")).total and (await target.queues.stats("t", group="workers")).paused
+
+    monkeypatch.setattr(jobs, "REFUSED_S", 0.05)
+    world, target = standby
+    reading = (Operation.READ, Operation.DESCRIBE_CONFIGS)
+    await allow(world.source, *reading, Operation.ALTER)
+    await allow(target, Operation.READ)
+    await allow(
+        target, *reading, Operation.CREATE, Operation.WRITE, Operation.ALTER, Operation.ALTER_CONFIGS, topic="u"
+    )
+    async with world.mirror():
+        await eventually(partial(false_on_error, is_protected))
+        await world.source.topics.create("u", partitions=1)
+        await allow(world.source, *reading, topic="u")
+        await world.heard("is not copied")
+        await take(world.source, 1, topic="t")
+        await world.source.publish("t", b"later", delay="1h")
+        await world.source.queues.pause("t", group="workers")
+        await eventually(partial(false_on_error, has_timer_and_pause))
+        assert job_state_of(world.target_broker, "t")[1]["workers"][0]
+        await allow(world.source, Operation.ALTER, topic="u")
+        await eventually(lambda: not job_state_of(world.target_broker, "t")[1]["workers"][0])
 
 
 @pytest.mark.long

@@ -1,18 +1,22 @@
 """A standby never gets progress before the follow-up jobs that depend on it, and unrelated trouble does not stop it."""
 
+import asyncio
 from functools import partial
 from math import inf
 
 import pytest
 from mirror_fixture import committed, false_on_error, two_clusters
-from standby_support import job_state_of, same, take
+from standby_support import NEVER, job_state_of, same, take
 
 from corgi import CorgiError
-from corgi.base.job_state import CopiedTimer
+from corgi.base.job_state import CopiedSchedule, CopiedTimer
 from corgi.mirror import groups, jobs, results
+from corgi.mirror.cleanup import CleanupWatch
 from corgi.mirror.holds import Holds
+from corgi.mirror.job_waits import JobWaits
 from corgi.mirror.kafka.source import KafkaSource
 from corgi.mirror.partition import Partition
+from corgi.mirror.runner import Mirror
 from corgi.mirror.source import NO_LEADER, Leader
 from corgi.mirror.target import Target
 from waiting import eventually
@@ -127,6 +131,7 @@ async def test_offset_waits_for_the_follow_up_of_a_deleted_result(world, stalls,
     await world.source.publish("second", b"B")
     await world.commit("g", 1, "jobs")
     monkeypatch.setattr(groups, "JOB_STATE_S", 0.1)
+    monkeypatch.setattr(JobWaits, "await_timers", lambda *_: asyncio.sleep(0))  # the stalls block the job copier
     stalls.begin("second", "third")
 
     async with world.mirror():
@@ -205,36 +210,145 @@ async def test_settlement_waits_for_a_copy_that_is_created_again(world, stalls):
         await same(world)
 
 
-async def test_forced_promotion_withholds_settlements_while_jobs_have_no_copy(world):
+async def test_forced_promotion_withholds_progress_while_jobs_have_no_copy(world):
+    await world.commit("g", 1, "jobs")
     async with world.mirror():
         await same(world)
+        await world.has_offsets("g", {0: 1})
     before = unsettled(world)
     await world.source.topics.create("next", **QUEUE)
     await world.source.publish("next", b"follow-up")
     await take(world.source, 1)
+    await world.commit("g", 2, "jobs")
     await world.promote(force=True)
     assert unsettled(world) == before
+    assert await committed(world.target, "g") == {0: 1}
 
 
-async def test_offset_waits_for_a_delayed_result(world, monkeypatch):
+def refuse_items(patch, kind):
+    """Make the standby refuse every entry of job state that has an item of this kind."""
     write_jobs = Target.write_jobs
 
-    async def without_timers(target, group, entries):
-        if any(isinstance(item, CopiedTimer) for entry in entries for item in entry.items):
-            return [CorgiError("overloaded")] * len(entries)
-        return await write_jobs(target, group, entries)
+    async def write(target, group, entry):
+        if any(isinstance(item, kind) for item in entry.items):
+            return CorgiError("overloaded")
+        return (await write_jobs(target, group, [entry]))[0]
 
+    async def refusing(target, group, entries):
+        return [await write(target, group, entry) for entry in entries]
+
+    patch.setattr(Target, "write_jobs", refusing)
+
+
+@pytest.mark.parametrize("topic", ["jobs", "plain"])
+async def test_offset_waits_for_a_delayed_result(world, monkeypatch, topic):
+    await world.source.topics.create("plain", partitions=1, delays=True)
     async with world.mirror():
         await same(world)
         with monkeypatch.context() as patch:
             patch.setattr(groups, "JOB_STATE_S", 0.1)
-            patch.setattr(Target, "write_jobs", without_timers)
-            await world.source.publish("jobs", b"result", delay="1h")
+            refuse_items(patch, CopiedTimer)
+            await world.source.publish(topic, b"result", delay="1h")
             await world.commit("g", 1, "jobs")
             await eventually(partial(is_offset_decided, world))
             assert not await has_offset(world)
         await world.has_offsets("g", {0: 1})
-        assert (await world.target.timers.list("jobs")).total == 1
+        assert (await world.target.timers.list(topic)).total == 1
+
+
+async def test_plain_topic_that_refuses_its_timers_is_set_aside(world, monkeypatch):
+    await world.source.topics.create("plain", partitions=1, delays=True)
+    await world.source.publish("plain", b"result", delay="1h")
+    await world.commit("g", 1, "jobs")
+    refuse_items(monkeypatch, CopiedTimer)
+    async with world.mirror(hold_s=0.2):
+        await world.has_offsets("g", {0: 1})
+
+
+async def test_offset_waits_for_a_delayed_result_that_fires_before_it_is_copied(world, stalls, monkeypatch):
+    run, may_copy_jobs = jobs.JobCopier.run, asyncio.Event()
+
+    async def run_later(*arguments):
+        await may_copy_jobs.wait()
+        await run(*arguments)
+
+    async def note_wait(*arguments):
+        waiting.set()
+        return await wait(*arguments)
+
+    await world.source.topics.create("next", **QUEUE)
+    await world.copy("jobs")
+    await world.source.publish("next", b"result", key="k", delay="1h")
+    await world.commit("g", 1, "jobs")
+    wait, waiting = groups._wait, asyncio.Event()
+    monkeypatch.setattr(groups, "_wait", note_wait)
+    monkeypatch.setattr(jobs.JobCopier, "run", run_later)
+    monkeypatch.setattr(jobs, "STALL_S", 0.0)
+    stalls.begin("next")
+    async with world.mirror():
+        await waiting.wait()
+        await world.caught_up("jobs")
+        await world.source.jobs.run_all_now("next", group="workers")
+        await eventually(lambda: job_state_of(world.source_broker, "next")[0] == 1)
+        may_copy_jobs.set()
+
+        async def is_decided():
+            return "next" in stalls.awaited_by_offsets or await has_offset(world)
+
+        await eventually(is_decided)
+        assert not await has_offset(world)
+        stalls.topics.clear()
+        await world.has_offsets("g", {0: 1})
+
+
+async def test_offset_waits_for_a_partition_that_the_copy_lacks(world, monkeypatch):
+    async def do_nothing(*_):
+        return False
+
+    await world.source.topics.create("plain", partitions=1)
+    await world.copy("plain")
+    await world.copy("jobs")
+    await Target(world.source._shell).alter("plain", 2, {})
+    await world.commit("g", 1, "jobs")
+    monkeypatch.setattr(groups, "JOB_STATE_S", 0.1)
+    async with world.mirror():
+        with monkeypatch.context() as patch:
+            patch.setattr(Mirror, "_carry_out", do_nothing)
+            await world.heard("committed offsets wait")
+        await world.has_offsets("g", {0: 1})
+
+
+async def test_settlement_waits_for_a_schedule(world, monkeypatch):
+    await world.source.topics.create("next", **QUEUE)
+    async with world.mirror():
+        await same(world)
+        before = unsettled(world)
+        with monkeypatch.context() as patch:
+            refuse_items(patch, CopiedSchedule)
+            await world.source.schedules.put("tick", "next", b"", cron=NEVER)
+            await take(world.source, 1)
+            await copy_a_pause(world, monkeypatch)
+            assert unsettled(world) == before
+        await same(world)
+        assert "tick" in job_state_of(world.target_broker, "next")[3]
+
+
+async def test_pause_is_copied_while_cleanup_outruns_the_mirror(world, monkeypatch):
+    async def always(_watch, reached):
+        return next((one.place for one in reached if one.topic.name == "second"), None)
+
+    await world.source.topics.create("second", **QUEUE, **SETTLED)
+    monkeypatch.setattr(jobs, "GAPS_MAX", 2)
+    async with world.mirror():
+        await same(world)
+        before = unsettled(world)
+        with monkeypatch.context() as patch:
+            patch.setattr(CleanupWatch, "find_gap", always)
+            await take(world.source, 1)
+            await copy_a_pause(world, monkeypatch)
+            assert unsettled(world) == before
+        await world.heard("min_compaction_lag_ms")
+        await same(world)
 
 
 async def test_plain_topic_that_cannot_be_created_is_set_aside(world, monkeypatch):

@@ -22,9 +22,10 @@ from corgi.base.limits import KIB
 from corgi.base.mirrors import CURSORS_MAX, OFFSET_MAX, CopiedCursor, MirrorEntry
 from corgi.mirror.holds import Holds
 from corgi.mirror.job_feed import Numbered
+from corgi.mirror.job_waits import JobWaits
 from corgi.mirror.pace import monotonic
 from corgi.mirror.plan import Selection, relation
-from corgi.mirror.results import await_job_state, await_results
+from corgi.mirror.results import await_results
 from corgi.mirror.source import Place, Source
 from corgi.mirror.target import Target, Write
 from corgi.wire.messages import TopicInfo
@@ -64,10 +65,12 @@ async def copy_offsets(
     final: bool = False,
     warn: Callable[[str], None] = lambda _: None,
     holds: Holds | None = None,
+    jobs: JobWaits | None = None,
 ) -> GroupPass:
-    """Write the offsets that differ, once the messages that they depend on are copied (``mirror.results``).
+    """Write the offsets that differ, once the results that they depend on are copied.
 
-    Copied offsets that the source has deleted are deleted at once.
+    Those are messages (``mirror.results``) and, with ``jobs``, job state (``mirror.job_waits``). Copied offsets that
+    the source has deleted are deleted at once.
 
     A ``final`` pass writes to every partition, which voids older passes. If messages are missing, it writes only the
     offsets of partitions in which a consumer group has none. ``warn`` receives a long wait. Raises CorgiError if a
@@ -99,10 +102,10 @@ async def copy_offsets(
     if changed <= active and not final:
         return result
     lagging = None
-    if changed - active:
-        lagging = await (
-            _lagging_copy(source, target, topics) if final else _wait(source, target, selection, warn, holds)
-        )
+    if changed - active and final:
+        lagging = await _lagging_copy(source, target, topics, holds)
+    elif changed - active:
+        lagging = await _wait(source, target, selection, warn, holds, jobs)
     if lagging is not None and not final:
         return result._replace(failure=CorgiError("timeout", _waiting_for(lagging)))
     latest = await target.describe(partitions)
@@ -221,19 +224,30 @@ async def _delete(
 
 
 async def _wait(
-    source: Source, target: Target, selection: Selection, warn: Callable[[str], None], holds: Holds | None
+    source: Source,
+    target: Target,
+    selection: Selection,
+    warn: Callable[[str], None],
+    holds: Holds | None,
+    jobs: JobWaits | None,
 ) -> Place | None:
+    """Wait for each form that a result can take, in the order in which it does. Return a partition that lags."""
+    if jobs is not None and (lagging := await jobs.await_timers(JOB_STATE_S)) is not None:
+        return lagging
     began = monotonic()
     lagging = await await_results(
         source, target, selection.has_topic, slow=lambda place: warn(_waiting_for(place)), holds=holds
     )
-    patience_s = JOB_STATE_S + JOB_CYCLES * (monotonic() - began)
-    return lagging or await await_job_state(source, target, selection.has_topic, patience_s)
+    if lagging is not None or jobs is None:
+        return lagging
+    return await jobs.await_deleted_jobs(JOB_STATE_S + JOB_CYCLES * (monotonic() - began))
 
 
-async def _lagging_copy(source: Source, target: Target, topics: Sequence[TopicInfo]) -> Place | None:
+async def _lagging_copy(
+    source: Source, target: Target, topics: Sequence[TopicInfo], holds: Holds | None
+) -> Place | None:
     names = {info.name for info in topics}  # the other topics go on following the source
-    return await await_results(source, target, names.__contains__, patience_s=0, with_stopped=True)
+    return await await_results(source, target, names.__contains__, patience_s=0, with_stopped=True, holds=holds)
 
 
 def _waiting_for(place: Place) -> str:

@@ -30,7 +30,7 @@ class Holds:
 
     def __init__(self, limit_s: float = inf) -> None:
         self.uncopied: list[str] = []
-        self._limit_s = limit_s
+        self.limit_s = limit_s
         self._stalls: dict[Place, _Stall] = {}
 
     def stalled_s(self, place: Place, end: int) -> float:
@@ -43,7 +43,7 @@ class Holds:
 
     def sets_aside(self, place: Place, config: Mapping[str, str], end: int) -> bool:
         """Like ``stalled_s``. Return whether the other topics no longer wait for this partition."""
-        return self.stalled_s(place, end) >= self._limit_s and not carries_jobs(place[0], config)
+        return self.stalled_s(place, end) >= self.limit_s and not carries_jobs(place[0], config)
 
 
 def carries_jobs(name: str, config: Mapping[str, str]) -> bool:

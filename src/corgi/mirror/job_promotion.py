@@ -11,8 +11,9 @@ from corgi.base.ids import TopicId
 from corgi.base.job_state import Item, Reclaimed
 from corgi.mirror.group_labels import own_groups
 from corgi.mirror.holds import Holds
+from corgi.mirror.job_access import Pair, has_copied_jobs
 from corgi.mirror.job_feed import Numbered
-from corgi.mirror.jobs import REFUSALS, JobCopier, Pair, check_levels, check_own_groups
+from corgi.mirror.jobs import REFUSALS, JobCopier, check_levels, check_own_groups
 from corgi.mirror.pace import Pace
 from corgi.mirror.plan import Selection
 from corgi.mirror.source import JobSource
@@ -56,7 +57,7 @@ class JobPromotion:
         except CorgiError as error:
             if error.code not in REFUSALS:
                 raise
-            findings = self._problems if await self._has_copied_jobs() else self._warnings
+            findings = self._problems if await has_copied_jobs(self._target, self._topics) else self._warnings
             findings.append(f"{WHAT} are not copied: {error.message}")
             return False
         return True
@@ -109,11 +110,6 @@ class JobPromotion:
         for _, copy in self._topics:
             numbered = [(copy, number) for number in range(len(copy.groups))]
             await check_own_groups(self._target, numbered, Selection.of(copy.config))
-
-    async def _has_copied_jobs(self) -> bool:
-        queues = [copy for _, copy in self._topics if copy.settings.queues]
-        found = await self._target.describe([(copy, number) for copy in queues for number in range(len(copy.groups))])
-        return any(one.jobs_behind_ms >= 0 for one in found.values())
 
     def _counts(self, topic: TopicId, item: Item) -> bool:
         group = job_state.group_of(item)

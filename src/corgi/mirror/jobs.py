@@ -12,7 +12,8 @@ cycle's new timers, and after the messages up to the end offsets that it has rea
 they are listed again first, and one more cycle reads the new ones. If it may have deleted one of those messages before
 it was copied, the cycle is repeated (``mirror.cleanup``).
 
-A named timer that replaces another ends that one too. It is written after the messages, and before everything else.
+A change of a schedule, or a named timer that replaces another, can be both a follow-up and the end of its predecessor.
+Such a successor is written after the messages of the cycle that has read it, and before everything else.
 
 A partition whose messages or timers cannot be copied gets none of these. While it holds back the others
 (``mirror.holds``), they get everything but settlements. Those with ``cleanup=settled`` get only retries and controls,
@@ -29,7 +30,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from math import inf
-from typing import TypeAlias
 
 from corgi.base import job_state, mirrors
 from corgi.base.errors import CorgiError
@@ -47,6 +47,7 @@ from corgi.base.levels import STANDBY_OWN_GROUPS
 from corgi.base.limits import MIB
 from corgi.mirror.cleanup import CleanupWatch
 from corgi.mirror.holds import Holds, carries_jobs
+from corgi.mirror.job_access import Pair, denied_topics, has_copied_jobs
 from corgi.mirror.job_feed import JobFeed, Numbered, Page
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.plan import Selection
@@ -58,14 +59,13 @@ REPORT_S = 2.0  # between the entries for a partition without changes
 TAKEOVER_S = 6.0  # after which the job state of another mirror counts as abandoned
 STALL_S = 6.0  # without progress, after which the messages of a partition are no longer waited for
 RETRY_S = 1.0  # after a failure
-GAPS_MAX = 20  # cycles in a row that the source's cleanup may void without a warning
+GAPS_MAX = 20  # cycles in a row that the source's cleanup may void, before the partition counts as stalled
 REFUSED_S = 5.0  # after one of the REFUSALS
 FULL = ("overloaded", "disk-full", "too-many-dedup-ids", "too-many-schedules")
 REFUSALS = ("unsupported-version", "permission-denied")
+KEEP_JOBS = "set its min_compaction_lag_ms above the mirror's lag"
 META_LANE = 0  # has the list of topics
 REQUEST_BYTES = 1 * MIB  # unless one item has more
-
-Pair: TypeAlias = tuple[SourceTopic, TopicInfo]
 
 
 class _Partition:
@@ -76,11 +76,13 @@ class _Partition:
         surplus: Until the source's whole state was read, the deletion of each thing in the target, with its digest.
         new: The items of the current cycle that must wait. ``due`` has the earlier ones.
         ending: The names of the timers whose end was read, but not written.
-        successors: By name, the timers that replace one whose message may not be copied yet.
+        successors: By name, the timers and schedule changes that may end one whose message is not copied yet.
         excused: Whether the other partitions may go on without this one, which is deleted or refuses its job state.
-        lacks_timers: It carries jobs and refuses its timers, which may be follow-ups.
+        lacks_timers: It carries jobs and refuses its timers or schedules, which may be follow-ups.
         partial: Items were withheld, so its whole job state has to be copied again.
         due_at: When the source had the state that the target has after ``due``.
+        confirmed_at: When the latest reading began that a deposed leader cannot have answered.
+        timers_at: When the source had the timers and schedules that the target has.
     """
 
     def __init__(self, topic: SourceTopic, source: Numbered, lane: int, target: TopicInfo) -> None:
@@ -103,9 +105,11 @@ class _Partition:
         self.new: list[Item] = []
         self.due: list[Item] = []
         self.ending: set[bytes] = set()
-        self.successors: dict[bytes, CopiedTimer] = {}
+        self.successors: dict[bytes | str, Item] = {}
         self.read_at: float | None = None
         self.due_at: float | None = None
+        self.confirmed_at = -inf
+        self.timers_at = -inf
         self.report_at = 0.0
         self.partial = False
 
@@ -119,17 +123,24 @@ class _Partition:
         return bool(self.due or self.partial or self.successors)
 
     def defer(self, item: Item) -> None:
-        """Keep an item for the next cycle."""
+        """Keep an item for the next cycle, or as a successor if it is a schedule."""
+        if isinstance(item, CopiedSchedule):
+            self.successors[item.name] = item
+            return
         self.new.append(item)
         if (name := _timer_name(item)) is not None:
             self.ending.add(name)
 
     def add_successors(self, timers: dict[bytes, CopiedTimer]) -> None:
         """Keep named timers, and drop the waiting ends of their predecessors, which would remove them."""
-        self.successors |= timers
+        self.successors.update(timers.items())
         self.ending -= timers.keys()
         self.due = [item for item in self.due if _timer_name(item) not in timers]
         self.new = [item for item in self.new if _timer_name(item) not in timers]
+
+    def ordered_successors(self) -> list[Item]:
+        """Return the deletions of schedules first, because the others may need their capacity."""
+        return sorted(self.successors.values(), key=lambda item: item != _deletion(item))
 
     def keep_only(self, items: list[Item]) -> None:
         """Withhold the rest of ``due``."""
@@ -168,6 +179,9 @@ class JobCopier:
         self._relist = relist
         self._topics_version = self._listed_version = -1  # as last read, and before the last call of ``relist``
         self._relisted = False  # for the items that are due, so no others may join them
+        self._must_confirm = False
+        self._denied: dict[str, str] = {}  # the topics that ``run`` leaves out, with the reasons
+        self._access_check_at = inf
         self._partitions: dict[Numbered, _Partition] = {}  # by their place in the target
         self._feeds: dict[int, JobFeed] = {}
         self.with_timers: set[str] = set()
@@ -178,19 +192,45 @@ class JobCopier:
         while True:
             began = monotonic()
             try:
-                await self.cycle(following(), pace)
-                self.refused = False
+                await self._check_access(following())
+                await self.cycle([pair for pair in following() if pair[0].name not in self._denied], pace)
+                self.refused = bool(self._denied)
             except CorgiError as error:
                 if error.code in REFUSALS:
                     self.refused = True
+                if error.code == "permission-denied":
+                    self._denied = {}
+                    self._access_check_at = monotonic()
                 self._warn(f"the job state is not copied: {error.message}")
                 await asyncio.sleep(REFUSED_S if error.code in REFUSALS else RETRY_S)
             waiting = self._relisted or any(one.new for one in self._partitions.values())
             await asyncio.sleep(began + (pace.jobs_s / 2 if waiting else pace.jobs_s) - monotonic())
 
+    async def _check_access(self, topics: Sequence[Pair]) -> None:
+        """After a denial, find the topics that cause it. Later, check whether they still do."""
+        if monotonic() < self._access_check_at:
+            return
+        if self._denied:
+            topics = [pair for pair in topics if pair[0].name in self._denied]
+        elif not await has_copied_jobs(self._target, topics):
+            topics = []
+        self._denied = await denied_topics(self._source, self._target, topics)
+        self._access_check_at = monotonic() + REFUSED_S if self._denied else inf
+        for name, reason in self._denied.items():
+            self._warn(f"the job state of {name} is not copied: {reason}")
+
     def consumer_groups(self) -> Iterator[tuple[str, set[str]]]:
         """Yield the topic of each partition, with the consumer groups whose job state was read in it."""
         return ((one.target.name, one.groups) for one in self._partitions.values())
+
+    def confirm_next_reading(self) -> None:
+        """Make the next cycle advance ``timers_copied_at``, even if it has nothing to write."""
+        self._must_confirm = True
+
+    def timers_copied_at(self, place: Numbered) -> float:
+        """Return when the source had the timers and schedules that this copier has written to a partition."""
+        one = self._partitions.get(place)
+        return -inf if one is None else one.timers_at
 
     def incomplete(self) -> list[str]:
         """Return the partitions whose job state differs from what the latest cycle has read."""
@@ -202,7 +242,7 @@ class JobCopier:
 
         It waits up to ``patience_s`` for the messages that must be copied first.
         """
-        uncopied = list(self._holds.uncopied)  # a copy that is created meanwhile is not among ``topics``
+        uncopied = [*self._holds.uncopied, *self._denied]  # a copy that is created meanwhile is not among ``topics``
         try:
             self._follow(topics)
             await self._take_over()
@@ -214,7 +254,9 @@ class JobCopier:
             writing = [one for one in owned if one.needs_write(now)]
             if not self._relisted and any(one.needs_messages for one in writing):
                 await self._cleanup.begin(copy for _, copy in topics)
-            ends = await self._read_lanes(confirm=bool(writing)) if owned else {}
+            confirm = bool(writing) or self._must_confirm
+            self._must_confirm = False
+            ends = await self._read_lanes(confirm=confirm) if owned else {}
             self._source.check_same([source for source, _ in topics])
             if writing and all(one.read_at is not None or one.excused for one in self._partitions.values()):
                 await self._finish_cycle(writing, ends, uncopied, pace, patience_s)
@@ -340,6 +382,10 @@ class JobCopier:
                     one.defer(deletion)
                 one.surplus, one.read_at, one.excused = None, began, False
                 one.lacks_timers = False
+                if confirm:
+                    one.confirmed_at = began
+                if not one.successors:
+                    one.timers_at = one.confirmed_at
 
     def _sort(self, page: Page, by_source: dict[Numbered, _Partition]) -> dict[_Partition, list[Item]]:
         """Keep the items that must wait, and return the new timers."""
@@ -383,9 +429,11 @@ class JobCopier:
     ) -> dict[_Partition, bool] | None:
         """Wait until the copies reach ``ends``. Return those that have stalled, and whether each holds the others.
 
-        Return None if a copy may have skipped a job.
+        Return None if a copy may have skipped a job. If that keeps happening, it counts as stalled instead.
         """
-        began, stalled = monotonic(), {}
+        began = monotonic()
+        stalled: dict[_Partition, bool] = {}
+        has_gap = False
         while True:
             lagging = [one for one, end in ends.items() if one.copied_end < end]
             found = await self._target.describe((one.target, one.place[1]) for one in lagging)
@@ -401,8 +449,13 @@ class JobCopier:
                     stalled[one] = not self._holds.sets_aside(place, one.target.config, info.end)
                     del ends[one]
             reached = [one for one, end in ends.items() if one.copied_end >= end]
-            if await self._has_gap([Position(one.topic, one.place[1], ends.pop(one)) for one in reached]):
-                return None
+            if (skipping := await self._find_gap({one: ends.pop(one) for one in reached})) is not None:
+                self._gaps += 1
+                if self._gaps < GAPS_MAX:
+                    return None
+                self._warn(f"the source deletes jobs of {skipping.topic.name} faster than they are copied; {KEEP_JOBS}")
+                stalled[skipping] = True
+                has_gap = True
             behind = next(iter(ends), None)
             if behind is None:
                 break
@@ -412,23 +465,20 @@ class JobCopier:
             if waited_s >= TAKEOVER_S:
                 self._warn(f"the job state waits for the messages of {behind.name}")
             await asyncio.sleep(min(pace.linger_s / 2 + waited_s / 4, RETRY_S))
-        self._gaps = 0
+        if not has_gap:
+            self._gaps = 0
         return stalled
 
-    async def _has_gap(self, reached: list[Position]) -> bool:
-        gap = await self._cleanup.find_gap(reached)
-        if gap is None:
-            return False
-        self._gaps += 1
-        if self._gaps >= GAPS_MAX:
-            self._warn(f"settlements wait, because the source deletes jobs of {gap[0]} faster than they are copied")
-        return True
+    async def _find_gap(self, reached: dict[_Partition, int]) -> _Partition | None:
+        gap = await self._cleanup.find_gap([Position(one.topic, one.place[1], end) for one, end in reached.items()])
+        return next((one for one in reached if (one.topic.name, one.place[1]) == gap), None)
 
     async def _write_successors(self, partitions: list[_Partition]) -> bool:
         """Return whether all were written."""
-        await self._write({one: list(one.successors.values()) for one in partitions})
+        await self._write({one: one.ordered_successors() for one in partitions})
         for one in partitions:
             one.successors = {}
+            one.timers_at = one.confirmed_at
         return all(one.round is not None for one in partitions)
 
     async def _write_due(self, partitions: list[_Partition]) -> None:
@@ -453,7 +503,7 @@ class JobCopier:
     def _entry(self, one: _Partition, items: list[Item], *, completes: bool) -> JobEntry:
         assert one.round is not None
         age_ms = -1
-        if completes and one.due_at is not None and not (one.partial or one.successors):
+        if completes and one.due_at is not None and not (one.partial or one.successors or self._denied):
             age_ms = round((monotonic() - one.due_at) * 1000)
         return JobEntry(*one.place, one.round, self._writer, tuple(items), age_ms)
 

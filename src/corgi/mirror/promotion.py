@@ -563,7 +563,7 @@ class _Promoter:
         """Repeat the final pass until one finds nothing to change."""
         done = GroupPass(set(), set(), [], {})
         for _ in range(PASSES_MAX):
-            done = await copy_offsets(source, self._target, topics, selection, final=True)
+            done = await copy_offsets(source, self._target, topics, selection, final=True, holds=self._holds)
             if done.failure is not None and done.failure.code != "mirror-conflict":
                 raise done.failure
             if done.failure is None and (done.held or not done.differing):

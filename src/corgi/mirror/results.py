@@ -9,8 +9,7 @@ A committed offset must not reach the copy before the results of the messages be
 The result is below the end offsets that the source has after the offset was read. Stable offsets are not enough,
 because the markers of a transaction reach its partitions one by one.
 
-A result can also be job state, such as a delayed message, or the follow-up of a job that is already deleted
-(``mirror.cleanup``). A running mirror therefore waits next for the job state that the queues have by then.
+A result can also be job state (``mirror.job_waits``).
 """
 
 from __future__ import annotations
@@ -19,8 +18,6 @@ import asyncio
 from collections.abc import Callable, Mapping
 from math import inf
 
-from corgi.base.mirrors import WITHOUT_JOBS
-from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.holds import Holds, carries_jobs
 from corgi.mirror.pace import monotonic
 from corgi.mirror.plan import plan_topic, relation
@@ -55,7 +52,7 @@ async def await_results(
         return holds.uncopied[0], 0
     topics = {name: one for name, one in (await source.topics()).items() if selected(name)}
     present = await target.topics()
-    configs = await _copyable(source, target, topics, present)
+    configs = await copyable_topics(source, target, topics, present)
     positions = [Position(topics[name], p, 0) for name in configs for p in range(len(topics[name].leaders))]
     offline = [at.place for at in positions if not _has_leader(at)]
     if awaited := [place for place in offline if not holds.sets_aside(place, configs[place[0]], UNKNOWN_END)]:
@@ -85,53 +82,11 @@ async def await_results(
         ends = {place: end for place, end in ends.items() if place[0] in lagging}
 
 
-async def await_job_state(
-    source: Source, target: Target, selected: Callable[[str], bool], patience_s: float
-) -> Place | None:
-    """Wait until the selected queues have the source's current job state. Return a partition that lacks it.
-
-    Topics whose job state the mirror may not copy are left out. Raises CorgiError.
-    """
-    if source.jobs is None:
-        return None
-    began = monotonic()
-    topics = {name: one for name, one in (await source.topics()).items() if selected(name)}
-    configs = await _copyable(source, target, topics, await target.topics())
-    queues = [name for name, config in configs.items() if ParsedSettings.of(config).queues]
-    late = [(name, p) for name in queues for p in range(len(topics[name].leaders))]
-    while late := await _late_job_state(target, late, began):
-        waited_s = monotonic() - began
-        if waited_s >= patience_s:
-            return late[0]
-        await asyncio.sleep(min(PAUSE_S_MIN + waited_s / 4, PAUSE_S_MAX))
-    return None
-
-
-async def _late_job_state(target: Target, places: list[Place], wanted_at: float) -> list[Place]:
-    """Return the partitions whose copy is still to be created, or has job state from before ``wanted_at``."""
-    if not places:
-        return []
-    present = await target.topics()
-    age_ms = (monotonic() - wanted_at) * 1000
-    copies = await target.describe([(present[name], p) for name, p in places if name in present])
-
-    def is_late(name: str, partition: int) -> bool:
-        info = present.get(name)
-        if info is None:
-            return True
-        if WITHOUT_JOBS in info.config or not info.settings.is_following:
-            return False
-        copy = copies.get((info.topic, partition))
-        return copy is None or not 0 <= copy.jobs_behind_ms < age_ms
-
-    return [place for place in places if is_late(*place)]
-
-
 def _has_leader(at: Position) -> bool:
     return at.topic.leaders[at.partition].lane != NO_LEADER
 
 
-async def _copyable(
+async def copyable_topics(
     source: Source, target: Target, topics: Mapping[str, SourceTopic], present: Mapping[str, TopicInfo]
 ) -> dict[str, Mapping[str, str]]:
     """Return the settings of the topics that have a copy that follows them, or are about to get one."""

@@ -21,7 +21,9 @@ from corgi.mirror.freezing import REFUSALS, complete_handovers
 from corgi.mirror.group_labels import GroupLabels
 from corgi.mirror.groups import copy_offsets
 from corgi.mirror.holds import Holds, carries_jobs
-from corgi.mirror.jobs import JobCopier, Pair
+from corgi.mirror.job_access import Pair
+from corgi.mirror.job_waits import JobWaits
+from corgi.mirror.jobs import JobCopier
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
 from corgi.mirror.plan import Selection, TopicPlan, plan_topic
@@ -67,9 +69,11 @@ class Mirror:
         self._is_freezing = False  # a promoted topic has yet to be frozen in the source
         self._copier = Copier(source, target, self._pace, self._warn)
         self._jobs = None
+        self._job_waits = None
         self._group_labels = None
         if source.jobs is not None:
             self._jobs = JobCopier(source.jobs, target, selection, self._warn, self._relist, self._holds)
+            self._job_waits = JobWaits(source, target, selection.has_topic, self._jobs, self._holds)
             self._group_labels = GroupLabels(source.jobs, target, selection, self._warn)
         self._coverage = Coverage(source.address, target, selection, self._warn)
         self._listed: dict[str, SourceTopic] = {}  # the topics of both clusters, as of the last plan
@@ -317,7 +321,13 @@ class Mirror:
             began, source, topics = monotonic(), ObservedSource(self._source), [info for _, info in self._following]
             try:
                 result = await copy_offsets(
-                    source.as_source(), self._target, topics, self._selection, warn=self._warn, holds=self._holds
+                    source.as_source(),
+                    self._target,
+                    topics,
+                    self._selection,
+                    warn=self._warn,
+                    holds=self._holds,
+                    jobs=self._job_waits,
                 )
             except CorgiError as error:
                 self._coverage.groups_failed(error.message)
