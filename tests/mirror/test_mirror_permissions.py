@@ -204,10 +204,11 @@ async def test_standby_without_rights_to_job_state_is_promoted(standby, lacking)
 
 
 @pytest.mark.long
-async def test_copied_job_state_is_not_promoted_unverified(standby):
+async def test_copied_job_state_is_not_promoted_unverified(standby, monkeypatch):
     async def is_protected():
         return (await world.state("t")).protected
 
+    monkeypatch.setattr(jobs, "REFUSED_S", 0.05)
     world, target = standby
     await allow(world.source, Operation.READ, Operation.DESCRIBE_CONFIGS)
     await allow(target, Operation.READ)
@@ -229,6 +230,7 @@ async def test_topic_without_alter_holds_back_only_the_settlements_of_others(sta
         return (await target.timers.list("t")).total and (await target.queues.stats("t", group="workers")).paused
 
     monkeypatch.setattr(jobs, "REFUSED_S", 0.05)
+    monkeypatch.setattr(jobs, "REPORT_S", 0.05)
     world, target = standby
     reading = (Operation.READ, Operation.DESCRIBE_CONFIGS)
     await allow(world.source, *reading, Operation.ALTER)

@@ -131,6 +131,7 @@ async def test_offset_waits_for_the_follow_up_of_a_deleted_result(world, stalls,
     await world.source.publish("second", b"B")
     await world.commit("g", 1, "jobs")
     monkeypatch.setattr(groups, "JOB_STATE_S", 0.1)
+    monkeypatch.setattr(groups, "JOB_CYCLES", 0)
     monkeypatch.setattr(JobWaits, "await_timers", lambda *_: asyncio.sleep(0))  # the stalls block the job copier
     stalls.begin("second", "third")
 
@@ -266,35 +267,29 @@ async def test_plain_topic_that_refuses_its_timers_is_set_aside(world, monkeypat
 
 
 async def test_offset_waits_for_a_delayed_result_that_fires_before_it_is_copied(world, stalls, monkeypatch):
-    run, may_copy_jobs = jobs.JobCopier.run, asyncio.Event()
+    run = jobs.JobCopier.run
+    may_copy_jobs = asyncio.Event()
+    awaits_timers = asyncio.Event()
 
     async def run_later(*arguments):
         await may_copy_jobs.wait()
         await run(*arguments)
 
-    async def note_wait(*arguments):
-        waiting.set()
-        return await wait(*arguments)
+    async def is_decided():
+        return "next" in stalls.awaited_by_offsets or await has_offset(world)
 
     await world.source.topics.create("next", **QUEUE)
-    await world.copy("jobs")
     await world.source.publish("next", b"result", key="k", delay="1h")
     await world.commit("g", 1, "jobs")
-    wait, waiting = groups._wait, asyncio.Event()
-    monkeypatch.setattr(groups, "_wait", note_wait)
+    monkeypatch.setattr(jobs.JobCopier, "confirm_next_reading", lambda _: awaits_timers.set())
     monkeypatch.setattr(jobs.JobCopier, "run", run_later)
     monkeypatch.setattr(jobs, "STALL_S", 0.0)
     stalls.begin("next")
     async with world.mirror():
-        await waiting.wait()
-        await world.caught_up("jobs")
+        await eventually(awaits_timers.is_set)
         await world.source.jobs.run_all_now("next", group="workers")
         await eventually(lambda: job_state_of(world.source_broker, "next")[0] == 1)
         may_copy_jobs.set()
-
-        async def is_decided():
-            return "next" in stalls.awaited_by_offsets or await has_offset(world)
-
         await eventually(is_decided)
         assert not await has_offset(world)
         stalls.topics.clear()
