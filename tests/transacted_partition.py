@@ -50,7 +50,7 @@ class Partition:
     def run(self, kind: CommandKind, body: bytes) -> int:
         """Apply a command, and return its error number."""
         (outcome,) = self.node.apply(self.group, [self.node.command(kind, body)])
-        self.group.machine.take_appended()
+        self.node.requests.applied(self.group)
         return outcome.error
 
     def raise_level(self, level: int) -> None:

@@ -6,7 +6,7 @@ from datetime import timedelta
 from random import Random
 from typing import Any
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from kafka_world import KafkaClient, KafkaNode, decoded, encoded, fields_of, nested, request
 
@@ -77,6 +77,7 @@ def table(records: dict[int, Any]) -> dict[bytes, bytes]:
 
 
 @given(st.integers(0, 2**32))
+@example(34692)  # two equal requests in a row, so that the second is answered from the session unless appends wake it
 def test_read_committed_consumers_get_the_committed_table(seed: int) -> None:
     random, world = Random(seed), KafkaNode()
     part = Partition(world.node, random.choice([3, 4]))
