@@ -2,6 +2,7 @@
 
 import asyncio
 from functools import partial
+from itertools import count
 from math import inf
 
 import pytest
@@ -224,6 +225,37 @@ async def test_forced_promotion_withholds_progress_while_jobs_have_no_copy(world
     await world.promote(force=True)
     assert unsettled(world) == before
     assert await committed(world.target, "g") == {0: 1}
+
+
+async def test_forced_promotion_withholds_an_offset_whose_delayed_result_is_refused(world, monkeypatch):
+    await world.commit("g", 1, "jobs")
+    async with world.mirror():
+        await same(world)
+        await world.has_offsets("g", {0: 1})
+    await world.source.publish("jobs", b"result", delay="1h")
+    await world.commit("g", 2, "jobs")
+    refuse_items(monkeypatch, CopiedTimer)
+    await world.promote(force=True)
+    assert await committed(world.target, "g") == {0: 1}
+
+
+async def test_offset_is_copied_although_schedules_change_in_every_slow_cycle(world, monkeypatch):
+    wait_for_messages = jobs.JobCopier._wait_for_messages
+    values = count()
+
+    async def lagging(*arguments):
+        await world.source.schedules.put("tick", "jobs", b"%d" % next(values), cron=NEVER)
+        await asyncio.sleep(0.3)
+        return await wait_for_messages(*arguments)
+
+    async with world.mirror():
+        await same(world)
+        monkeypatch.setattr(groups, "JOB_STATE_S", 0.1)
+        monkeypatch.setattr(jobs.JobCopier, "_wait_for_messages", lagging)
+        await world.source.schedules.put("tick", "jobs", b"first", cron=NEVER)
+        await eventually(lambda: "tick" in job_state_of(world.target_broker)[3])
+        await world.commit("g", 1, "jobs")
+        await world.has_offsets("g", {0: 1})
 
 
 def refuse_items(patch, kind):

@@ -66,6 +66,7 @@ async def copy_offsets(
     warn: Callable[[str], None] = lambda _: None,
     holds: Holds | None = None,
     jobs: JobWaits | None = None,
+    lacking: Place | None = None,
 ) -> GroupPass:
     """Write the offsets that differ, once the results that they depend on are copied.
 
@@ -73,8 +74,8 @@ async def copy_offsets(
     the source has deleted are deleted at once.
 
     A ``final`` pass writes to every partition, which voids older passes. If messages are missing, it writes only the
-    offsets of partitions in which a consumer group has none. ``warn`` receives a long wait. Raises CorgiError if a
-    cluster cannot be read.
+    offsets of partitions in which a consumer group has none. The same holds if a partition is ``lacking`` job state.
+    ``warn`` receives a long wait. Raises CorgiError if a cluster cannot be read.
     """
     listed = await source.groups()
     names = [name for name in listed.with_offsets if selection.has_group(name)]
@@ -103,7 +104,7 @@ async def copy_offsets(
         return result
     lagging = None
     if changed - active and final:
-        lagging = await _lagging_copy(source, target, topics, holds)
+        lagging = lacking or await _lagging_copy(source, target, topics, holds)
     elif changed - active:
         lagging = await _wait(source, target, selection, warn, holds, jobs)
     if lagging is not None and not final:
@@ -232,7 +233,7 @@ async def _wait(
     jobs: JobWaits | None,
 ) -> Place | None:
     """Wait for each form that a result can take, in the order in which it does. Return a partition that lags."""
-    if jobs is not None and (lagging := await jobs.await_timers(JOB_STATE_S)) is not None:
+    if jobs is not None and (lagging := await jobs.await_timers(JOB_STATE_S + JOB_CYCLES * jobs.cycle_s)) is not None:
         return lagging
     began = monotonic()
     lagging = await await_results(

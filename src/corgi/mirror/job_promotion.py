@@ -14,9 +14,9 @@ from corgi.mirror.holds import Holds
 from corgi.mirror.job_access import Pair, has_copied_jobs
 from corgi.mirror.job_feed import Numbered
 from corgi.mirror.jobs import REFUSALS, JobCopier, check_levels, check_own_groups
-from corgi.mirror.pace import Pace
+from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.plan import Selection
-from corgi.mirror.source import JobSource
+from corgi.mirror.source import JobSource, Place
 from corgi.mirror.target import Target
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
@@ -74,22 +74,34 @@ class JobPromotion:
 
     async def copy(self, frozen: Collection[str], holds: Holds) -> None:
         """Take over from the mirror, and copy until nothing differs. ``frozen`` has the names of such topics."""
-        by_selection: dict[Selection, list[Pair]] = {}
-        for pair in self._topics:
-            by_selection.setdefault(Selection.of(pair[1].config), []).append(pair)
-        for selection, topics in by_selection.items():
+        for selection, topics in self._by_selection().items():
             copier = JobCopier(self._source, self._target, selection, self._problems.append, holds=holds)
-            for _ in range(CYCLES_MAX):
-                await copier.cycle(topics, Pace(), PATIENCE_S)
-                if not copier.incomplete():
-                    break
-            else:
+            if not await _complete(copier, topics):
                 self._problems.append(f"the job state of {copier.incomplete()[0]} could not be copied completely")
             self._warnings += [
                 f"the schedules and delayed messages of {name} also fire in the source, until it is stopped"
                 for name in sorted(copier.with_timers.difference(frozen))
             ]
             await self._warn_of_own_groups(copier, [copy for _, copy in topics])
+
+    async def copy_timers(self, holds: Holds) -> Place | None:
+        """Like ``copy``, without findings. Return a partition that still lacks timers or schedules, if any does."""
+        for selection, topics in self._by_selection().items():
+            began = monotonic()
+            copier = JobCopier(self._source, self._target, selection, lambda _: None, holds=holds)
+            if await _complete(copier, topics):
+                continue
+            for _, copy in topics:
+                for number in range(len(copy.groups)):
+                    if copier.timers_copied_at((copy.topic, number)) < began:
+                        return copy.name, number
+        return None
+
+    def _by_selection(self) -> dict[Selection, list[Pair]]:
+        by_selection: dict[Selection, list[Pair]] = {}
+        for pair in self._topics:
+            by_selection.setdefault(Selection.of(pair[1].config), []).append(pair)
+        return by_selection
 
     async def _warn_of_own_groups(self, copier: JobCopier, copies: Sequence[TopicInfo]) -> None:
         by_id = await own_groups(self._target, copies)
@@ -123,3 +135,12 @@ def unverified_jobs(copies: Sequence[MirrorInfo]) -> str:
         return f"{WHAT} were not copied for every topic, so finished jobs can run again"
     behind_s = max(copy.jobs_behind_ms for copy in copies) / 1000
     return f"{WHAT} are those of {format_duration(behind_s)} ago; work since then can be repeated"
+
+
+async def _complete(copier: JobCopier, topics: Sequence[Pair]) -> bool:
+    """Copy until nothing differs. Return False if something still does after CYCLES_MAX."""
+    for _ in range(CYCLES_MAX):
+        await copier.cycle(topics, Pace(), PATIENCE_S)
+        if not copier.incomplete():
+            return True
+    return False

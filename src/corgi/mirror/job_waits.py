@@ -44,6 +44,11 @@ class JobWaits:
         self._message_holds = holds
         self._holds = Holds(holds.limit_s)  # so that the time without a source does not count as a stall
 
+    @property
+    def cycle_s(self) -> float:
+        """How long the latest cycle of copying job state took."""
+        return self._copier.cycle_s
+
     async def await_timers(self, patience_s: float) -> Place | None:
         """Wait until the copies have the source's current timers and schedules."""
         if self._copier.refused:

@@ -185,6 +185,7 @@ class JobCopier:
         self._partitions: dict[Numbered, _Partition] = {}  # by their place in the target
         self._feeds: dict[int, JobFeed] = {}
         self.with_timers: set[str] = set()
+        self.cycle_s = 0.0  # the duration of the latest cycle of ``run``, with its wait for messages
         self.refused: bool | None = None
 
     async def run(self, following: Callable[[], Sequence[Pair]], pace: Pace) -> None:
@@ -195,6 +196,7 @@ class JobCopier:
                 await self._check_access(following())
                 await self.cycle([pair for pair in following() if pair[0].name not in self._denied], pace)
                 self.refused = bool(self._denied)
+                self.cycle_s = monotonic() - began
             except CorgiError as error:
                 if error.code in REFUSALS:
                     self.refused = True

@@ -315,7 +315,9 @@ class _Promoter:
         copies = await (self._copy_rest(source, bounds) if force or frozen else self._catch_up(bounds))
         await self._check_complete(source, bounds, copies, has_grown=bool(grown))
         if force or not problems:
-            await self._copy_last_changes(source)
+            # A forced promotion continues without its job state, so the offsets must not get ahead of their timers.
+            lacking = await jobs.copy_timers(self._holds) if force and jobs is not None else None
+            await self._copy_last_changes(source, lacking)
             if jobs is not None:
                 await jobs.copy(frozen, self._holds)
                 self._jobs_copied = not problems
@@ -521,7 +523,7 @@ class _Promoter:
                 task.cancel()
             await asyncio.gather(*lanes, return_exceptions=True)
 
-    async def _copy_last_changes(self, source: Source) -> None:
+    async def _copy_last_changes(self, source: Source, lacking: Place | None) -> None:
         """Copy the log starts, the committed offsets and the settings, which a mirror follows with a delay."""
         topics, infos = {at.topic.name: at.topic for at in self._positions}, {info.name: info for info in self._topics}
         starts = [
@@ -532,7 +534,7 @@ class _Promoter:
             raise failure
         for selection, its in self._selections.items():
             continued = [info for info in its if info.name in topics]
-            await self._copy_offsets(source, continued, selection)
+            await self._copy_offsets(source, continued, selection, lacking)
             removed = await removed_offsets(source, self._target, continued, selection, await self._target.groups())
             self._result.warnings += [_removed(name, places) for name, places in sorted(removed.items())]
         await self._copy_settings(source, topics)
@@ -559,11 +561,15 @@ class _Promoter:
             self._changes[name] = self._changes.get(name, {}) | changes
             self._result.warnings += [warning] if warning else []
 
-    async def _copy_offsets(self, source: Source, topics: Sequence[TopicInfo], selection: Selection) -> None:
+    async def _copy_offsets(
+        self, source: Source, topics: Sequence[TopicInfo], selection: Selection, lacking: Place | None
+    ) -> None:
         """Repeat the final pass until one finds nothing to change."""
         done = GroupPass(set(), set(), [], {})
         for _ in range(PASSES_MAX):
-            done = await copy_offsets(source, self._target, topics, selection, final=True, holds=self._holds)
+            done = await copy_offsets(
+                source, self._target, topics, selection, final=True, holds=self._holds, lacking=lacking
+            )
             if done.failure is not None and done.failure.code != "mirror-conflict":
                 raise done.failure
             if done.failure is None and (done.held or not done.differing):
