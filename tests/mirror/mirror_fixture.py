@@ -99,6 +99,7 @@ class Copying:
     async def promote(
         self, topics: str = ".*", *, meanwhile: Callable[[], Awaitable[object]] | None = None, force: bool = False,
         catch_up_s: float = 0, drain_s: float = 0, freeze: bool | None = None,
+        keeps_progress: Callable[[str], bool] = lambda _: False,
     ) -> Promotion:  # fmt: skip
         """``meanwhile`` runs in the check for quiet, so it turns the freeze off."""
         waits = Waits(meanwhile or (lambda: asyncio.sleep(0)), catch_up_s, drain_s)
@@ -109,6 +110,7 @@ class Copying:
             waits,
             force=force,
             freeze=freeze if meanwhile is None else False,
+            keeps_progress=keeps_progress,
             say=self.said.append,
         )
 

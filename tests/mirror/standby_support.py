@@ -1,7 +1,10 @@
-"""Taking jobs, and comparing the job state of the two clusters of a ``MirrorFixture``."""
+"""Taking jobs, causing trouble, and comparing the job state of the clusters of a ``MirrorFixture``."""
 
 from contextlib import suppress
 
+from corgi import CorgiError
+from corgi.mirror.partition import Partition
+from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually
 
 NEVER = "0 0 29 2 *"
@@ -44,3 +47,24 @@ async def take(mq, count, verdict=lambda job: job.ack(), topic="jobs"):
             await verdict(job)
             found.append(job)
     return found
+
+
+def stall(patch, topic):
+    """Keep the mirror from copying the messages of a topic."""
+    fetched = Partition.fetched
+    patch.setattr(Partition, "fetched", lambda one, *its: [] if one.source.name == topic else fetched(one, *its))
+
+
+def refuse_items(patch, kind):
+    """Make the standby refuse every entry of job state that has an item of this kind."""
+    write_jobs = Target.write_jobs
+
+    async def write(target, group, entry):
+        if any(isinstance(item, kind) for item in entry.items):
+            return CorgiError("overloaded")
+        return (await write_jobs(target, group, [entry]))[0]
+
+    async def refusing(target, group, entries):
+        return [await write(target, group, entry) for entry in entries]
+
+    patch.setattr(Target, "write_jobs", refusing)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from corgi.base import job_state, mirrors
 from corgi.base.job_state import CopiedTimer, DedupRows
-from corgi.mirror import jobs
+from corgi.mirror import job_requests
 
 items = st.one_of(
     st.builds(lambda size: CopiedTimer(b"t", False, 1, bytes(size)), st.sampled_from([0, 300, 2_000])),
@@ -26,10 +26,10 @@ def test_requests_keep_the_order_and_the_limits(lists):
     wanted = {Partition(round=0): some for some in lists}
     written, completed = {one: [] for one in wanted}, []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(jobs, "REQUEST_BYTES", 1_000)
+        patch.setattr(job_requests, "REQUEST_BYTES", 1_000)
         patch.setattr(job_state, "WEIGHT_MAX", 8)
         patch.setattr(mirrors, "ENTRIES_MAX", 4)
-        for request in jobs._requests(wanted):
+        for request in job_requests.in_requests(wanted):
             every = [item for _, some, _ in request for item in some]
             assert 1 <= len({one for one, _, _ in request}) == len(request) <= 4
             assert sum(map(job_state.weight, every)) <= 8
@@ -45,7 +45,7 @@ def test_requests_keep_the_order_and_the_limits(lists):
 def test_partition_whose_write_failed_gets_no_further_entry(monkeypatch):
     monkeypatch.setattr(job_state, "WEIGHT_MAX", 2)
     failing, other = Partition(round=0), Partition(round=0)
-    requests = jobs._requests({failing: [CopiedTimer(b"t", False)] * 9, other: []})
+    requests = job_requests.in_requests({failing: [CopiedTimer(b"t", False)] * 9, other: []})
     assert [(one, last) for one, _, last in next(requests)] == [(failing, False)]
     failing.round = None
     assert list(requests) == [[(other, [], True)]]

@@ -222,7 +222,7 @@ async def test_copied_job_state_is_not_promoted_unverified(standby, monkeypatch)
 
 
 @pytest.mark.long
-async def test_topic_without_alter_holds_back_only_the_settlements_of_others(standby, monkeypatch):
+async def test_topic_without_alter_makes_the_progress_of_others_early(standby, monkeypatch):
     async def is_protected():
         return (await world.state("t")).protected
 
@@ -238,7 +238,7 @@ async def test_topic_without_alter_holds_back_only_the_settlements_of_others(sta
     await allow(
         target, *reading, Operation.CREATE, Operation.WRITE, Operation.ALTER, Operation.ALTER_CONFIGS, topic="u"
     )
-    async with world.mirror():
+    async with world.mirror(stall_s=0.05):
         await eventually(partial(false_on_error, is_protected))
         await world.source.topics.create("u", partitions=1)
         await allow(world.source, *reading, topic="u")
@@ -247,9 +247,10 @@ async def test_topic_without_alter_holds_back_only_the_settlements_of_others(sta
         await world.source.publish("t", b"later", delay="1h")
         await world.source.queues.pause("t", group="workers")
         await eventually(partial(false_on_error, has_timer_and_pause))
-        assert job_state_of(world.target_broker, "t")[1]["workers"][0]
+        assert not job_state_of(world.target_broker, "t")[1]["workers"][0]
+        assert "forced promotion takes that progress back" in " ".join((await world.state("t")).warnings)
         await allow(world.source, Operation.ALTER, topic="u")
-        await eventually(lambda: not job_state_of(world.target_broker, "t")[1]["workers"][0])
+        await eventually(is_protected)
 
 
 @pytest.mark.long

@@ -15,7 +15,7 @@ from random_history import DAY_MS, compare_after_promotion, finish_retention, se
 from corgi import CorgiError
 from corgi.base import levels
 from corgi.base.mirrors import MirrorEntry
-from corgi.mirror import groups, results, unread
+from corgi.mirror import cuts, groups, results, unread
 from corgi.mirror.copier import Copier
 from corgi.mirror.final_settings import OVERRIDDEN, final_settings
 from corgi.mirror.kafka.connection import Login
@@ -126,12 +126,13 @@ async def test_unread_messages_beyond_retention_need_force(
 
 
 async def test_offsets_wait_for_their_results(world: MirrorFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(results, "STALL_S", 0.1)
+    for module in (results, cuts):
+        monkeypatch.setattr(module, "SLOW_S", 0.1)
     await world.source.topics.create("results", partitions=1)
     await world.fill("t", 2)
     await world.commit("g", 1)
     held = hold_back(monkeypatch, "results")
-    async with world.mirror():
+    async with world.mirror(stall_s=3_600):
         await world.has_offsets("g", {0: 1})
         await world.fill("results", 1)
         await world.commit("g", 2)
@@ -154,7 +155,7 @@ async def test_promoted_topic_ends_the_wait_for_results(world: MirrorFixture, mo
 
     monkeypatch.setattr(results, "_lags", then_promote)
     async with open_source(world.address, world.login) as source:
-        assert await results.await_results(source, target, bool) is None
+        assert await results.await_results(source, target, bool) == []
 
 
 @natively

@@ -1,20 +1,18 @@
-"""A standby follows the primary's operators, and one topic's trouble neither loses follow-ups nor stops all others."""
+"""A standby follows the primary's operators."""
 
 from functools import partial
 
 import pytest
-from mirror_fixture import committed, false_on_error, rows, two_clusters
+from mirror_fixture import committed, false_on_error, two_clusters
 from standby_support import NEVER, job_state_of, same, take
 
 from corgi import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_state import CopiedTimer
-from corgi.base.mirrors import MirrorEntry
 from corgi.client.transport.requests import ask_for, info_of
 from corgi.mirror import jobs
 from corgi.mirror.partition import Partition
 from corgi.mirror.source import Leader, SourceTopic
-from corgi.mirror.target import Target, Write
+from corgi.mirror.target import Target
 from corgi.wire.group_messages import Commit, CommitEntry, CommitReply
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
@@ -25,22 +23,12 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 async def world(monkeypatch):
-    monkeypatch.setattr(jobs, "STALL_S", 0.1)
     monkeypatch.setattr(jobs, "RETRY_S", 0.05)
     monkeypatch.setattr(jobs, "REPORT_S", 0.05)
     async with two_clusters(native=True) as found:
         await found.source.topics.create("jobs", partitions=1, queues=True)
         await found.source.publish_many("jobs", [(key, b"job") for key in "abcdefgh"])
         yield found
-
-
-def stall(monkeypatch, topic):
-    fetched = Partition.fetched
-    monkeypatch.setattr(Partition, "fetched", lambda one, *its: [] if one.source.name == topic else fetched(one, *its))
-
-
-def unsettled(world):
-    return job_state_of(world.target_broker)[1]["workers"][0]
 
 
 async def has_no_offsets(mq, group):
@@ -124,57 +112,6 @@ async def test_deleted_topic_keeps_its_copy_and_offsets_unless_deletions_are_fol
     await world.promote()
     with pytest.raises(CorgiError, match="mirror-fenced"):
         await Target(world.target._shell).delete_copy(copy)
-
-
-async def test_stalled_topic_without_jobs_is_set_aside(world, monkeypatch):
-    await world.source.topics.create("t", partitions=1)
-    await world.fill("t", 1)
-    await world.commit("g", 1, "jobs")
-    await take(world.source, 1)
-    stall(monkeypatch, "t")
-    async with world.mirror(hold_s=0.3):
-        await same(world)
-        await world.has_offsets("g", {0: 1})
-
-
-@pytest.mark.parametrize("trouble", ["stalled", "stopped", "recreated", "refuses timers"])
-async def test_settlement_waits_for_a_troubled_topic_with_jobs(world, monkeypatch, trouble):
-    source, target, write_jobs = world.source, Target(world.target._shell), Target.write_jobs
-
-    async def without_timers(self, group, entries):
-        if any(isinstance(item, CopiedTimer) for entry in entries for item in entry.items):
-            return [CorgiError("overloaded")] * len(entries)
-        return await write_jobs(self, group, entries)
-
-    await source.topics.create("next", partitions=1, queues=True, keyless=True)
-    await take(source, 1)
-    async with world.mirror(hold_s=0):
-        await same(world)
-        await world.caught_up("next")
-        before, copy = unsettled(world), (await target.topics())["next"]
-        with monkeypatch.context() as patch:
-            if trouble == "stalled":
-                stall(patch, "next")
-            elif trouble == "stopped":
-                await target.write([Write(copy.groups[0], MirrorEntry(copy.topic, 0, problem="no", stop=True))])
-            elif trouble == "recreated":
-                await source.topics.delete("next")
-                await source.topics.create("next", partitions=1, queues=True, keyless=True)
-            else:
-                patch.setattr(Target, "write_jobs", without_timers)
-            await source.publish("next", b"follow-up", delay="1h" if trouble == "refuses timers" else None)
-            await take(source, 1)
-            await source.queues.pause("jobs", group="workers")
-            await eventually(partial(false_on_error, partial(has_pause, world)))
-            assert unsettled(world) == before
-        if trouble in ("stopped", "recreated"):
-            await world.target.topics.delete("next")
-        await same(world)
-        assert await rows(world.target, "next") or (await world.target.timers.list("next")).total
-
-
-async def has_pause(world):
-    return job_state_of(world.target_broker)[1]["workers"][2].paused
 
 
 @pytest.mark.parametrize(("jobs_round", "start"), [(0, 5), (1, 0)])

@@ -13,7 +13,7 @@ import corgi
 from corgi import CorgiError
 from corgi.base import job_state, levels, mirrors, topic_settings
 from corgi.broker.messages import job_reads
-from corgi.mirror import jobs
+from corgi.mirror import job_access, jobs
 from corgi.mirror.copier import Copier
 from corgi.mirror.job_feed import JobFeed
 from corgi.mirror.opening import open_source
@@ -363,7 +363,7 @@ async def test_job_state_waits_for_the_level_that_protects_own_groups(world, mon
         async with world.mirror(groups="other"):
             await eventually(partial(false_on_error, partial(rows, world.target, "events")))
             await settle(world.target, "analytics")
-    monkeypatch.setattr(jobs, "STANDBY_OWN_GROUPS", levels.NEWEST + 1)
+    monkeypatch.setattr(job_access, "STANDBY_OWN_GROUPS", levels.NEWEST + 1)
     async with world.mirror():
         await world.heard("the consumer group analytics has progress of its own")
     assert (await world.state("events")).jobs_lag_s is None
@@ -429,7 +429,7 @@ async def test_deleted_source_topic_keeps_the_job_state_of_its_copy(world):
         await world.source.topics.delete("jobs")
         copier = jobs.JobCopier(source.jobs, target, Selection(), world.said.append)
         for _ in range(3):
-            await copier.cycle(pairs, FAST)
+            await copier.cycle(jobs.Selected(pairs), FAST)
     assert job_state_of(world.target_broker) == before
 
 

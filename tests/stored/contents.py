@@ -353,8 +353,8 @@ async def _check_settlements(mq, prefix):
 
 
 async def _write_handover(mq, prefix):
-    """Store a frozen topic, a promoted one, and a standby's topic with a consumer group of its own."""
-    from corgi.base.job_state import JobEntry
+    """Store a frozen topic, a promoted one, and a standby's topic with early progress and a consumer group of its own."""
+    from corgi.base.job_state import JobEntry, Progress
     from corgi.base.mirrors import MirrorEntry
     from corgi.base.records import encode_batch
     from corgi.mirror.target import Target, Write
@@ -368,7 +368,8 @@ async def _write_handover(mq, prefix):
         await target.create(name, 1, link | {"queues": "true", "keyless": "true"}, -1)
         copy = (await target.topics())[name]
         assert await target.write([Write(copy.groups[0], MirrorEntry(copy.topic, 0, 0, len(batch)), batch)]) == [None]
-        assert await target.write_jobs(copy.groups[0], [JobEntry(copy.topic, 0, 0, 1)]) == [None]
+        early = JobEntry(copy.topic, 0, 0, 1, (Progress("selected", 0, 1, None),), results="missing")
+        assert await target.write_jobs(copy.groups[0], [early]) == [None]
     await mq.queues.pause(f"{prefix}-standby", group="own")
     await target.alter(f"{prefix}-promoted", 0, {"mirror": "promoted", "label.mirror_handover": "pending"})
     await mq.publish(f"{prefix}-promoted", b"after")
@@ -386,6 +387,7 @@ async def _check_handover(mq, prefix):
     assert await target.promoted_ends([promoted]) == {(promoted.name, 0): 1}
     [standby] = (await target.describe([(topics[f"{prefix}-standby"], 0)])).values()
     assert standby.own_groups == ("own",)
+    assert standby.early_jobs_ms >= 0
 
 
 async def check_level_6(mq, prefix):

@@ -3,7 +3,7 @@
 import re
 import types
 from pathlib import Path
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 import pytest
@@ -85,6 +85,8 @@ def told(kind: Any) -> str:
         return f"({', '.join(told(argument) for argument in arguments)})"
     if origin is types.UnionType:
         return " \\| ".join(told(argument) for argument in arguments)
+    if origin is Literal:
+        return told(type(arguments[0]))
     if origin is dict:
         return f"map {told(arguments[0])} → {told(arguments[1])}"
     return str(kind.__name__)

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from corgi.base.ids import TopicId
-from corgi.base.mirrors import OFFSET_MAX
+from corgi.base.mirrors import OFFSET_MAX, Results
 from corgi.base.queue_controls import Controls
 
 ROWS_MAX = 256  # retries, ranges or IDs in one item
@@ -115,6 +115,7 @@ class JobEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         writer: Identifies the mirror, so that its repeated entry is not taken for that of another.
         age_ms: With these items, the partition has the job state that its source had this long ago. Otherwise -1.
         length: In the log only, the size of the batch for `__delay` that replaces the entry's timers.
+        results: Whether the results of the settlements are copied. It is ignored below feature level 6.
     """
 
     topic: _Unsigned32
@@ -124,6 +125,7 @@ class JobEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     items: tuple[Item, ...] = ()
     age_ms: Annotated[int, Meta(ge=-1, le=2**40)] = -1
     length: _Unsigned32 = 0
+    results: Results = ""
 
 
 encode = msgspec.msgpack.Encoder().encode

@@ -83,6 +83,7 @@ ADDED_GROUPS = Level(5)  # ordinary topics may use added Paxos groups, and a top
 OWNED_STORE = Level(6)  # the object store has ownership records, a location in the log, and declared losses
 STANDBY_OWN_GROUPS = Level(6)  # a standby stores the settlements of consumer groups that its mirror does not select
 HANDOVERS = Level(6)  # topics can be frozen, a promotion is recorded, and a mirror deletes offsets
+EARLY_PROGRESS = Level(6)  # a copy records the progress that it had before its mirror began to lack results
 SHARED_ROUNDS = Level(6)  # Accepts and votes share frames, and a spare follower gets values once they are chosen
 OBJECT_BLOCKS = Level(6)  # an object begins with a table of its blocks, which are read on their own
 END_NOTICES = Level(6)  # a topic can have an ended_topic

@@ -25,7 +25,8 @@ EVERYTHING = ".*"  # the default of TOPICS and GROUPS
 WITHOUT_JOBS = "label.mirror_without_jobs"  # set while a permission or a feature level keeps job state from the mirror
 OWN_GROUPS = "label.mirror_own_groups"  # lists the consumer groups with progress of their own in the copy
 PRIMARY_GROUPS = "label.mirror_primary_groups"  # lists the source's consumer groups that GROUPS does not select
-LABELS = (WITHOUT_JOBS, OWN_GROUPS, PRIMARY_GROUPS)
+REWIND = "label.mirror_rewind"  # in the change that promotes a copy: take back its early progress
+LABELS = (WITHOUT_JOBS, OWN_GROUPS, PRIMARY_GROUPS, REWIND)
 PLACEHOLDER = "__mirror."  # the prefix of an empty topic that stands for a mirror without any copy
 PLACEHOLDER_LABEL = "label.mirror."
 
@@ -47,6 +48,8 @@ _ALL_GROUPS = "*"
 _EXCLUDE_START, _EXCLUDE_END = "(?!(?:", ")$)(?:"
 
 FindingState = Literal["following", "left-alone", "unreadable", "unsupported", "missing"]
+# Whether the results of a write's progress, and of all earlier progress, are in the copies (ADR 61). "" says nothing.
+Results = Literal["", "copied", "missing"]
 
 
 class CopiedCursor(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -129,6 +132,7 @@ class MirrorEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         round: With cursors, the number of entries with cursors that the partition must have applied. Otherwise -1.
         open_end: The source's end offset if an open transaction holds ``source_end`` back, or else -1.
         report: Replaces the partition's report. This and ``open_end`` are ignored below feature level 5.
+        results: With a round, whether the results of the cursors are copied. It is ignored below feature level 6.
     """
 
     topic: _Unsigned32
@@ -144,6 +148,7 @@ class MirrorEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cursors: tuple[CopiedCursor, ...] = ()
     open_end: _OffsetOrNone = -1
     report: MirrorReport | None = None
+    results: Results = ""
 
 
 def join_selection(include: str, exclude: str) -> str:

@@ -138,7 +138,6 @@ def run_(
     set_: Annotated[Texts, Parameter(name="--set")] = None,
     users: Switch = False,
     follow_deletions: Switch = False,
-    hold_for: str = "2m",
     rate: str | None = None,
     metrics: str | None = None,
     dry_run: Switch = False,
@@ -171,8 +170,6 @@ def run_(
         Also copy the users of a Corgi source, with their passwords and permissions. Both logins must be administrators.
     follow_deletions
         Delete a copy when its Corgi source deletes the topic, and copy a recreated topic again.
-    hold_for
-        How long a stalled topic without jobs holds back the committed offsets and settlements of the others.
     rate
         The limit in bytes per second, such as 50MB.
     metrics
@@ -184,7 +181,6 @@ def run_(
 
     from corgi.base.mirrors import CORGI_SCHEMES
     from corgi.cli.mirror_report import print_report
-    from corgi.client.arguments import seconds_in
     from corgi.mirror.opening import open_source
     from corgi.mirror.pace import Pace
     from corgi.mirror.plan import Selection, pattern
@@ -200,7 +196,7 @@ def run_(
         raise CorgiError("invalid-argument", f"--follow-deletions cannot follow the Kafka cluster {from_}", hint=hint)
     selection = Selection(pattern(topics or (), exclude or ()), pattern(groups or (), exclude_groups or ()))
     login, overrides = (source or SourceOptions()).login(), _overrides(set_ or ())
-    pace = Pace(_rate(rate), hold_s=seconds_in(hold_for, "--hold-for"))
+    pace = Pace(_rate(rate))
 
     async def work() -> int:
         async with connected(cluster) as mq, open_source(from_, login, overrides) as opened:
@@ -263,6 +259,7 @@ def promote(
     topics: Texts = None,
     exclude: Texts = None,
     force: Switch = False,
+    keep_progress: Texts = None,
     freeze: Switch = False,
     no_freeze: Switch = False,
     drain_for: str = "10s",
@@ -287,6 +284,8 @@ def promote(
         A regular expression for topics to leave out. It can be repeated.
     force
         Promote even if the source is gone or the copy is incomplete, and report what is known to be missing.
+    keep_progress
+        A regular expression for topics in which --force does not take back progress that lacks results. Repeatable.
     freeze
         Also freeze a source that is running despite --force, or whose topics are already promoted.
     no_freeze
@@ -311,6 +310,9 @@ def promote(
     if freeze and no_freeze:
         raise CorgiError("invalid-argument", "--freeze and --no-freeze contradict each other", hint="give one of them")
     wanted, login = Selection(pattern(topics or (), exclude or ())), (source or SourceOptions()).login()
+    if keep_progress and not force:
+        raise CorgiError("invalid-argument", "--keep-progress applies only to a forced promotion", hint="add --force")
+    kept = Selection(pattern(keep_progress)) if keep_progress else None
     quiet_s = seconds_in(quiet_for, "--quiet-for")
     waits = Waits(
         lambda: asyncio.sleep(quiet_s), seconds_in(timeout, "--timeout"), seconds_in(drain_for, "--drain-for")
@@ -325,6 +327,7 @@ def promote(
                 waits,
                 force=force,
                 freeze=freeze if freeze or no_freeze else None,
+                keeps_progress=lambda name: kept is not None and kept.has_topic(name),
                 say=_say,
             )
 

@@ -10,30 +10,25 @@ offset could replace a newer one:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
-from corgi.base.levels import HANDOVERS
+from corgi.base.levels import EARLY_PROGRESS, HANDOVERS
 from corgi.base.limits import KIB
-from corgi.base.mirrors import CURSORS_MAX, OFFSET_MAX, CopiedCursor, MirrorEntry
-from corgi.mirror.holds import Holds
+from corgi.base.mirrors import CURSORS_MAX, OFFSET_MAX, CopiedCursor, MirrorEntry, Results
 from corgi.mirror.job_feed import Numbered
-from corgi.mirror.job_waits import JobWaits
-from corgi.mirror.pace import monotonic
 from corgi.mirror.plan import Selection, relation
-from corgi.mirror.results import await_results
+from corgi.mirror.results import lacking_text
 from corgi.mirror.source import Place, Source
 from corgi.mirror.target import Target, Write
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
 ENTRY_BYTES = 256 * KIB  # of encoded cursors; the rest waits for the next pass
-JOB_STATE_S = 10.0  # the wait for job state, in addition to that for its messages
-JOB_CYCLES = 3  # which current job state may take, each with a wait for messages
 
 
 class GroupPass(NamedTuple):
@@ -45,7 +40,7 @@ class GroupPass(NamedTuple):
         others: The source's consumer groups whose progress is not an offset.
         unreadable: The error message for each consumer group whose offsets the source did not return.
         failure: The first error of a write, or why the offsets had to wait in vain.
-        held: The consumer groups whose latest offsets a final pass has withheld, because messages are missing.
+        held: The consumer groups whose latest offsets a final pass has withheld, because results are missing.
     """
 
     differing: set[str]
@@ -61,21 +56,17 @@ async def copy_offsets(
     target: Target,
     topics: Sequence[TopicInfo],
     selection: Selection,
+    await_results: Callable[[], Awaitable[Sequence[str]]],
     *,
     final: bool = False,
-    warn: Callable[[str], None] = lambda _: None,
-    holds: Holds | None = None,
-    jobs: JobWaits | None = None,
-    lacking: Place | None = None,
 ) -> GroupPass:
     """Write the offsets that differ, once the results that they depend on are copied.
 
-    Those are messages (``mirror.results``) and, with ``jobs``, job state (``mirror.job_waits``). Copied offsets that
-    the source has deleted are deleted at once.
+    ``await_results`` waits for those, and returns the topics and partitions that still lack some. The offsets are then
+    marked as early (ADR 61). Copied offsets that the source has deleted are deleted at once.
 
-    A ``final`` pass writes to every partition, which voids older passes. If messages are missing, it writes only the
-    offsets of partitions in which a consumer group has none. The same holds if a partition is ``lacking`` job state.
-    ``warn`` receives a long wait. Raises CorgiError if a cluster cannot be read.
+    A ``final`` pass writes to every partition, which voids older passes. If results are missing, it writes only the
+    offsets of partitions in which a consumer group has none. Raises CorgiError if a cluster cannot be read.
     """
     listed = await source.groups()
     names = [name for name in listed.with_offsets if selection.has_group(name)]
@@ -100,27 +91,34 @@ async def copy_offsets(
     ]
     changed = {one.group for _, copy, cursors in pending for one in differing(cursors, _unbounded(copy))}
     result.active.update(one.group for _, copy, its in pending for one in differing(its, copy) if one.group in active)
-    if changed <= active and not final:
+    needs_results = bool(changed - active) or any(copy.early_offsets_ms >= 0 for _, copy, _ in pending)
+    if not (needs_results or final):
         return result
-    lagging = None
-    if changed - active and final:
-        lagging = lacking or await _lagging_copy(source, target, topics, holds)
-    elif changed - active:
-        lagging = await _wait(source, target, selection, warn, holds, jobs)
-    if lagging is not None and not final:
-        return result._replace(failure=CorgiError("timeout", _waiting_for(lagging)))
+    try:
+        lacking = await await_results() if needs_results else ()
+    except CorgiError as error:
+        if error.code != "mirror-conflict":
+            raise
+        return result._replace(failure=error)  # another mirror copies the job state, and the offsets with it
+    results: Results = "copied" if needs_results and not lacking else ""
+    if lacking and not final:
+        if not await target.has_level(EARLY_PROGRESS):
+            return result._replace(failure=CorgiError("timeout", lacking_text(lacking, can_rewind=False)))
+        results = "missing"
+    withholds = final and bool(lacking)
     latest = await target.describe(partitions)
     writes = []
     for topic, copy, cursors in pending:
         end = latest.get((copy.topic, copy.partition), copy).end
-        left_alone = active if lagging is None else active | {one.group for one in copy.cursors if one.offset >= 0}
+        left_alone = active | {one.group for one in copy.cursors if withholds and one.offset >= 0}
         new = _fitting(one for one in differing(cursors, replace(copy, end=end)) if one.group not in left_alone)
         result.differing.update(one.group for one in new)
-        if new or final:
-            entry = MirrorEntry(topic.topic, copy.partition, round=copy.round, cursors=new)
+        if new or final or (results == "copied" and copy.early_offsets_ms >= 0):
+            entry = MirrorEntry(topic.topic, copy.partition, round=copy.round, cursors=new, results=results)
             writes.append(Write(topic.groups[copy.partition], entry))
-    held = frozenset(() if lagging is None else changed - active)
-    return result._replace(failure=next(filter(None, await target.write(writes)), None), held=held)
+    failure = next(filter(None, await target.write(writes)), None)
+    held = frozenset(changed - active if withholds else ())
+    return result._replace(failure=failure, held=held)
 
 
 async def removed_offsets(
@@ -222,37 +220,6 @@ async def _delete(
         writes.append(Write(infos[topic].groups[p], MirrorEntry(topic, p, round=copy.round, cursors=cursors)))
         present[topic, p] = replace(copy, round=copy.round + 1)
     return next(filter(None, await target.write(writes)), None)
-
-
-async def _wait(
-    source: Source,
-    target: Target,
-    selection: Selection,
-    warn: Callable[[str], None],
-    holds: Holds | None,
-    jobs: JobWaits | None,
-) -> Place | None:
-    """Wait for each form that a result can take, in the order in which it does. Return a partition that lags."""
-    if jobs is not None and (lagging := await jobs.await_timers(JOB_STATE_S + JOB_CYCLES * jobs.cycle_s)) is not None:
-        return lagging
-    began = monotonic()
-    lagging = await await_results(
-        source, target, selection.has_topic, slow=lambda place: warn(_waiting_for(place)), holds=holds
-    )
-    if lagging is not None or jobs is None:
-        return lagging
-    return await jobs.await_deleted_jobs(JOB_STATE_S + JOB_CYCLES * (monotonic() - began))
-
-
-async def _lagging_copy(
-    source: Source, target: Target, topics: Sequence[TopicInfo], holds: Holds | None
-) -> Place | None:
-    names = {info.name for info in topics}  # the other topics go on following the source
-    return await await_results(source, target, names.__contains__, patience_s=0, with_stopped=True, holds=holds)
-
-
-def _waiting_for(place: Place) -> str:
-    return f"committed offsets wait for the messages of {place[0]}/{place[1]}, which may be their results"
 
 
 def _fitting(cursors: Iterable[CopiedCursor]) -> tuple[CopiedCursor, ...]:

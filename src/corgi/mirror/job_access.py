@@ -1,8 +1,7 @@
-"""The topics whose job state a mirror may not read, while it goes on copying that of the others.
+"""Whether, and for which topics, a mirror may copy job state.
 
-Such a topic may have follow-ups among its timers, so it holds back all settlements. The others still get their timers,
-schedules and pauses. A standby that has never had job state gets none, because job state without settlements would
-keep ``cleanup=settled`` from freeing space, and would make a promotion insist on verifying it (ADR 45).
+A topic that denies it may have follow-ups among its timers, so every cut is incomplete (``mirror.cuts``). A standby
+that has never had job state gets none for any topic, because a promotion would then insist on verifying it (ADR 45).
 """
 
 from __future__ import annotations
@@ -11,6 +10,10 @@ from collections.abc import Sequence
 from typing import TypeAlias
 
 from corgi.base.errors import CorgiError
+from corgi.base.job_state import GroupControls
+from corgi.base.levels import STANDBY_OWN_GROUPS
+from corgi.mirror.job_feed import Numbered
+from corgi.mirror.plan import Selection
 from corgi.mirror.source import JobSource, SourceTopic
 from corgi.mirror.target import Target
 from corgi.wire.messages import TopicInfo
@@ -37,3 +40,29 @@ async def denied_topics(source: JobSource, target: Target, topics: Sequence[Pair
                 raise
             denied[topic.name] = error.message
     return denied
+
+
+async def check_levels(source: JobSource, target: Target) -> None:
+    """Raise CorgiError "unsupported-version" unless both clusters can copy job state."""
+    await source.job_feed(0).check_level("reading it in the source")
+    await target.job_feed(0).check_level("storing it in this cluster")
+
+
+async def check_own_groups(target: Target, partitions: Sequence[tuple[TopicInfo, int]], selection: Selection) -> None:
+    """Raise CorgiError "unsupported-version" if a first copy of job state would replace the target's own progress.
+
+    Release 0.4.0 let workers consume a copy. Only from STANDBY_OWN_GROUPS does the target protect their progress.
+    """
+    if await target.job_feed(0).has_level(STANDBY_OWN_GROUPS):
+        return
+    found = await target.describe(partitions)
+    untouched: dict[int, list[Numbered]] = {}
+    for copy, number in partitions:
+        if (info := found.get((copy.topic, number))) is not None and not info.jobs_round:
+            untouched.setdefault(copy.groups[number], []).append((copy.topic, number))
+    for group, places in untouched.items():
+        pages = [page async for page in target.job_feed(group).read(places, places, confirm=True)]
+        names = {item.group for page in pages for _, _, item in page.changes if isinstance(item, GroupControls)}
+        if own := sorted(filter(selection.has_group, names)):
+            what = f"the consumer group {own[0]} has progress of its own in this cluster"
+            raise CorgiError("unsupported-version", f"{what}, and keeping it needs feature level {STANDBY_OWN_GROUPS}")

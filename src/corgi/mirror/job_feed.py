@@ -56,16 +56,21 @@ class JobFeed:
         _ = [page async for page in self.read(partitions, (), confirm=False)]
 
     async def read(
-        self, partitions: Sequence[Numbered], fresh: Sequence[Numbered], *, confirm: bool
+        self,
+        partitions: Sequence[Numbered],
+        fresh: Sequence[Numbered],
+        *,
+        confirm: bool,
+        keep: Sequence[tuple[TopicId, int, int]] = (),
     ) -> AsyncIterator[Page]:
         """Yield the changes since the previous call, and the whole state of the ``fresh`` partitions.
 
-        Raises CorgiError, after which the next call starts again.
+        ``keep`` is as in ``ReadJobState``. Raises CorgiError, after which the next call starts again.
         """
         first = more = True
         while more:
             token, self._token = self._token, 0
-            request = ReadJobState(self._group, tuple(partitions), tuple(fresh), token, confirm)
+            request = ReadJobState(self._group, tuple(partitions), tuple(fresh), token, confirm, keep=tuple(keep))
             reply, payload = await self._ask(request)
             if reply.restarted and not first:
                 raise CorgiError("not-leader", "the leader changed while the job state was read")

@@ -1,4 +1,4 @@
-"""The job state's part of a promotion: checking that it stands still in the source, and copying it a last time."""
+"""The job state in a promotion: checking that it no longer changes in the source, and copying it a last time."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from corgi.base.formatting import format_duration
 from corgi.base.ids import TopicId
 from corgi.base.job_state import Item, Reclaimed
 from corgi.mirror.group_labels import own_groups
-from corgi.mirror.holds import Holds
-from corgi.mirror.job_access import Pair, has_copied_jobs
+from corgi.mirror.job_access import Pair, check_levels, check_own_groups, has_copied_jobs
 from corgi.mirror.job_feed import Numbered
-from corgi.mirror.jobs import REFUSALS, JobCopier, check_levels, check_own_groups
-from corgi.mirror.pace import Pace, monotonic
+from corgi.mirror.jobs import REFUSALS, JobCopier, Selected
+from corgi.mirror.pace import Pace
 from corgi.mirror.plan import Selection
-from corgi.mirror.source import JobSource, Place
+from corgi.mirror.source import JobSource
 from corgi.mirror.target import Target
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
 CYCLES_MAX = 5
 PATIENCE_S = 2.0  # for messages, which the promotion has waited for already
+PACE = Pace(stall_s=PATIENCE_S / 4)
 WHAT = "settlements, retries, pauses, delayed messages, schedules and deduplication IDs"
 
 
@@ -72,30 +72,23 @@ class JobPromotion:
                 changed |= {self._copies[topic].name for topic, _, item in page.changes if self._counts(topic, item)}
         self._problems += [f"the jobs of {name} are still being worked on in the source" for name in sorted(changed)]
 
-    async def copy(self, frozen: Collection[str], holds: Holds) -> None:
-        """Take over from the mirror, and copy until nothing differs. ``frozen`` has the names of such topics."""
+    async def copy(self, frozen: Collection[str], uncopied: Sequence[str]) -> list[str]:
+        """Take over from the mirror, and copy until nothing differs. Return what the last cuts lack.
+
+        ``frozen`` names the frozen topics, and ``uncopied`` those that may have results and have no copy.
+        """
+        lacking: list[str] = []
         for selection, topics in self._by_selection().items():
-            copier = JobCopier(self._source, self._target, selection, self._problems.append, holds=holds)
-            if not await _complete(copier, topics):
-                self._problems.append(f"the job state of {copier.incomplete()[0]} could not be copied completely")
+            copier = JobCopier(self._source, self._target, selection, self._problems.append)
+            lacking += await _complete(copier, Selected(topics, uncopied))
+            if incomplete := [*copier.incomplete(), *lacking]:
+                self._problems.append(f"the job state of {incomplete[0]} could not be copied completely")
             self._warnings += [
                 f"the schedules and delayed messages of {name} also fire in the source, until it is stopped"
                 for name in sorted(copier.with_timers.difference(frozen))
             ]
             await self._warn_of_own_groups(copier, [copy for _, copy in topics])
-
-    async def copy_timers(self, holds: Holds) -> Place | None:
-        """Like ``copy``, without findings. Return a partition that still lacks timers or schedules, if any does."""
-        for selection, topics in self._by_selection().items():
-            began = monotonic()
-            copier = JobCopier(self._source, self._target, selection, lambda _: None, holds=holds)
-            if await _complete(copier, topics):
-                continue
-            for _, copy in topics:
-                for number in range(len(copy.groups)):
-                    if copier.timers_copied_at((copy.topic, number)) < began:
-                        return copy.name, number
-        return None
+        return lacking
 
     def _by_selection(self) -> dict[Selection, list[Pair]]:
         by_selection: dict[Selection, list[Pair]] = {}
@@ -137,10 +130,12 @@ def unverified_jobs(copies: Sequence[MirrorInfo]) -> str:
     return f"{WHAT} are those of {format_duration(behind_s)} ago; work since then can be repeated"
 
 
-async def _complete(copier: JobCopier, topics: Sequence[Pair]) -> bool:
-    """Copy until nothing differs. Return False if something still does after CYCLES_MAX."""
+async def _complete(copier: JobCopier, topics: Selected) -> list[str]:
+    """Copy until nothing differs, for at most CYCLES_MAX cycles. Return what the last cut lacks."""
+    lacking = [source.name for source, _ in topics.following]
     for _ in range(CYCLES_MAX):
-        await copier.cycle(topics, Pace(), PATIENCE_S)
-        if not copier.incomplete():
-            return True
-    return False
+        if (cut := await copier.cycle(topics, PACE, PATIENCE_S, needs_cut=True)) is not None:
+            lacking = cut.lacking
+        if not (lacking or copier.incomplete()):
+            break
+    return lacking

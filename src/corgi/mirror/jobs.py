@@ -1,23 +1,14 @@
 """Copying job state from a primary to its standby (ADR 45).
 
-The loss of the primary may repeat recent work, but must not lose old work. A settlement that arrives early would:
-
-1. A worker handles an old job by publishing a new one, perhaps delayed or to another topic, and acknowledges it.
-2. The acknowledgement is copied, and the primary is lost before the new job is.
-3. The standby has neither job.
-
-The deletion of settled jobs, the end of a timer, the next time of a schedule and a deduplication ID have the same
-effect. So only new timers are written at once. Everything else from one cycle is written in the next, after that
-cycle's new timers, and after the messages up to the end offsets that it has read. If the source's topics have changed,
-they are listed again first, and one more cycle reads the new ones. If it may have deleted one of those messages before
-it was copied, the cycle is repeated (``mirror.cleanup``).
+Each cycle reads a cut (``mirror.cuts``). New timers are written at once. Anything that can end a job is written in the
+next cycle, once that cycle's cut is copied: a settlement, the deletion of settled jobs, the end of a timer and a
+deduplication ID. If the source's topics have changed, they are listed again first, and one more cycle reads them.
 
 A change of a schedule, or a named timer that replaces another, can be both a follow-up and the end of its predecessor.
 Such a successor is written after the messages of the cycle that has read it, and before everything else.
 
-A partition whose messages or timers cannot be copied gets none of these. While it holds back the others
-(``mirror.holds``), they get everything but settlements. Those with ``cleanup=settled`` get only retries and controls,
-because the message of a timer, a schedule or an ID may be deleted. Whatever is withheld is dropped, and read again.
+If cuts stay incomplete, the items are written nevertheless, and marked as early (ADR 61). The exceptions are in
+``_kinds_allowed_early``. Whatever is withheld is dropped, and read again.
 
 A mirror takes over a partition with an empty write, which fences any other. It then reads the partition's job state in
 both clusters. The fenced mirror takes it back only if the job state stops being refreshed. The target ignores
@@ -27,11 +18,12 @@ the items of consumer groups that have progress of their own there.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from math import inf
+from typing import NamedTuple, TypeAlias
 
-from corgi.base import job_state, mirrors
+from corgi.base import job_state
 from corgi.base.errors import CorgiError
 from corgi.base.job_state import (
     CopiedSchedule,
@@ -43,112 +35,35 @@ from corgi.base.job_state import (
     Reclaimed,
     Retries,
 )
-from corgi.base.levels import STANDBY_OWN_GROUPS
-from corgi.base.limits import MIB
-from corgi.mirror.cleanup import CleanupWatch
-from corgi.mirror.holds import Holds, carries_jobs
-from corgi.mirror.job_access import Pair, denied_topics, has_copied_jobs
+from corgi.base.levels import EARLY_PROGRESS
+from corgi.base.mirrors import Results
+from corgi.mirror.cuts import Cut, CutMessages, CutRequests
+from corgi.mirror.job_access import Pair, check_levels, check_own_groups, denied_topics, has_copied_jobs
 from corgi.mirror.job_feed import JobFeed, Numbered, Page
+from corgi.mirror.job_partition import JobPartition, deletion_of, timer_name
+from corgi.mirror.job_requests import in_requests
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.plan import Selection
-from corgi.mirror.source import JobSource, Position, SourceTopic
+from corgi.mirror.results import lacking_text
+from corgi.mirror.source import JobSource
 from corgi.mirror.target import Target
-from corgi.wire.messages import TopicInfo
 
 REPORT_S = 2.0  # between the entries for a partition without changes
 TAKEOVER_S = 6.0  # after which the job state of another mirror counts as abandoned
-STALL_S = 6.0  # without progress, after which the messages of a partition are no longer waited for
 RETRY_S = 1.0  # after a failure
-GAPS_MAX = 20  # cycles in a row that the source's cleanup may void, before the partition counts as stalled
 REFUSED_S = 5.0  # after one of the REFUSALS
-FULL = ("overloaded", "disk-full", "too-many-dedup-ids", "too-many-schedules")
 REFUSALS = ("unsupported-version", "permission-denied")
 KEEP_JOBS = "set its min_compaction_lag_ms above the mirror's lag"
 META_LANE = 0  # has the list of topics
-REQUEST_BYTES = 1 * MIB  # unless one item has more
+
+_Items: TypeAlias = dict[JobPartition, list[Item]]
 
 
-class _Partition:
-    """A partition whose job state is wanted. Times are monotonic seconds.
+class Selected(NamedTuple):
+    """The topics of a mirror. ``uncopied`` names those that may have results, and no copy that follows them."""
 
-    Attributes:
-        round: The round of the next write, or None if this mirror has not taken the partition over.
-        surplus: Until the source's whole state was read, the deletion of each thing in the target, with its digest.
-        new: The items of the current cycle that must wait. ``due`` has the earlier ones.
-        ending: The names of the timers whose end was read, but not written.
-        successors: By name, the timers and schedule changes that may end one whose message is not copied yet.
-        excused: Whether the other partitions may go on without this one, which is deleted or refuses its job state.
-        lacks_timers: It carries jobs and refuses its timers or schedules, which may be follow-ups.
-        partial: Items were withheld, so its whole job state has to be copied again.
-        due_at: When the source had the state that the target has after ``due``.
-        confirmed_at: When the latest reading began that a deposed leader cannot have answered.
-        timers_at: When the source had the timers and schedules that the target has.
-    """
-
-    def __init__(self, topic: SourceTopic, source: Numbered, lane: int, target: TopicInfo) -> None:
-        self.name = f"{topic.name}/{source[1]}"
-        self.topic = topic
-        self.source = source
-        self.lane = lane
-        self.target = target
-        self.place = target.topic, source[1]
-        self.group = target.groups[source[1]]
-        self.groups: set[str] = set()  # the consumer groups that have progress in the source
-        self.copied_end = 0
-        self.retry_at = 0.0
-        self.fenced = self.excused = self.lacks_timers = False
-        self.forget()
-
-    def forget(self) -> None:
-        self.round: int | None = None
-        self.surplus: dict[Item, bytes] | None = None
-        self.new: list[Item] = []
-        self.due: list[Item] = []
-        self.ending: set[bytes] = set()
-        self.successors: dict[bytes | str, Item] = {}
-        self.read_at: float | None = None
-        self.due_at: float | None = None
-        self.confirmed_at = -inf
-        self.timers_at = -inf
-        self.report_at = 0.0
-        self.partial = False
-
-    @property
-    def carries_jobs(self) -> bool:
-        return carries_jobs(self.target.name, self.target.config)
-
-    @property
-    def needs_messages(self) -> bool:
-        """Whether its next write has to wait for messages."""
-        return bool(self.due or self.partial or self.successors)
-
-    def defer(self, item: Item) -> None:
-        """Keep an item for the next cycle, or as a successor if it is a schedule."""
-        if isinstance(item, CopiedSchedule):
-            self.successors[item.name] = item
-            return
-        self.new.append(item)
-        if (name := _timer_name(item)) is not None:
-            self.ending.add(name)
-
-    def add_successors(self, timers: dict[bytes, CopiedTimer]) -> None:
-        """Keep named timers, and drop the waiting ends of their predecessors, which would remove them."""
-        self.successors.update(timers.items())
-        self.ending -= timers.keys()
-        self.due = [item for item in self.due if _timer_name(item) not in timers]
-        self.new = [item for item in self.new if _timer_name(item) not in timers]
-
-    def ordered_successors(self) -> list[Item]:
-        """Return the deletions of schedules first, because the others may need their capacity."""
-        return sorted(self.successors.values(), key=lambda item: item != _deletion(item))
-
-    def keep_only(self, items: list[Item]) -> None:
-        """Withhold the rest of ``due``."""
-        self.partial |= len(items) < len(self.due)
-        self.due = items
-
-    def needs_write(self, now: float) -> bool:
-        return self.due_at is not None and (bool(self.due or self.successors) or now >= self.report_at)
+    following: Sequence[Pair] = ()
+    uncopied: Sequence[str] = ()
 
 
 class JobCopier:
@@ -166,146 +81,114 @@ class JobCopier:
         selection: Selection,
         warn: Callable[[str], None],
         relist: Callable[[], Awaitable[None]] | None = None,
-        holds: Holds | None = None,
     ) -> None:
-        self._holds = holds or Holds()
         self._source = source
         self._target = target
         self._selection = selection
-        self._cleanup = CleanupWatch(source, target)
-        self._gaps = 0  # the cycles in a row that the source's cleanup has voided
+        self._messages = CutMessages(source, target, warn)
+        self._requests = CutRequests()
+        self._incomplete_since = inf  # when the first cut ended that no complete one has followed
         self._writer = target.new_writer()
         self._warn = warn
         self._relist = relist
         self._topics_version = self._listed_version = -1  # as last read, and before the last call of ``relist``
-        self._relisted = False  # for the items that are due, so no others may join them
-        self._must_confirm = False
+        self._relisted = False  # for the items and requests that are due, so no others may join them
         self._denied: dict[str, str] = {}  # the topics that ``run`` leaves out, with the reasons
         self._access_check_at = inf
-        self._partitions: dict[Numbered, _Partition] = {}  # by their place in the target
+        self._copies_nothing = False  # it is refused, and the standby has never had job state
+        self._partitions: dict[Numbered, JobPartition] = {}  # by their place in the target
         self._feeds: dict[int, JobFeed] = {}
         self.with_timers: set[str] = set()
-        self.cycle_s = 0.0  # the duration of the latest cycle of ``run``, with its wait for messages
         self.refused: bool | None = None
 
-    async def run(self, following: Callable[[], Sequence[Pair]], pace: Pace) -> None:
+    async def run(self, selected: Callable[[], Selected], pace: Pace) -> None:
         """Copy until cancelled."""
         while True:
             began = monotonic()
             try:
-                await self._check_access(following())
-                await self.cycle([pair for pair in following() if pair[0].name not in self._denied], pace)
+                await self._check_access(selected().following)
+                cut = await self.cycle(self._without_denied(selected()), pace)
                 self.refused = bool(self._denied)
-                self.cycle_s = monotonic() - began
+                self._copies_nothing = False
+                if cut is not None:
+                    await self._warn_of(cut)
             except CorgiError as error:
-                if error.code in REFUSALS:
-                    self.refused = True
-                if error.code == "permission-denied":
-                    self._denied = {}
-                    self._access_check_at = monotonic()
-                self._warn(f"the job state is not copied: {error.message}")
-                await asyncio.sleep(REFUSED_S if error.code in REFUSALS else RETRY_S)
+                await self._fail(error, selected().following)
             waiting = self._relisted or any(one.new for one in self._partitions.values())
             await asyncio.sleep(began + (pace.jobs_s / 2 if waiting else pace.jobs_s) - monotonic())
 
-    async def _check_access(self, topics: Sequence[Pair]) -> None:
-        """After a denial, find the topics that cause it. Later, check whether they still do."""
-        if monotonic() < self._access_check_at:
-            return
-        if self._denied:
-            topics = [pair for pair in topics if pair[0].name in self._denied]
-        elif not await has_copied_jobs(self._target, topics):
-            topics = []
-        self._denied = await denied_topics(self._source, self._target, topics)
-        self._access_check_at = monotonic() + REFUSED_S if self._denied else inf
-        for name, reason in self._denied.items():
-            self._warn(f"the job state of {name} is not copied: {reason}")
+    async def next_cut(self) -> list[str] | None:
+        """Wait until ``run`` has copied a new cut as far as it can, and return the topics and partitions that it lacks.
+
+        Return None if this mirror copies no job state. Raises CorgiError, and "mirror-conflict" while another mirror
+        with the same selection does.
+        """
+        return None if self._copies_nothing else await self._requests.add()
 
     def consumer_groups(self) -> Iterator[tuple[str, set[str]]]:
         """Yield the topic of each partition, with the consumer groups whose job state was read in it."""
         return ((one.target.name, one.groups) for one in self._partitions.values())
 
-    def confirm_next_reading(self) -> None:
-        """Make the next cycle advance ``timers_copied_at``, even if it has nothing to write."""
-        self._must_confirm = True
-
-    def timers_copied_at(self, place: Numbered) -> float:
-        """Return when the source had the timers and schedules that this copier has written to a partition."""
-        one = self._partitions.get(place)
-        return -inf if one is None else one.timers_at
-
     def incomplete(self) -> list[str]:
         """Return the partitions whose job state differs from what the latest cycle has read."""
         partitions = self._partitions.values()
-        return [one.name for one in partitions if one.new or one.needs_messages or not one.report_at]
+        return [one.name for one in partitions if not one.is_complete]
 
-    async def cycle(self, topics: Sequence[Pair], pace: Pace, patience_s: float = inf) -> None:
-        """Read the changes, and write those of the previous cycle. Raises CorgiError, and then starts again.
+    async def cycle(
+        self, topics: Selected, pace: Pace, patience_s: float = inf, *, needs_cut: bool = False
+    ) -> Cut | None:
+        """Read the changes, and write those of the previous cycle. Return the cut that they were written after, if any.
 
-        It waits up to ``patience_s`` for the messages that must be copied first.
+        It waits up to ``patience_s`` for the cut's messages. Raises CorgiError, and then starts again.
         """
-        uncopied = [*self._holds.uncopied, *self._denied]  # a copy that is created meanwhile is not among ``topics``
         try:
-            self._follow(topics)
+            self._follow(topics.following)
             await self._take_over()
             owned = [one for one in self._partitions.values() if one.round is not None]
-            self._relisted = self._relisted and any(one.due for one in owned)
-            for one in () if self._relisted else owned:
-                one.due, one.new, one.due_at = one.due + one.new, [], one.read_at
+            if not self._relisted:
+                self._requests.begin_cut()
+                for one in owned:
+                    one.begin_cycle()
+            if fenced := [one for one in self._partitions.values() if one.fenced]:
+                self._leave_to_other_mirror(fenced)
+                return None
             now = monotonic()
             writing = [one for one in owned if one.needs_write(now)]
-            if not self._relisted and any(one.needs_messages for one in writing):
-                await self._cleanup.begin(copy for _, copy in topics)
-            confirm = bool(writing) or self._must_confirm
-            self._must_confirm = False
-            ends = await self._read_lanes(confirm=confirm) if owned else {}
-            self._source.check_same([source for source, _ in topics])
-            if writing and all(one.read_at is not None or one.excused for one in self._partitions.values()):
-                await self._finish_cycle(writing, ends, uncopied, pace, patience_s)
+            needs_cut |= bool(self._requests.due) or any(one.needs_cut for one in writing)
+            ends = await self._read_lanes(confirm=needs_cut or bool(writing)) if owned or needs_cut else {}
+            self._source.check_same([source for source, _ in topics.following])
+            if not needs_cut:
+                self._relisted = False
+                await self._write_due(writing, "")
+                return None
+            if await self._relist_changed_topics():
+                return None
+            cut = await self._messages.wait(ends, pace, patience_s)
+            cut.missing += topics.uncopied
+            return await self._write_after(cut, writing, pace)
         except CorgiError:
             for one in self._partitions.values():
                 one.forget()
             self._feeds = {}
+            self._relisted = False
             raise
 
-    async def _finish_cycle(
-        self, writing: list[_Partition], ends: dict[_Partition, int], uncopied: list[str], pace: Pace, patience_s: float
-    ) -> None:
-        succeeding = [one for one in self._partitions.values() if one.successors]
-        if succeeding or any(one.needs_messages for one in writing):
-            if self._relist is not None and not self._relisted and self._topics_version != self._listed_version:
-                await self._relist()
-                self._listed_version, self._relisted = self._topics_version, True
-                return
-            stalled = await self._wait_for_messages(ends, pace, patience_s)
-            if stalled is None:
-                self._relisted = False
-                return
-            holding = [*uncopied, *[one.name for one, holds in stalled.items() if holds]]
-            holding += [one.name for one in self._partitions.values() if one.lacks_timers]
-            ready = [one for one in succeeding if one not in stalled and not (holding and self._deletes_settled(one))]
-            if not await self._write_successors(ready):
-                return
-            self._withhold(writing, stalled, holding)
-        await self._write_due([one for one in writing if one.round is not None])
+    def _leave_to_other_mirror(self, fenced: list[JobPartition]) -> None:
+        """Write nothing, so that one of two mirrors that each own some partitions takes all of them over."""
+        self._relisted = False
+        self._requests.begin_cut()
+        is_twin = all(Selection.of(one.target.config) == self._selection for one in fenced)
+        self._requests.answer(CorgiError("mirror-conflict") if is_twin else None)
 
-    def _withhold(self, writing: list[_Partition], stalled: Collection[_Partition], holding: list[str]) -> None:
-        """Drop the items that must not be written. ``holding`` names the topics and partitions that hold all others."""
-        if holding:
-            self._warn(f"settlements wait for {holding[0]}, which may have their follow-ups; repair or exclude it")
-        for one in writing:
-            if one in stalled:
-                one.keep_only([])
-            elif holding and self._deletes_settled(one):
-                one.keep_only([item for item in one.due if isinstance(item, Retries | GroupControls)])
-            elif holding:
-                one.keep_only([item for item in one.due if not isinstance(item, Progress | Reclaimed)])
-            elif one.partial:
-                one.forget()
-                one.retry_at = 0.0
-
-    def _deletes_settled(self, one: _Partition) -> bool:
-        return self._source.deletes_settled(one.topic.name)
+    async def _relist_changed_topics(self) -> bool:
+        """Return True if the cut has to be read again, because the source may have new topics."""
+        if self._relist is None or self._relisted or self._topics_version == self._listed_version:
+            self._relisted = False
+            return False
+        await self._relist()
+        self._listed_version = self._topics_version
+        self._relisted = True
+        return True
 
     def _follow(self, topics: Sequence[Pair]) -> None:
         before, self._partitions = self._partitions, {}
@@ -313,8 +196,53 @@ class JobCopier:
             for number, leader in enumerate(source.leaders[: len(target.groups)]):
                 one = before.get((target.topic, number))
                 if one is None:
-                    one = _Partition(source, (self._source.topic_id(source), number), leader.lane, target)
+                    one = JobPartition(source, (self._source.topic_id(source), number), leader.lane, target)
+                one.target = target
                 self._partitions[one.place] = one
+
+    # -- problems -----------------------------------------------------------------------------------------------------
+
+    async def _fail(self, error: CorgiError, topics: Sequence[Pair]) -> None:
+        """Report the failure of a cycle, and pause."""
+        self._warn(f"the job state is not copied: {error.message}")
+        if error.code in REFUSALS:
+            self.refused = True
+            self._copies_nothing = error.code == "unsupported-version" or await self._has_never_copied(topics)
+        if error.code == "permission-denied":
+            self._denied = {}
+            self._access_check_at = monotonic()
+        self._requests.begin_cut()
+        self._requests.answer(None if self._copies_nothing else error)
+        await asyncio.sleep(REFUSED_S if error.code in REFUSALS else RETRY_S)
+
+    async def _has_never_copied(self, topics: Sequence[Pair]) -> bool:
+        try:
+            return not await has_copied_jobs(self._target, topics)
+        except CorgiError:
+            return self._copies_nothing
+
+    async def _check_access(self, topics: Sequence[Pair]) -> None:
+        """After a denial, find the topics that cause it. Later, check whether they still do."""
+        if monotonic() < self._access_check_at:
+            return
+        if self._denied:
+            topics = [pair for pair in topics if pair[0].name in self._denied]
+        elif self._copies_nothing:
+            topics = []
+        self._denied = await denied_topics(self._source, self._target, topics)
+        self._access_check_at = monotonic() + REFUSED_S if self._denied else inf
+        for name, reason in self._denied.items():
+            self._warn(f"the job state of {name} is not copied: {reason}")
+
+    def _without_denied(self, topics: Selected) -> Selected:
+        allowed = [pair for pair in topics.following if pair[0].name not in self._denied]
+        return Selected(allowed, [*topics.uncopied, *self._denied])
+
+    async def _warn_of(self, cut: Cut) -> None:
+        if cut.gaps:
+            self._warn(f"the source deletes jobs of {cut.gaps[0]} faster than they are copied; {KEEP_JOBS}")
+        if cut.missing:
+            self._warn(lacking_text(cut.missing, can_rewind=await self._target.has_level(EARLY_PROGRESS)))
 
     # -- taking over --------------------------------------------------------------------------------------------------
 
@@ -329,51 +257,53 @@ class JobCopier:
                 await self._source.job_feed(lane).check_access([one.source for one in some])
             for group, some in _by(lambda one: one.group, wanted).items():
                 await self._target.job_feed(group).check_access([one.place for one in some])
-        await check_own_groups(self._target, [(one.target, one.place[1]) for one in wanted], self._selection)
-        found = await self._target.describe((one.target, one.place[1]) for one in wanted)
+        await check_own_groups(self._target, [(one.target, one.number) for one in wanted], self._selection)
+        found = await self._target.describe((one.target, one.number) for one in wanted)
         for one in wanted:
             info = found.get(one.place)  # None until a new partition is open
             one.retry_at = now + (RETRY_S / 10 if info is None else RETRY_S)
             if info is not None and not (one.fenced and 0 <= info.jobs_behind_ms < TAKEOVER_S * 1000):
-                one.round, one.fenced, one.surplus, one.groups = info.jobs_round, False, {}, set()
+                one.take_over(info)
         await self._write({one: [] for one in wanted if one.round is not None})
         taken = _by(lambda one: one.group, [one for one in wanted if one.round is not None])
         await _together(self._read_target(group, partitions) for group, partitions in taken.items())
 
-    async def _read_target(self, group: int, partitions: list[_Partition]) -> None:
+    async def _read_target(self, group: int, partitions: list[JobPartition]) -> None:
         places = [one.place for one in partitions]
         async for page in self._target.job_feed(group).read(places, places, confirm=True):
             for topic, number, item in page.changes:
-                surplus, deletion = self._partitions[topic, number].surplus, _deletion(item)
+                surplus, deletion = self._partitions[topic, number].surplus, deletion_of(item)
                 if surplus is not None and deletion is not None and self._is_selected(item):
                     surplus[deletion] = _digest(item)
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    async def _read_lanes(self, *, confirm: bool) -> dict[_Partition, int]:
+    async def _read_lanes(self, *, confirm: bool) -> dict[JobPartition, int]:
         """Read all lanes, and return the source's end offsets."""
-        ends: dict[_Partition, int] = {}
+        ends: dict[JobPartition, int] = {}
         lanes = _by(lambda one: one.lane, self._partitions.values())
         lanes.setdefault(META_LANE, [])
         await _together(self._read_lane(lane, some, ends, confirm=confirm) for lane, some in lanes.items())
         return ends
 
     async def _read_lane(
-        self, lane: int, partitions: list[_Partition], ends: dict[_Partition, int], *, confirm: bool
+        self, lane: int, partitions: list[JobPartition], ends: dict[JobPartition, int], *, confirm: bool
     ) -> None:
         began = monotonic()
         by_source = {one.source: one for one in partitions}
         fresh = [one.source for one in partitions if one.surplus is not None]
         if lane not in self._feeds:
             self._feeds[lane] = self._source.job_feed(lane)
-        async for page in self._feeds[lane].read(list(by_source), fresh, confirm=confirm):
+        cleaned = [one for one in partitions if one.round is not None and self._source.deletes_settled(one.topic.name)]
+        keep = [(*one.source, one.copied_end) for one in cleaned]
+        async for page in self._feeds[lane].read(list(by_source), fresh, confirm=confirm, keep=keep):
             if lane == META_LANE:
                 self._topics_version = page.topics_version
             for one, end in zip(partitions, page.ends, strict=True):
                 ends[one] = end
-                if end < 0:  # deleted, or not open yet
+                one.is_absent = end < 0
+                if one.is_absent:
                     one.forget()
-                    one.excused, one.lacks_timers = True, False
                 elif page.restarted and one.round is not None and one.surplus is None:
                     one.forget()
                     one.retry_at = 0.0
@@ -382,23 +312,19 @@ class JobCopier:
             if one.round is not None:
                 for deletion in one.surplus or ():
                     one.defer(deletion)
-                one.surplus, one.read_at, one.excused = None, began, False
-                one.lacks_timers = False
-                if confirm:
-                    one.confirmed_at = began
-                if not one.successors:
-                    one.timers_at = one.confirmed_at
+                one.surplus = None
+                one.read_at = began
 
-    def _sort(self, page: Page, by_source: dict[Numbered, _Partition]) -> dict[_Partition, list[Item]]:
+    def _sort(self, page: Page, by_source: dict[Numbered, JobPartition]) -> dict[JobPartition, list[Item]]:
         """Keep the items that must wait, and return the new timers."""
-        timers: dict[_Partition, list[Item]] = {}
-        successors: dict[_Partition, dict[bytes, CopiedTimer]] = {}
+        timers: dict[JobPartition, list[Item]] = {}
+        successors: dict[JobPartition, dict[bytes, CopiedTimer]] = {}
         for topic, number, item in page.changes:
             one = by_source[topic, number]
             if one.round is None or not self._is_selected(item):
                 continue
             self._note(one, item)
-            deletion = None if one.surplus is None else _deletion(item)
+            deletion = None if one.surplus is None else deletion_of(item)
             present = None if one.surplus is None or deletion is None else one.surplus.pop(deletion, None)
             if not isinstance(item, CopiedTimer) or item.due_ms == job_state.ENDED:
                 one.defer(item)
@@ -412,7 +338,7 @@ class JobCopier:
             one.add_successors(named)
         return timers
 
-    def _note(self, one: _Partition, item: Item) -> None:
+    def _note(self, one: JobPartition, item: Item) -> None:
         if isinstance(item, CopiedTimer | CopiedSchedule):
             self.with_timers.add(one.target.name)
         elif isinstance(item, GroupControls) and item.controls is None:
@@ -426,171 +352,104 @@ class JobCopier:
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
-    async def _wait_for_messages(
-        self, ends: dict[_Partition, int], pace: Pace, patience_s: float
-    ) -> dict[_Partition, bool] | None:
-        """Wait until the copies reach ``ends``. Return those that have stalled, and whether each holds the others.
-
-        Return None if a copy may have skipped a job. If that keeps happening, it counts as stalled instead.
-        """
-        began = monotonic()
-        stalled: dict[_Partition, bool] = {}
-        has_gap = False
-        while True:
-            lagging = [one for one, end in ends.items() if one.copied_end < end]
-            found = await self._target.describe((one.target, one.place[1]) for one in lagging)
-            for one in lagging:
-                info = found.get(one.place)
-                if info is None or info.stopped:
-                    stalled[one] = one.carries_jobs
-                    del ends[one]
-                    one.forget()
-                    continue
-                one.copied_end, place = info.end, (one.target.name, one.place[1])
-                if info.end < ends[one] and self._holds.stalled_s(place, info.end) >= STALL_S:
-                    stalled[one] = not self._holds.sets_aside(place, one.target.config, info.end)
-                    del ends[one]
-            reached = [one for one, end in ends.items() if one.copied_end >= end]
-            if (skipping := await self._find_gap({one: ends.pop(one) for one in reached})) is not None:
-                self._gaps += 1
-                if self._gaps < GAPS_MAX:
-                    return None
-                self._warn(f"the source deletes jobs of {skipping.topic.name} faster than they are copied; {KEEP_JOBS}")
-                stalled[skipping] = True
-                has_gap = True
-            behind = next(iter(ends), None)
-            if behind is None:
-                break
-            waited_s = monotonic() - began
-            if waited_s >= patience_s:
-                raise CorgiError("timeout", f"the messages of {behind.name} must be copied first")
-            if waited_s >= TAKEOVER_S:
-                self._warn(f"the job state waits for the messages of {behind.name}")
-            await asyncio.sleep(min(pace.linger_s / 2 + waited_s / 4, RETRY_S))
-        if not has_gap:
-            self._gaps = 0
-        return stalled
-
-    async def _find_gap(self, reached: dict[_Partition, int]) -> _Partition | None:
-        gap = await self._cleanup.find_gap([Position(one.topic, one.place[1], end) for one, end in reached.items()])
-        return next((one for one in reached if (one.topic.name, one.place[1]) == gap), None)
-
-    async def _write_successors(self, partitions: list[_Partition]) -> bool:
-        """Return whether all were written."""
-        await self._write({one: one.ordered_successors() for one in partitions})
-        for one in partitions:
+    async def _write_after(self, cut: Cut, writing: list[JobPartition], pace: Pace) -> Cut | None:
+        """Write the successors and the due items. Return None if those still wait for a complete cut."""
+        partitions = list(self._partitions.values())
+        cut.missing += [one.name for one in partitions if one.lacks_timers and not one.successors]
+        succeeding = [one for one in partitions if one.successors and self._may_end_timers(one, cut)]
+        await self._write({one: one.ordered_successors() for one in succeeding})
+        for one in succeeding:
             one.successors = {}
-            one.timers_at = one.confirmed_at
-        return all(one.round is not None for one in partitions)
+        cut.missing = list(dict.fromkeys([*cut.missing, *[one.name for one in partitions if one.lacks_timers]]))
+        if not cut.lacking:
+            await self._write_complete(writing)
+        else:
+            self._incomplete_since = min(self._incomplete_since, monotonic())
+            if monotonic() < self._incomplete_since + pace.stall_s:
+                return None
+            await self._write_early(writing, cut)
+        self._requests.answer(cut.lacking)
+        return cut
 
-    async def _write_due(self, partitions: list[_Partition]) -> None:
-        await self._write({one: one.due for one in partitions}, completes=True)
+    async def _write_complete(self, writing: list[JobPartition]) -> None:
+        self._incomplete_since = inf
+        for one in self._partitions.values():
+            one.may_have_gap = False
+            if one.partial:
+                one.forget()
+                one.retry_at = 0.0
+        early = [one for one in self._partitions.values() if one.is_early]
+        await self._write_due(list(dict.fromkeys([*writing, *early])), "copied")
+
+    async def _write_early(self, writing: list[JobPartition], cut: Cut) -> None:
+        can_rewind = await self._target.has_level(EARLY_PROGRESS)
+        for one in writing:
+            one.keep_only(self._kinds_allowed_early(one, cut, can_rewind=can_rewind))
+        await self._write_due(writing, "missing")
+
+    def _kinds_allowed_early(self, one: JobPartition, cut: Cut, *, can_rewind: bool) -> tuple[type, ...]:
+        """Return the kinds of items that a partition may get although a cut is incomplete."""
+        if one in cut.behind:
+            return ()
+        if not can_rewind:  # gaps alone could hold back a busy standby without end
+            return (Retries, GroupControls) if cut.missing else (object,)
+        if not self._may_end_timers(one, cut):
+            return Retries, GroupControls, Progress, Reclaimed
+        return (object,)
+
+    def _may_end_timers(self, one: JobPartition, cut: Cut) -> bool:
+        """Return whether the copy has the messages of its ended timers, schedules and IDs, or else their results."""
+        may_lack_message = one.may_have_gap and self._source.deletes_settled(one.topic.name)
+        return one not in cut.behind and not (cut.lacking and may_lack_message)
+
+    async def _write_due(self, partitions: list[JobPartition], results: Results) -> None:
+        partitions = [one for one in partitions if one.round is not None]
+        for one in partitions:
+            one.is_early |= results == "missing"
+        await self._write({one: one.due for one in partitions}, results, completes=True)
         for one in partitions:
             if one.round is not None:
-                one.ending.difference_update(map(_timer_name, one.due))
-                one.due, one.report_at = [], monotonic() + REPORT_S
+                one.is_early &= results != "copied"
+                one.ending.difference_update(map(timer_name, one.due))
+                one.due = []
+                one.report_at = monotonic() + REPORT_S
 
-    async def _write(self, items: dict[_Partition, list[Item]], *, completes: bool = False) -> None:
+    async def _write(self, items: _Items, results: Results = "", *, completes: bool = False) -> None:
         """Write the items in order. A partition whose write fails is taken over again later."""
 
-        async def send(group: int, partitions: list[_Partition]) -> None:
-            for request in _requests({one: items[one] for one in partitions}):
-                entries = [self._entry(one, some, completes=completes and last) for one, some, last in request]
+        async def send(group: int, partitions: list[JobPartition]) -> None:
+            for request in in_requests({one: items[one] for one in partitions}):
+                entries = [self._entry(one, some, results, completes=completes and last) for one, some, last in request]
                 errors = await self._target.write_jobs(group, entries)
                 for (one, _, _), error in zip(request, errors, strict=True):
-                    self._written(one, error, was_due=completes)
+                    self._written(one, error)
 
         await _together(send(group, partitions) for group, partitions in _by(lambda one: one.group, items).items())
 
-    def _entry(self, one: _Partition, items: list[Item], *, completes: bool) -> JobEntry:
+    def _entry(self, one: JobPartition, items: list[Item], results: Results, *, completes: bool) -> JobEntry:
         assert one.round is not None
         age_ms = -1
-        if completes and one.due_at is not None and not (one.partial or one.successors or self._denied):
+        if completes and one.due_at is not None and not (one.partial or one.successors):
             age_ms = round((monotonic() - one.due_at) * 1000)
-        return JobEntry(*one.place, one.round, self._writer, tuple(items), age_ms)
+        return JobEntry(*one.place, one.round, self._writer, tuple(items), age_ms, results=results)
 
-    def _written(self, one: _Partition, error: CorgiError | None, *, was_due: bool) -> None:
+    def _written(self, one: JobPartition, error: CorgiError | None) -> None:
         if error is None:
             assert one.round is not None
             one.round += 1
             return
         one.forget()
         one.retry_at, one.fenced = monotonic() + RETRY_S, error.code == "mirror-conflict"
-        is_lasting = error.code in FULL or not (one.fenced or error.retryable)
-        one.lacks_timers = is_lasting and one.carries_jobs and not was_due
-        one.excused = one.lacks_timers or (is_lasting and not one.carries_jobs)  # else its next reading is awaited
         if not error.code.startswith("mirror-") and error.code != "unknown-topic":
             self._warn(f"the job state of {one.target.name} is not copied: {error.message}")
-
-
-async def check_levels(source: JobSource, target: Target) -> None:
-    """Raise CorgiError "unsupported-version" unless both clusters can copy job state."""
-    await source.job_feed(0).check_level("reading it in the source")
-    await target.job_feed(0).check_level("storing it in this cluster")
-
-
-async def check_own_groups(target: Target, partitions: Sequence[tuple[TopicInfo, int]], selection: Selection) -> None:
-    """Raise CorgiError "unsupported-version" if a first copy of job state would replace the target's own progress.
-
-    Release 0.4.0 let workers consume a copy. Only from STANDBY_OWN_GROUPS does the target protect their progress.
-    """
-    if await target.job_feed(0).has_level(STANDBY_OWN_GROUPS):
-        return
-    found = await target.describe(partitions)
-    untouched: dict[int, list[Numbered]] = {}
-    for copy, number in partitions:
-        if (info := found.get((copy.topic, number))) is not None and not info.jobs_round:
-            untouched.setdefault(copy.groups[number], []).append((copy.topic, number))
-    for group, places in untouched.items():
-        pages = [page async for page in target.job_feed(group).read(places, places, confirm=True)]
-        names = {item.group for page in pages for _, _, item in page.changes if isinstance(item, GroupControls)}
-        if own := sorted(filter(selection.has_group, names)):
-            what = f"the consumer group {own[0]} has progress of its own in this cluster"
-            raise CorgiError("unsupported-version", f"{what}, and keeping it needs feature level {STANDBY_OWN_GROUPS}")
-
-
-def _requests(items: dict[_Partition, list[Item]]) -> Iterator[list[tuple[_Partition, list[Item], bool]]]:
-    """Divide the items into requests with one entry per partition. Each entry says whether it is the last."""
-    request: list[tuple[_Partition, list[Item], bool]] = []
-    size = weight = 0
-    for one, waiting in items.items():
-        some: list[Item] = []
-        for item in waiting:
-            size, weight = size + job_state.size(item), weight + job_state.weight(item)
-            if (request or some) and (size > REQUEST_BYTES or weight > job_state.WEIGHT_MAX):
-                yield [*request, (one, some, False)] if some else request
-                request, some, size, weight = [], [], job_state.size(item), job_state.weight(item)
-                if one.round is None:
-                    break
-            some.append(item)
-        if one.round is not None:
-            request.append((one, some, True))
-        if len(request) == mirrors.ENTRIES_MAX - 1:
-            yield request
-            request, size, weight = [], 0, 0
-    if request:
-        yield request
-
-
-def _deletion(item: Item) -> Item | None:
-    """Return the item that removes the timer, schedule or consumer group that this one creates."""
-    if isinstance(item, CopiedTimer):
-        return CopiedTimer(item.id, item.named)
-    if isinstance(item, CopiedSchedule):
-        return CopiedSchedule(item.name)
-    return GroupControls(item.group, None) if isinstance(item, GroupControls) else None
-
-
-def _timer_name(item: Item) -> bytes | None:
-    return item.id if isinstance(item, CopiedTimer) and item.named else None
 
 
 def _digest(item: Item) -> bytes:
     return blake2b(job_state.encode(item), digest_size=16).digest()
 
 
-def _by(key: Callable[[_Partition], int], partitions: Iterable[_Partition]) -> dict[int, list[_Partition]]:
-    found: dict[int, list[_Partition]] = {}
+def _by(key: Callable[[JobPartition], int], partitions: Iterable[JobPartition]) -> dict[int, list[JobPartition]]:
+    found: dict[int, list[JobPartition]] = {}
     for one in partitions:
         found.setdefault(key(one), []).append(one)
     return found

@@ -18,7 +18,7 @@ class Pace:
     settings_s: float = 30.0
     groups_s: float = 1.0
     jobs_s: float = 0.2  # between readings of job state, or half as long while changes wait
-    hold_s: float = 120.0  # after which a stalled topic without jobs no longer holds back the others
+    stall_s: float = 6.0  # after which a copy counts as stalled, and again until the other topics continue without it
 
 
 def monotonic() -> float:

@@ -31,19 +31,19 @@ from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.formatting import format_duration, plural
 from corgi.base.ids import Offset
-from corgi.base.levels import HANDOVERS
+from corgi.base.levels import EARLY_PROGRESS, HANDOVERS
 from corgi.base.mirrors import CopiedCursor, MirrorEntry
 from corgi.mirror.copier import Copier
 from corgi.mirror.deferred_settings import without_deferred
 from corgi.mirror.final_settings import OVERRIDDEN, final_settings
 from corgi.mirror.freezing import TO_BE_FROZEN, Freezing, await_promises, freeze_after_promotion
 from corgi.mirror.groups import GroupPass, copy_offsets, read_offsets, removed_offsets
-from corgi.mirror.holds import Holds, carries_jobs
 from corgi.mirror.job_promotion import JobPromotion, unverified_jobs
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
 from corgi.mirror.plan import Selection, relation
 from corgi.mirror.remedies import NOT_READY, is_refused_login, remedy
+from corgi.mirror.results import await_results, carries_jobs
 from corgi.mirror.source import Bounds, Place, Position, Settings, Source
 from corgi.mirror.target import Target, Write
 from corgi.mirror.unread import UnreadMessages
@@ -115,13 +115,15 @@ async def promote_topics(
     *,
     force: bool = False,
     freeze: bool | None = None,
+    keeps_progress: Callable[[str], bool] = lambda _: False,
     say: Callable[[str], None] = lambda _: None,
 ) -> Promotion:
     """Promote the mirrored topics that ``wanted`` selects. It can be repeated after a failure.
 
     ``open_source`` receives the address that a mirror has stored. If ``freeze`` is False, the source stays open, also
     later. If it is True, even the sources of topics that are already promoted are frozen. By default, only a running
-    source of a forced promotion stays open. ``say`` receives each change of the source's freeze. Raises CorgiError
+    source of a forced promotion stays open. A forced promotion takes back early progress (ADR 61), except in the topics
+    that ``keeps_progress`` accepts. ``say`` receives each change of the source's freeze. Raises CorgiError
     "promotion-refused" before any topic is promoted, or "unknown-topic" if none is selected.
     """
     selected = [info for name, info in sorted((await target.topics()).items()) if wanted.has_topic(name)]
@@ -145,7 +147,7 @@ async def promote_topics(
                 promoters, lambda address: stack.enter_async_context(open_source(address)), result, force=force
             )
             for promoter in promoters.values():
-                await promoter.promote()
+                await promoter.promote(lambda name: force and not keeps_progress(name))
         except BaseException:  # also an interruption
             for promoter in promoters.values():
                 await promoter.abandon()
@@ -202,7 +204,7 @@ class _Promoter:
         self._only_if_lost = only_if_lost  # a source that is running is not frozen
         self._partition_counts: dict[str, int] = {}  # of the source's topics, when they were matched with the copies
         self._begun: set[str] = set()  # the topics that may have been promoted
-        self._holds = Holds()
+        self._uncopied: list[str] = []  # the source's topics with jobs that have no copy that follows them
         self._target = target
         self._topics = topics
         self._wanted = wanted
@@ -218,17 +220,21 @@ class _Promoter:
         self._settings: dict[str, Settings] = {}  # the source's, of the topics whose settings can be copied
         self._changes: dict[str, dict[str, str | None]] = {}
 
-    async def promote(self) -> None:
-        """Do steps 4 and 5."""
+    async def promote(self, rewinds: Callable[[str], bool]) -> None:
+        """Do steps 4 and 5. ``rewinds`` selects the topics whose early progress is taken back."""
         result = self._result
         copies = await self.copies()
         present = await self._target.topics()
         is_recorded = self._freezing is not None and await self._target.has_level(HANDOVERS)
+        can_rewind = await self._target.has_level(EARLY_PROGRESS)
         for info in self._topics:
             changes = self._last_changes(present.get(info.name, info))
             if is_recorded and handover.source_history(info.config):
                 changes[handover.HANDOVER] = handover.PENDING
+            if can_rewind and rewinds(info.name):
+                changes[mirrors.REWIND] = "true"
             await self._open(info.name, changes)
+        result.warnings += _early_progress(copies, rewinds)
         await self._complete(is_recorded=is_recorded)
         promoted_at = await self._target.promoted_ends(self._topics)  # a mirror may have written since ``copies``
         copies = {place: replace(copy, end=Offset(promoted_at.get(place, copy.end))) for place, copy in copies.items()}
@@ -294,7 +300,7 @@ class _Promoter:
             return ""
         names = {at.topic.name for at in self._positions}
         for selection, topics in self._selections.items():
-            self._report_groups(await copy_offsets(source, self._target, topics, selection, final=True))
+            self._report_groups(await self._final_pass(source, topics, selection, ()))
         await self._copy_settings(source, names)
         return "" if problems else await self.check_retention()
 
@@ -315,12 +321,7 @@ class _Promoter:
         copies = await (self._copy_rest(source, bounds) if force or frozen else self._catch_up(bounds))
         await self._check_complete(source, bounds, copies, has_grown=bool(grown))
         if force or not problems:
-            # A forced promotion continues without its job state, so the offsets must not get ahead of their timers.
-            lacking = await jobs.copy_timers(self._holds) if force and jobs is not None else None
-            await self._copy_last_changes(source, lacking)
-            if jobs is not None:
-                await jobs.copy(frozen, self._holds)
-                self._jobs_copied = not problems
+            await self._copy_last_changes(source, jobs, frozen)
 
     async def _check_complete(
         self, source: Source, bounds: Mapping[Place, Bounds], copies: Mapping[Place, MirrorInfo], *, has_grown: bool
@@ -457,7 +458,7 @@ class _Promoter:
             if topic is None or reason:
                 problems.append(f"{info.name}: {reason}")
                 if topic is not None and carries_jobs(info.name, info.config):
-                    self._holds.uncopied.append(info.name)
+                    self._uncopied.append(info.name)
                 continue
             if len(topic.leaders) != len(info.groups):
                 problems.append(
@@ -476,7 +477,7 @@ class _Promoter:
                     absent.append(name)
         for name, settings in (await source.settings(absent, self._target.replicas)).items():
             if carries_jobs(name, settings.values):
-                self._holds.uncopied.append(name)
+                self._uncopied.append(name)
 
     def _is_wanted(self, name: str) -> bool:
         return self._wanted.has_topic(name) and any(one.has_topic(name) for one in self._selections)
@@ -523,8 +524,8 @@ class _Promoter:
                 task.cancel()
             await asyncio.gather(*lanes, return_exceptions=True)
 
-    async def _copy_last_changes(self, source: Source, lacking: Place | None) -> None:
-        """Copy the log starts, the committed offsets and the settings, which a mirror follows with a delay."""
+    async def _copy_last_changes(self, source: Source, jobs: JobPromotion | None, frozen: Collection[str]) -> None:
+        """Copy the log starts, settings, job state and committed offsets, which a mirror follows with a delay."""
         topics, infos = {at.topic.name: at.topic for at in self._positions}, {info.name: info for info in self._topics}
         starts = [
             Write(infos[name].groups[p], MirrorEntry(infos[name].topic, p, source_start=max(0, bounds.start)))
@@ -532,12 +533,14 @@ class _Promoter:
         ]
         if not self._result.problems and (failure := next(filter(None, await self._target.write(starts)), None)):
             raise failure
+        await self._copy_settings(source, topics)
+        lacking = self._uncopied if jobs is None else await jobs.copy(frozen, self._uncopied)
+        self._jobs_copied = jobs is not None and not self._result.problems
         for selection, its in self._selections.items():
             continued = [info for info in its if info.name in topics]
             await self._copy_offsets(source, continued, selection, lacking)
             removed = await removed_offsets(source, self._target, continued, selection, await self._target.groups())
             self._result.warnings += [_removed(name, places) for name, places in sorted(removed.items())]
-        await self._copy_settings(source, topics)
 
     async def _copy_settings(self, source: Source, names: Collection[str]) -> None:
         await source.topics()  # a Corgi source reads the settings with these
@@ -562,14 +565,12 @@ class _Promoter:
             self._result.warnings += [warning] if warning else []
 
     async def _copy_offsets(
-        self, source: Source, topics: Sequence[TopicInfo], selection: Selection, lacking: Place | None
+        self, source: Source, topics: Sequence[TopicInfo], selection: Selection, lacking: Sequence[str]
     ) -> None:
         """Repeat the final pass until one finds nothing to change."""
         done = GroupPass(set(), set(), [], {})
         for _ in range(PASSES_MAX):
-            done = await copy_offsets(
-                source, self._target, topics, selection, final=True, holds=self._holds, lacking=lacking
-            )
+            done = await self._final_pass(source, topics, selection, lacking)
             if done.failure is not None and done.failure.code != "mirror-conflict":
                 raise done.failure
             if done.failure is None and (done.held or not done.differing):
@@ -585,6 +586,19 @@ class _Promoter:
         ]
         self._report_groups(done)
 
+    async def _final_pass(
+        self, source: Source, topics: Sequence[TopicInfo], selection: Selection, lacking: Sequence[str]
+    ) -> GroupPass:
+        """Copy the committed offsets. ``lacking`` has what is already known to lack results."""
+        names = {info.name for info in topics}  # the other topics go on following the source
+
+        async def missing_results() -> Sequence[str]:
+            if lacking:
+                return lacking
+            return await await_results(source, self._target, names.__contains__, stall_s=0, with_stopped=True)
+
+        return await copy_offsets(source, self._target, topics, selection, missing_results, final=True)
+
     def _report_groups(self, done: GroupPass) -> None:
         self._result.problems += [
             f"the consumer group {name} has members here, but is further ahead in the source"
@@ -594,6 +608,20 @@ class _Promoter:
             f"{text}; to leave it behind, run the mirror with --groups" for text in done.unreadable.values()
         ]
         self._result.warnings += [f"the progress of {name} as a share group is not copied" for name in done.others]
+
+
+def _early_progress(copies: Mapping[Place, MirrorInfo], rewinds: Callable[[str], bool]) -> list[str]:
+    """Return a warning for each topic whose progress was ahead of missing results."""
+    ages_ms: dict[str, int] = {}
+    for (name, _), copy in copies.items():
+        if copy.early_ms >= 0:
+            ages_ms[name] = max(copy.early_ms, ages_ms.get(name, 0))
+    warnings = []
+    for name, age_ms in sorted(ages_ms.items()):
+        effect = "was taken back, so that work runs again" if rewinds(name) else "was kept, so they stay missing"
+        progress = f"the progress that {name} made in the last {format_duration(age_ms / 1000)}"
+        warnings.append(f"results of {progress} may be missing; it {effect}")
+    return warnings
 
 
 def _removed(group: str, places: Sequence[Place]) -> str:

@@ -9,26 +9,28 @@ A committed offset must not reach the copy before the results of the messages be
 The result is below the end offsets that the source has after the offset was read. Stable offsets are not enough,
 because the markers of a transaction reach its partitions one by one.
 
-A result can also be job state (``mirror.job_waits``).
+A result can also be a timer or a schedule, so a mirror that copies job state waits for a cut instead (``mirror.cuts``).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from math import inf
 
-from corgi.mirror.holds import Holds, carries_jobs
+from corgi.base.dead_letters import holds_letters
+from corgi.base.levels import EARLY_PROGRESS
+from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.pace import monotonic
 from corgi.mirror.plan import plan_topic, relation
 from corgi.mirror.source import NO_LEADER, Place, Position, Source, SourceTopic
+from corgi.mirror.stalls import Stalls
 from corgi.mirror.target import Target
 from corgi.wire.messages import TopicInfo
 
-STALL_S = 10.0  # without progress, after which the waiting is given up
+SLOW_S = 10.0  # a longer wait is reported
 PAUSE_S_MIN = 0.02
 PAUSE_S_MAX = 1.0
-UNKNOWN_END = -1  # of a partition without a leader
 
 
 async def await_results(
@@ -36,66 +38,67 @@ async def await_results(
     target: Target,
     selected: Callable[[str], bool],
     *,
-    patience_s: float = inf,
+    stalls: Stalls | None = None,
+    stall_s: float = inf,
     with_stopped: bool = False,
-    slow: Callable[[Place], None] = lambda _: None,
-    holds: Holds | None = None,
-) -> Place | None:
-    """Wait until the selected topics are copied up to their current end offsets. Return a partition that is not.
+    warn: Callable[[str], None] = lambda _: None,
+) -> list[str]:
+    """Wait until the selected topics are copied up to their current end offsets. Return the partitions that are not.
 
-    Topics that no mirror will continue are left out: the skipped, the promoted and, unless ``with_stopped``, the
-    stopped ones without jobs. So are the partitions that ``holds`` sets aside. ``slow`` receives a partition that still
-    lags after STALL_S. Raises CorgiError.
+    Those have no leader, or have made no progress for ``stall_s``. Topics that no mirror will continue are left out:
+    the skipped, the promoted and, unless ``with_stopped``, the stopped ones without jobs. Raises CorgiError.
     """
-    holds = holds or Holds()
-    if holds.uncopied:
-        return holds.uncopied[0], 0
+    stalls = stalls or Stalls()
     topics = {name: one for name, one in (await source.topics()).items() if selected(name)}
     present = await target.topics()
-    configs = await copyable_topics(source, target, topics, present)
-    positions = [Position(topics[name], p, 0) for name in configs for p in range(len(topics[name].leaders))]
-    offline = [at.place for at in positions if not _has_leader(at)]
-    if awaited := [place for place in offline if not holds.sets_aside(place, configs[place[0]], UNKNOWN_END)]:
-        return awaited[0]
-    positions = list(filter(_has_leader, positions))
-    ends = {place: bounds.end for place, bounds in (await source.bounds(positions)).items() if bounds.end > 0}
-    began = progressed_at = monotonic()
-    lag = inf
-    while True:
-        lags = await _lags(target, present, ends, with_stopped=with_stopped)
-        for place in list(lags):
-            if holds.sets_aside(place, configs[place[0]], ends[place] - lags[place]):
-                del lags[place]
-        if not lags:
-            return None
-        now, first = monotonic(), min(lags)
-        if sum(lags.values()) < lag:
-            lag, progressed_at = sum(lags.values()), now
-        if now >= min(began + patience_s, progressed_at + STALL_S):
-            return first
-        if now >= began + STALL_S:
-            slow(first)
-        await asyncio.sleep(min(PAUSE_S_MIN + (now - began) / 4, PAUSE_S_MAX))
+    names = await _copyable_topics(source, target, topics, present)
+    positions = [Position(topics[name], p, 0) for name in names for p in range(len(topics[name].leaders))]
+    stalled = [at.place for at in positions if not _has_leader(at)]
+    bounds = await source.bounds(list(filter(_has_leader, positions)))
+    ends = {place: one.end for place, one in bounds.items() if one.end > 0}
+    began = monotonic()
+    while lags := await _lags(target, present, ends, with_stopped=with_stopped):
+        growing = [place for place, lag in lags.items() if stalls.stalled_s(place, ends[place] - lag) < stall_s]
+        if not growing:
+            break
+        waited_s = monotonic() - began
+        if waited_s >= SLOW_S:
+            warn(f"committed offsets wait for the messages of {growing[0][0]}/{growing[0][1]}")
+        await asyncio.sleep(min(PAUSE_S_MIN + waited_s / 4, PAUSE_S_MAX))
         if any(lacking == ends[place] for place, lacking in lags.items()):  # it may have been created or promoted
             present = await target.topics()
         lagging = {name for name, _ in lags if name not in present or present[name].settings.is_following}
         ends = {place: end for place, end in ends.items() if place[0] in lagging}
+    return [f"{name}/{number}" for name, number in sorted([*stalled, *lags])]
+
+
+def lacking_text(lacking: Sequence[str], *, can_rewind: bool) -> str:
+    """Return the warning about a topic or partition whose copy is incomplete."""
+    if can_rewind:
+        effect = "a forced promotion takes back the progress of all topics since then"
+    else:
+        effect = f"below feature level {EARLY_PROGRESS}, the progress of all topics waits for it"
+    return f"{lacking[0]} is not being copied, and may have results of other topics: {effect}; repair or exclude it"
+
+
+def carries_jobs(name: str, config: Mapping[str, str]) -> bool:
+    """Return whether a topic has queues, dead letters or retries."""
+    return ParsedSettings.of(config).queues or holds_letters(name)
 
 
 def _has_leader(at: Position) -> bool:
     return at.topic.leaders[at.partition].lane != NO_LEADER
 
 
-async def copyable_topics(
+async def _copyable_topics(
     source: Source, target: Target, topics: Mapping[str, SourceTopic], present: Mapping[str, TopicInfo]
-) -> dict[str, Mapping[str, str]]:
-    """Return the settings of the topics that have a copy that follows them, or are about to get one."""
-    followed = [name for name, one in topics.items() if name in present and relation(one, present[name])[0] == "follow"]
-    found: dict[str, Mapping[str, str]] = {name: present[name].config for name in followed}
+) -> list[str]:
+    """Return the topics that have a copy that follows them, or are about to get one."""
+    found = [name for name, one in topics.items() if name in present and relation(one, present[name])[0] == "follow"]
     if new := [name for name in topics if name not in present]:
         for name, settings in (await source.settings(new, target.replicas)).items():
             if plan_topic(topics[name], None, settings, {}).action == "create":
-                found[name] = settings.values
+                found.append(name)
     return found
 
 

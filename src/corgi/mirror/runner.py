@@ -13,6 +13,7 @@ from math import inf
 from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.levels import EARLY_PROGRESS
 from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.copier import Copier, Totals
 from corgi.mirror.coverage import Copy, Coverage, ObservedSource, TopicPass
@@ -20,14 +21,13 @@ from corgi.mirror.deferred_settings import without_deferred
 from corgi.mirror.freezing import REFUSALS, complete_handovers
 from corgi.mirror.group_labels import GroupLabels
 from corgi.mirror.groups import copy_offsets
-from corgi.mirror.holds import Holds, carries_jobs
-from corgi.mirror.job_access import Pair
-from corgi.mirror.job_waits import JobWaits
-from corgi.mirror.jobs import JobCopier
+from corgi.mirror.jobs import JobCopier, Selected
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
 from corgi.mirror.plan import Selection, TopicPlan, plan_topic
+from corgi.mirror.results import await_results, carries_jobs, lacking_text
 from corgi.mirror.source import Settings, Source, SourceTopic
+from corgi.mirror.stalls import Stalls
 from corgi.mirror.target import Target
 from corgi.mirror.tombstones import TombstoneChecks
 from corgi.mirror.users import follow_users
@@ -65,25 +65,23 @@ class Mirror:
         self._users = users
         self._pace = pace or Pace()
         self._deletions = deletions
-        self._holds = Holds(self._pace.hold_s)
+        self._stalls = Stalls()
         self._is_freezing = False  # a promoted topic has yet to be frozen in the source
         self._copier = Copier(source, target, self._pace, self._warn)
         self._jobs = None
-        self._job_waits = None
         self._group_labels = None
         if source.jobs is not None:
-            self._jobs = JobCopier(source.jobs, target, selection, self._warn, self._relist, self._holds)
-            self._job_waits = JobWaits(source, target, selection.has_topic, self._jobs, self._holds)
+            self._jobs = JobCopier(source.jobs, target, selection, self._warn, self._relist)
             self._group_labels = GroupLabels(source.jobs, target, selection, self._warn)
         self._coverage = Coverage(source.address, target, selection, self._warn)
         self._listed: dict[str, SourceTopic] = {}  # the topics of both clusters, as of the last plan
         self._present: dict[str, TopicInfo] = {}
         self._failures: dict[str, str] = {}  # of creating or changing each topic
         self._partitions: dict[tuple[TopicId, int], Partition] = {}
-        self._following: list[Pair] = []
+        self._selected = Selected()
         self._settings: dict[tuple[str, str], Settings] = {}  # by the source topic's name and ID
         self._settings_at = -inf
-        self._reconciled_from = -inf  # when the pass began that determined ``_following``
+        self._reconciled_from = -inf  # when the pass began that determined ``_selected``
         self._link = {
             mirrors.SOURCE: source.address,
             mirrors.TOPICS: selection.topics,
@@ -214,12 +212,31 @@ class Mirror:
             for one in its:
                 one.source, one.target = plan.source, target
                 lanes.setdefault(one.leader.lane, []).append(one)
-        self._copier.lanes, self._following = lanes, [(plan.source, target) for plan, target, _ in following]
-        self._holds.uncopied = _uncopied_jobs(plans, {plan.source.name for plan, _, _ in following})
+        self._copier.lanes = lanes
+        pairs = [(plan.source, target) for plan, target, _ in following]
+        self._selected = Selected(pairs, self._uncopied(plans, {source.name for source, _ in pairs}))
         self._reconciled_from = began
         await self._stop_recreated(plans)
         self._coverage.topics_read(self._topic_pass(plans, began))
         return plans
+
+    def _uncopied(self, plans: list[TopicPlan], following: Collection[str]) -> list[str]:
+        """Return the selected topics that may have results, and lack a copy or partitions, or are stopped.
+
+        A stopped topic counts only if it carries jobs, because earlier releases promised that the others continue.
+        """
+        names = set(filter(self._selection.has_topic, self._listed))
+        for plan in plans:
+            name = plan.source.name
+            if name in following:
+                is_uncopied = bool(plan.more_partitions)
+            elif plan.action in ("follow", "stop"):
+                is_uncopied = carries_jobs(name, plan.settings.values)
+            else:
+                is_uncopied = plan.action == "create"
+            if not is_uncopied:
+                names.discard(name)
+        return sorted(names)
 
     async def _freeze_source(self) -> None:
         copies = [info for name, info in self._present.items() if self._selection.has_topic(name)]
@@ -318,16 +335,12 @@ class Mirror:
 
     async def _follow_groups(self) -> None:
         while True:
-            began, source, topics = monotonic(), ObservedSource(self._source), [info for _, info in self._following]
+            began = monotonic()
+            source = ObservedSource(self._source)
+            topics = [info for _, info in self._selected.following]
             try:
                 result = await copy_offsets(
-                    source.as_source(),
-                    self._target,
-                    topics,
-                    self._selection,
-                    warn=self._warn,
-                    holds=self._holds,
-                    jobs=self._job_waits,
+                    source.as_source(), self._target, topics, self._selection, self._await_results
                 )
             except CorgiError as error:
                 self._coverage.groups_failed(error.message)
@@ -346,9 +359,28 @@ class Mirror:
                     self._warn(f"the progress of {name} as a share group is not copied", inf)
             await asyncio.sleep(self._pace.groups_s)
 
+    async def _await_results(self) -> list[str]:
+        """Wait for the results of the offsets that were read, and return the topics and partitions that lack some."""
+        can_rewind = await self._target.has_level(EARLY_PROGRESS)
+        if self._jobs is not None and can_rewind and (lacking := await self._jobs.next_cut()) is not None:
+            return lacking
+        uncopied = self._selected.uncopied
+        lacking = await await_results(
+            self._source,
+            self._target,
+            self._selection.has_topic,
+            stalls=self._stalls,
+            stall_s=self._pace.stall_s,
+            warn=self._warn,
+        )
+        lacking += uncopied
+        if lacking and can_rewind:
+            self._warn(lacking_text(lacking, can_rewind=True))
+        return lacking
+
     async def _follow_jobs(self) -> None:
         if self._jobs is not None:
-            await self._jobs.run(lambda: self._following, self._pace)
+            await self._jobs.run(lambda: self._selected, self._pace)
 
     async def _relist(self) -> None:
         """Wait until the topics that the source has now are being followed."""
@@ -364,13 +396,6 @@ class Mirror:
                 self._quiet_until.clear()
             self._quiet_until[text] = now + repeat_s
             self._say(f"warning: {text}")
-
-
-def _uncopied_jobs(plans: list[TopicPlan], following: Collection[str]) -> list[str]:
-    """Return the topics with jobs that are stopped, or could not be created."""
-    wanted = [plan for plan in plans if plan.action in ("create", "follow", "stop")]
-    with_jobs = [plan.source.name for plan in wanted if carries_jobs(plan.source.name, plan.settings.values)]
-    return [name for name in with_jobs if name not in following]
 
 
 def _finished(plans: list[TopicPlan]) -> bool:

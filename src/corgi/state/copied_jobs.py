@@ -23,10 +23,11 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, Offset, TopicId
 from corgi.base.job_state import CopiedSchedule, DedupRows, GroupControls, Item, JobEntry, Progress, Reclaimed, Retries
 from corgi.base.records import read_batch
+from corgi.state import early_progress, timers
 from corgi.state import settled as sets
-from corgi.state import timers
 from corgi.state.group_state import GroupState
 from corgi.state.index import PartitionLog
+from corgi.state.mirror_state import EarlyJobs, MirrorState
 from corgi.state.mirrored import follow_start
 from corgi.state.outcomes import AppendResult
 from corgi.state.retry_table import Try
@@ -37,11 +38,15 @@ from corgi.state.timer_table import Timer
 _LENGTH = struct.Struct(">I")
 _NOWHERE = Offset(-1)
 _NUMBER_MAX = 2**62
+_LEVEL_5_FIELDS = 7  # of an entry
 
 
-def encode_copied_jobs(entries: Sequence[JobEntry], batches: Sequence[Buffer] = ()) -> bytes:
-    """Return the body of the command."""
-    table = job_state.encode(entries)
+def encode_copied_jobs(
+    entries: Sequence[JobEntry], batches: Sequence[Buffer] = (), level: levels.Level = levels.NEWEST
+) -> bytes:
+    """Return the body of the command, without the fields that ``level`` lacks."""
+    fields = None if level >= levels.EARLY_PROGRESS else _LEVEL_5_FIELDS
+    table = job_state.encode([msgspec.structs.astuple(entry)[:fields] for entry in entries])
     return b"".join((_LENGTH.pack(len(table)), table, *batches))
 
 
@@ -85,16 +90,48 @@ def _apply_entry(state: GroupState, entry: JobEntry, value: Buffer, at: int) -> 
         log.mirror = log.mirror._replace(own=tuple(sorted(state.settled.own_groups(log))))
     if entry.length:
         _copy_timers(state, log, value, at, entry.length)
+    results = entry.results if state.level >= levels.EARLY_PROGRESS else ""
+    if results == "copied" and (early := log.mirror.early_jobs) is not None:
+        log.mirror = log.mirror._replace(early_jobs=None)
+        follow_start(state, log, early.start)
     for item in entry.items:
-        state.work += job_state.weight(item)
+        _apply_item(state, log, item, is_early=results == "missing")
         if isinstance(item, Reclaimed):
             copy = copy._replace(reclaimed=item.offset)
-            follow_start(state, log, item.start)
-        elif job_state.group_of(item) not in log.mirror.own:
-            _copy_item(state, log, item)
     if entry.age_ms >= 0:
         copy = copy._replace(complete_ms=max(1, state.log_time_ms - entry.age_ms))
     log.mirror = log.mirror._replace(jobs=copy._replace(round=copy.round + 1, writer=entry.writer))
+
+
+def _apply_item(state: GroupState, log: PartitionLog, item: Item, *, is_early: bool) -> None:
+    assert log.mirror is not None
+    state.work += job_state.weight(item)
+    if isinstance(item, Reclaimed):
+        log.mirror = _follow_cleanup(state, log, log.mirror, item.start)
+    elif job_state.group_of(item) not in log.mirror.own:
+        if is_early:
+            log.mirror = log.mirror._replace(early_jobs=_before_early_item(state, log, log.mirror.early_jobs, item))
+        _copy_item(state, log, item)
+
+
+def _follow_cleanup(state: GroupState, log: PartitionLog, mirror: MirrorState, start: int) -> MirrorState:
+    """Move the log start like the source's, or postpone that while settlements may be taken back."""
+    if mirror.early_jobs is not None:
+        return mirror._replace(early_jobs=mirror.early_jobs._replace(start=start))
+    follow_start(state, log, start)
+    return mirror
+
+
+def _before_early_item(state: GroupState, log: PartitionLog, early: EarlyJobs | None, item: Item) -> EarlyJobs | None:
+    """Return what the partition must remember to take back an item whose results are missing."""
+    if isinstance(item, GroupControls) and item.controls is None:
+        return early_progress.without_set(early, item.group)
+    if not isinstance(item, Progress) or (early is not None and item.group in early.unsettled):
+        return early
+    before = state.settled.find(SettledKey(item.group, log.topic, log.partition)) or Settled()
+    if copied_set(before, item, log.end, state.elapsed_ms) == before:
+        return early
+    return early_progress.with_earlier_set(early, item.group, before, log.end, state.log_time_ms)
 
 
 def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corgi.base.mirrors import MirrorReport
+from corgi.base.mirrors import CopiedCursor, MirrorReport
 
 
 class JobCopy(NamedTuple):
@@ -41,6 +41,27 @@ class Observations(NamedTuple):
     report_ms: int = 0
 
 
+class EarlyJobs(NamedTuple):
+    """The settlements that a partition had before early ones arrived (``state.early_progress``).
+
+    Attributes:
+        since_ms: The log time of the first early settlement.
+        unsettled: The half-open ranges that each consumer group had not settled. It is replaced, never changed.
+        start: The source's log start, which the partition follows once the results are copied.
+    """
+
+    since_ms: int
+    unsettled: dict[str, tuple[tuple[int, int], ...]]
+    start: int = 0
+
+
+class EarlyOffsets(NamedTuple):
+    """The same for committed offsets. The keys of ``cursors`` are those of ``MirrorState.copied``."""
+
+    since_ms: int
+    cursors: dict[str, CopiedCursor]
+
+
 class MirrorState(NamedTuple):
     """The progress of a mirror in a partition (``state.mirrored``). Times are log times.
 
@@ -54,6 +75,8 @@ class MirrorState(NamedTuple):
         jobs: The progress of copying the job state, from feature level 5 on.
         seen: The observations for the status, from feature level 5 on.
         own: The consumer groups whose settled sets no mirror may change, from feature level 6 on (``own_groups``).
+        early_jobs: Set while settlements are ahead of their results, from feature level 6 on.
+        early_offsets: Set while committed offsets are.
     """
 
     copied: dict[str, int]
@@ -67,6 +90,8 @@ class MirrorState(NamedTuple):
     jobs: JobCopy = JobCopy()
     seen: Observations = Observations()
     own: tuple[str, ...] = ()
+    early_jobs: EarlyJobs | None = None
+    early_offsets: EarlyOffsets | None = None
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields for a snapshot. Earlier releases refuse further ones, so those are omitted while unused."""
@@ -91,6 +116,11 @@ class MirrorState(NamedTuple):
             return self
         jobs = self.jobs._replace(round=self.jobs.round + 1, writer=0)
         return self._replace(jobs=jobs, own=tuple([name for name in self.own if name != group]))
+
+
+def cursor_name(group: str, slice_: int) -> str:
+    """Return a cursor's key in ``MirrorState.copied``."""
+    return f"{slice_}/{group}"
 
 
 _LEVEL_4_FIELDS = 8

@@ -20,18 +20,19 @@ from corgi.base.command import Buffer
 from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.mirrors import OFFSET_MAX, CopiedCursor, MirrorEntry
+from corgi.base.mirrors import OFFSET_MAX, MirrorEntry
 from corgi.state.cursors import CursorKey, check_ranges
+from corgi.state.early_progress import with_earlier_cursor
 from corgi.state.group_state import GroupState
 from corgi.state.index import MirrorState, PartitionLog
-from corgi.state.mirror_state import Observations
+from corgi.state.mirror_state import Observations, cursor_name
 from corgi.state.outcomes import AppendResult
 
 # Base offset, length, magic, attributes, last offset delta, max timestamp, producer id, record count
 _BATCH = struct.Struct(">qi4xb4xhi8xqq6xi")
 _LENGTH = struct.Struct(">I")
 _CODEC_MAX = 4
-_LEVEL_4_FIELDS = 11  # of an entry
+_FIELDS = {levels.MIRRORS: 11, levels.MIRROR_STATUS: 13}  # of an entry, at the levels that lack some
 _NOWHERE = Offset(-1)
 _decode = msgspec.msgpack.Decoder(list[MirrorEntry]).decode
 
@@ -42,7 +43,7 @@ assert _BATCH.size == HEADER_BYTES
 
 def encode_mirrored(entries: Sequence[MirrorEntry], batches: Buffer, level: levels.Level = levels.NEWEST) -> bytes:
     """Return the body of the command, without the fields that ``level`` lacks."""
-    fields = None if level >= levels.MIRROR_STATUS else _LEVEL_4_FIELDS
+    fields = _FIELDS.get(max(level, levels.MIRRORS))
     table = msgspec.msgpack.encode([msgspec.structs.astuple(entry)[:fields] for entry in entries])
     return b"".join((_LENGTH.pack(len(table)), table, batches))
 
@@ -126,7 +127,7 @@ def _apply_entry(state: GroupState, entry: MirrorEntry, value: Buffer, at: int) 
     if entry.problem or not _start_is_job_state(log, mirror):
         follow_start(state, log, entry.source_start)
     if entry.round >= 0:
-        mirror = mirror._replace(round=mirror.round + 1, copied=_copy_cursors(state, log, mirror, entry.cursors))
+        mirror = _copy_cursors(state, log, mirror, entry)
     if state.level >= levels.MIRROR_STATUS:
         mirror = mirror._replace(seen=_observed(mirror, entry, log, end_before, state.log_time_ms))
     log.mirror = _after(mirror, entry, log.end, state.log_time_ms)
@@ -186,16 +187,16 @@ def _observed(mirror: MirrorState, entry: MirrorEntry, log: PartitionLog, end_be
     return seen
 
 
-def _copy_cursors(
-    state: GroupState, log: PartitionLog, mirror: MirrorState, cursors: Sequence[CopiedCursor]
-) -> dict[str, int]:
-    """Set or delete the cursors that have no new owner, and return the new ``MirrorState.copied``.
+def _copy_cursors(state: GroupState, log: PartitionLog, mirror: MirrorState, entry: MirrorEntry) -> MirrorState:
+    """Set or delete the cursors that have no new owner, and return the state of the next round.
 
     A cursor that a consumer has moved in this cluster is only ever moved forward. The source's offset may be an old
     one, of a consumer group that has already switched clusters.
     """
     copied = dict(mirror.copied)
-    for wanted in (one.up_to(log.end) for one in cursors):
+    results = entry.results if state.level >= levels.EARLY_PROGRESS else ""
+    early = None if results == "copied" else mirror.early_offsets
+    for wanted in (one.up_to(log.end) for one in entry.cursors):
         key = CursorKey(wanted.group, log.topic, log.partition, wanted.slice)
         name = cursor_name(wanted.group, wanted.slice)
         present = state.cursors.get(key)
@@ -216,12 +217,12 @@ def _copy_cursors(
             )
         except CorgiError:  # locked by a transaction, or too many; the sender reads the cursors again
             continue
+        if results == "missing" and present.offset >= 0:
+            early = with_earlier_cursor(early, key, present, state.log_time_ms)
         state.cursors.put(key, moved)
         copied[name] = moved.version
     cursors_here = state.cursors.by_partition.get((log.topic, log.partition), ())
-    return {name: copied[name] for name in sorted(copied.keys() & {cursor_name(*one) for one in cursors_here})}
-
-
-def cursor_name(group: str, slice_: int) -> str:
-    """Return a cursor's key in ``MirrorState.copied``."""
-    return f"{slice_}/{group}"
+    copied = {name: copied[name] for name in sorted(copied.keys() & {cursor_name(*one) for one in cursors_here})}
+    if early is not None:
+        early = early._replace(cursors={name: one for name, one in early.cursors.items() if name in copied})
+    return mirror._replace(round=mirror.round + 1, copied=copied, early_offsets=early)

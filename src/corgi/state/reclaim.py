@@ -96,9 +96,11 @@ def _piece_of(settled: Settled, number: int) -> int:
 def declared_sets(state: GroupState, log: PartitionLog) -> list[Settled]:
     """Return the settled sets of a partition's declared groups.
 
-    The list is empty if nothing may be deleted: the topic has another cleanup policy, or a declared group has not
-    started to consume the partition.
+    The list is empty if nothing may be deleted: the topic has another cleanup policy, a declared group has not
+    started to consume the partition, or a promotion may take settlements back (``state.early_progress``).
     """
+    if log.mirror is not None and log.mirror.early_jobs is not None:
+        return []
     sets = state.settled.by_partition.get((log.topic, log.partition), {})
     names = awaited_groups(log)
     return [sets[name] for name in names] if all(name in sets for name in names) else []

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base import errors, levels
+from corgi.base import errors, levels, mirrors
 from corgi.base.command import Buffer, CommandKind, Data, Item, decode_data, writer_of
 from corgi.base.errors import CorgiError
 from corgi.base.handover import DRAINING
@@ -17,6 +17,7 @@ from corgi.base.ids import DELAY, FIRST_USER_TOPIC, LeaderEpoch, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.topic_settings import ParsedSettings
+from corgi.state import early_progress
 from corgi.state.backups import decode_barrier
 from corgi.state.commands import (
     GuardKind,
@@ -303,6 +304,8 @@ def _configure(state: GroupState, log: PartitionLog, config: dict[str, str]) -> 
     if log.settings.is_following:
         log.mirror = log.mirror or MirrorState({})
     elif log.mirror is not None:
+        if mirrors.REWIND in config:
+            early_progress.rewind(state, log, log.mirror)
         log.mirror = None
         if state.level >= levels.HANDOVERS:
             log.promoted_at = log.end

@@ -18,6 +18,7 @@ class ReadJobState(WireRequest, frozen=True, array_like=True, gc=False):
     Attributes:
         fresh: Those of the ``partitions`` whose whole job state is wanted.
         confirm: Read linearizably. The first request always does.
+        keep: Topic, partition and the offset from which on the reader still needs the messages, even settled ones.
     """
 
     TYPE: ClassVar[int] = 92
@@ -27,12 +28,14 @@ class ReadJobState(WireRequest, frozen=True, array_like=True, gc=False):
     token: int = 0
     confirm: bool = False
     timeout_ms: int = 10_000
+    keep: tuple[tuple[TopicId, int, int], ...] = ()
 
     def check(self) -> None:
         check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
         check_range("group", self.group, 0, 2**16 - 1)
         check_range("number of partitions", len(self.partitions), 0, PARTITIONS_MAX)
         check_range("number of fresh partitions", len(self.fresh), 0, len(self.partitions))
+        check_range("number of kept partitions", len(self.keep), 0, len(self.partitions))
         for topic, partition in self.partitions:
             check_partition(topic, partition)
 

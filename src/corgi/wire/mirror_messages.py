@@ -80,6 +80,8 @@ class MirrorInfo(WireMessage, frozen=True, array_like=True, gc=False):
         report: The mirror's report, if it was requested and fits in the reply.
         report_ms: The time since that was stored, or -1 if there is none.
         own_groups: The consumer groups whose jobs have progress of their own in this cluster.
+        early_jobs_ms: For how long its settlements have been ahead of their results (ADR 61), or -1.
+        early_offsets_ms: The same for its committed offsets.
     """
 
     topic: TopicId
@@ -104,6 +106,13 @@ class MirrorInfo(WireMessage, frozen=True, array_like=True, gc=False):
     report: MirrorReport | None = None
     report_ms: int = -1
     own_groups: tuple[str, ...] = ()
+    early_jobs_ms: int = -1
+    early_offsets_ms: int = -1
+
+    @property
+    def early_ms(self) -> int:
+        """For how long any of its progress has been ahead of its results, or -1."""
+        return max(self.early_jobs_ms, self.early_offsets_ms)
 
 
 class HandoverInfo(WireMessage, frozen=True, array_like=True, gc=False):

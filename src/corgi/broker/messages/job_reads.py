@@ -27,6 +27,7 @@ from corgi.broker.messages import rules
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.kept_jobs import KeptJobs
 from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
@@ -89,7 +90,10 @@ class _Page:
 class JobReads(Service):
     """Serves the feeds of mirrors."""
 
-    def __init__(self, host: ServiceHost, barriers: Barriers, values: Values, why_suspended: WhySuspended) -> None:
+    def __init__(
+        self, host: ServiceHost, barriers: Barriers, values: Values, why_suspended: WhySuspended, kept: KeptJobs
+    ) -> None:
+        self._kept = kept
         self._host = host
         self._barriers = barriers
         self._values = values
@@ -98,6 +102,7 @@ class JobReads(Service):
         self._token = 0
 
     def client_closed(self, client: ClientSession) -> None:
+        self._kept.release(client)
         if self._feeds:
             self._feeds = {token: feed for token, feed in self._feeds.items() if feed.client is not client}
 
@@ -108,6 +113,9 @@ class JobReads(Service):
             raise CorgiError("invalid-argument", f"there is no Paxos group {request.group}")
         number = GroupId(request.group)
         self._host.require_level(self._host.groups[number].level, levels.STANDBY_JOBS, "copying job state")
+        allowed = set(request.partitions) if request.keep else set()  # the permissions were checked for these
+        needed = {(topic, p): first for topic, p, first in request.keep if (topic, p) in allowed}
+        self._kept.keep(client, number, needed)
         self._expire(self._host.clock.now())
         feed = self._feeds.get(request.token)
         if feed is not None and feed.client is client and feed.group is self._host.groups[number]:

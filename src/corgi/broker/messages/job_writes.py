@@ -75,7 +75,7 @@ class JobWrites(Service):
             self._host,
             group,
             CommandKind.COPIED_JOBS,
-            encode_copied_jobs(stored, batches),
+            encode_copied_jobs(stored, batches, self._host.groups[group].level),
             timeout_s=timeout_s(message.timeout_ms),
             frees_space=not any(batches),  # settlements must get through on a full disk
             fence=Unfenced.GUARDED,

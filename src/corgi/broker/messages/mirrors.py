@@ -34,7 +34,8 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import submit
 from corgi.state.group_state import GroupState
 from corgi.state.index import MirrorState, PartitionLog
-from corgi.state.mirrored import cursor_name, encode_mirrored, place_batches
+from corgi.state.mirror_state import EarlyJobs, EarlyOffsets, cursor_name
+from corgi.state.mirrored import encode_mirrored, place_batches
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import Settled
 from corgi.wire.mirror_messages import (
@@ -185,7 +186,12 @@ def _info(state: GroupState, log: PartitionLog, mirror: MirrorState, groups: set
         log.topic, log.partition, log.start, log.end, mirror.epoch, source_end, silent_ms, behind_ms,
         mirror.problem, mirror.stopped, mirror.round, tuple(cursors), tuple(sorted(local)), mirror.jobs.round,
         jobs_behind_ms, source_end - mirror.source_end, open_ms, seen.skipped, seen.last_skipped, None, report_ms,
+        (), _early_ms(mirror.early_jobs, now_ms), _early_ms(mirror.early_offsets, now_ms),
     )  # fmt: skip
+
+
+def _early_ms(early: EarlyJobs | EarlyOffsets | None, now_ms: int) -> int:
+    return -1 if early is None else max(0, now_ms - early.since_ms)
 
 
 def _add_own_groups(client: ClientSession, state: GroupState, found: list[MirrorInfo]) -> None:

@@ -79,6 +79,7 @@ from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.kept_jobs import KeptJobs
 from corgi.broker.service.new_producers import LOG_TIME, NewProducers
 from corgi.broker.service.peer_handlers import PeerReceiver
 from corgi.broker.service.producer_names import PRODUCER_NAME, ProducerNameLog
@@ -164,7 +165,8 @@ class Services:
             node, self.queries, self.sleeps, node.options.memory_groups, lambda: node.membership.levels.noted
         )
         self.compaction = Compaction(node, node.values.read)
-        self.reclaiming = Reclaiming(node, self.sleeps, node.values.read)
+        self.kept_jobs = KeptJobs()
+        self.reclaiming = Reclaiming(node, self.sleeps, node.values.read, self.kept_jobs)
         self.chunking = Chunking(
             node,
             node.values.read_many,
@@ -307,7 +309,7 @@ class Services:
             self.produces,
             self.spools,
             self.mirrors,
-            JobReads(node, self.barriers, self.delivering.values, self.users.why_suspended),
+            JobReads(node, self.barriers, self.delivering.values, self.users.why_suspended, self.kept_jobs),
             JobWrites(node, self.router, self.users),
             offsets,
             self.time_lookups,

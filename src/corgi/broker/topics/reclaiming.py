@@ -20,6 +20,7 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.kept_jobs import KEEP_MS, KeptJobs
 from corgi.broker.service.service import Service
 from corgi.broker.service.shared_operations import SharedOperations
 from corgi.broker.service.sleeps import Sleeps
@@ -69,7 +70,8 @@ class _Term:
 class Reclaiming(Service):
     """Schedules trims and passes, and performs their reads and proposals."""
 
-    def __init__(self, host: ServiceHost, sleeps: Sleeps, read: ReadValue) -> None:
+    def __init__(self, host: ServiceHost, sleeps: Sleeps, read: ReadValue, kept: KeptJobs) -> None:
+        self._kept = kept
         self._host = host
         self._sleeps = sleeps
         self._read = read
@@ -184,13 +186,19 @@ class Reclaiming(Service):
         return start
 
     def _first_young(self, term: _Term, log: PartitionLog) -> Offset:
-        """Return the first offset that ``min_compaction_lag_ms`` still protects, or the end.
+        """Return the first offset that ``min_compaction_lag_ms`` or a mirror still protects, or the end.
 
         A standby keeps every message that its primary could still reopen.
         """
         if log.mirror is not None and is_standby(log, term.group.level):
             return Offset(min(log.mirror.jobs.reclaimed, log.end))
-        lag_ms = log.settings.min_compaction_lag_ms
+        young = self._first_younger_than(term, log, log.settings.min_compaction_lag_ms)
+        needed = self._kept.first_needed(term.group.id, log)
+        if needed < young:
+            return Offset(min(young, max(needed, self._first_younger_than(term, log, KEEP_MS))))
+        return young
+
+    def _first_younger_than(self, term: _Term, log: PartitionLog, lag_ms: int) -> Offset:
         if not lag_ms:
             return log.end
         now_ms = self._host.timekeeper.confirmed_ms()

@@ -165,8 +165,8 @@ def summarize(topics: Sequence[TopicInfo], found: Partitions) -> list[MirroredTo
             topic = summary(info, partitions)
             if topic.state != "promoted":
                 topic = _with_report(topic, found.get((info.topic, 0)), overviews)
-            if topic.name in blocked:
-                warnings = (*topic.warnings, blocked[topic.name])
+            if further := [text for text in (blocked.get(topic.name), _early_progress(partitions)) if text]:
+                warnings = (*topic.warnings, *further)
                 topic = msgspec.structs.replace(topic, warnings=warnings, protected=False, healthy=False)
             shown[topic.name, topic.source] = topic
     return [shown[key] for key in sorted(shown)]
@@ -221,6 +221,15 @@ def _blocked_letter_topics(topics: Sequence[TopicInfo], found: Partitions) -> It
             if (letters.source, letters.group) in running and ParsedSettings.of(configs[letters.name]).is_following:
                 what = f"the consumer group {letters.group} runs here, but cannot write its dead letters to a copy"
                 yield letters.name, f"{what}; run: corgi mirror promote --topics {letters.name}"
+
+
+def _early_progress(partitions: Sequence[MirrorInfo]) -> str:
+    """Return the warning about progress that a forced promotion would take back, or ""."""
+    early_ms = max([one.early_ms for one in partitions], default=-1)
+    if early_ms < 0:
+        return ""
+    what = f"results of its progress in the last {early_ms // 1000} s may be missing; see the mirror's output"
+    return f"{what}. A forced promotion takes that progress back, unless --keep-progress names this topic"
 
 
 def _missing(finding: Finding, source: str, *notes: str) -> MirroredTopic:

@@ -1,8 +1,8 @@
 """The focus on a standby for jobs. One cluster plays both parts: its topics are mirrored under other names.
 
-The handler of each job publishes a follow-up job, sometimes with a delay. An operator keeps backoffs, leases, pauses
-and schedules in a third topic. In the middle of this work, and of the faults, the primary either hands over as planned,
-or is lost and later returns.
+The handler of each job publishes a follow-up job, sometimes with a delay, whose handler publishes a last one. An
+operator keeps backoffs, leases, pauses and schedules in a fourth topic. In the middle of this work, and of the faults,
+the primary either hands over as planned, or is lost and later returns. One topic may have stalled before that.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from corgi.client.consume.received import Received
 from corgi.client.corgi import Corgi
 from corgi.client.transport.endpoint import resolve
 from corgi.mirror.corgi_source import CorgiSource
-from corgi.mirror.jobs import STALL_S
 from corgi.mirror.pace import Pace
 from corgi.mirror.plan import Selection
 from corgi.mirror.promotion import Waits, promote_topics
@@ -40,7 +39,8 @@ from corgi.state.machine import Machine as StateMachine
 
 T = TypeVar("T")
 PRIMARY, STANDBY = "", "standby-"  # prefixes of the topics
-TOPICS = JOBS, FOLLOW_UPS, PARKED = "jobs", "follow-ups", "parked"
+TOPICS = JOBS, FOLLOW_UPS, LAST_STEPS, PARKED = "jobs", "follow-ups", "last-steps", "parked"
+CHAIN = JOBS, FOLLOW_UPS, LAST_STEPS
 GROUP = "app"
 JOBS_MAX = 150
 CRONS = ("* * * * *", "0 0 29 2 *")
@@ -89,12 +89,14 @@ class Standby(Scenario):
     def start(self) -> None:
         self._planned = self.chance.random() < 0.5
         self._stored: dict[bytes, tuple[int, int]] = {}  # the partition and offset of each job
-        self._finished: set[bytes] = set()  # the jobs whose follow-up was handled
+        self._finished: set[bytes] = set()  # the jobs whose last step was handled
         self._acknowledged: set[tuple[str, int, int]] = set()  # in the primary: topic, partition and offset
-        self._pace = replace(PACE, linger_s=self.chance.choice((0.01, 0.6)))  # messages may be slower than job state
+        linger_s = self.chance.choice((0.01, 0.6))  # messages may be slower than job state
+        self._pace = replace(PACE, linger_s=linger_s, stall_s=self.chance.choice((0.2, 0.2, 1.5)))
         self._copied: set[tuple[int, int]] = set()  # the jobs that the standby has ever stored
         self._seen: dict[int, int] = {}  # by partition: the offset up to which ``_copied`` is complete
         self._stalled: set[str] = set()
+        self._early: set[Place] = set()  # the partitions that have had settlements before their results
         self._promoted: dict[Place, JobState] = {}  # as of the promotion
         self._awaits_timers = False  # delayed follow-ups are all that is known to remain in the standby
         self.cluster.on_apply.extend((self._note_copies, self._note_promotions))
@@ -120,10 +122,11 @@ class Standby(Scenario):
         while not await until_done(partial(_is_protected, mq)):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0.1)
         await asyncio.sleep(self.chance.random() * 4)
-        if self.chance.random() < 0.5:  # follow-ups are neither handled nor copied, while their jobs are
-            primary.pop(TOPICS.index(FOLLOW_UPS)).kill(silently=False)
-            self._stalled.add(STANDBY + FOLLOW_UPS)
-            await asyncio.sleep(self.chance.choice((1.5, 1.5, STALL_S + 1.5)))
+        if self.chance.random() < 0.5:  # one topic is not copied, while the others are
+            stalled = self.chance.choice((FOLLOW_UPS, LAST_STEPS))
+            primary.pop(CHAIN.index(LAST_STEPS)).kill(silently=False)
+            self._stalled.add(STANDBY + stalled)
+            await asyncio.sleep(self.chance.choice((1.5, 4.5)))
         for process in () if self._planned else (*primary, *mirrors):
             process.kill(silently=False)
         await self._promote(machine)
@@ -178,7 +181,7 @@ class Standby(Scenario):
                 await mq.leases.settle(PARKED, [Verdict(job.receipt, "retry", after=2 * LONG_S)])
 
     def _start_workers(self, side: str) -> list[Machine]:
-        return [self.spawn(side + topic, partial(self._work, side, topic)) for topic in (JOBS, FOLLOW_UPS)]
+        return [self.spawn(side + topic, partial(self._work, side, topic)) for topic in CHAIN]
 
     async def _work(self, side: str, topic: str, machine: Machine) -> None:
         mq = _client(machine)
@@ -197,8 +200,10 @@ class Standby(Scenario):
         if job.attempt == 1 and self.chance.random() < 0.2:
             _ = job.retry(self.chance.choice((0.05, 1.0)))
             return
-        if job.topic == side + FOLLOW_UPS:
+        if job.topic == side + LAST_STEPS:
             self._finished.add(job.value or b"")
+        elif job.topic == side + FOLLOW_UPS:
+            await mq.publish(side + LAST_STEPS, job.value, key=job.value)
         elif self.chance.random() < 0.5:
             await mq.publish(side + FOLLOW_UPS, job.value, key=job.value)
         else:
@@ -251,6 +256,9 @@ class Standby(Scenario):
 
     def _note_promotions(self, machine: StateMachine, _slot: Slot, _value: Buffer) -> None:
         for place, log in machine.partitions.items():
+            if log.mirror is not None and log.mirror.early_jobs is not None and place not in self._early:
+                self._early.add(place)
+                self.cluster.count("standby_early_partitions")
             if log.promoted_at >= 0 and place not in self._promoted:
                 self._promoted[place] = job_state(machine, place)
 
@@ -294,7 +302,7 @@ class Standby(Scenario):
             await asyncio.sleep(0.5)
         for name in sorted(expected):
             if self.tally.fails("standby-lost", name not in self._finished):
-                self.context.violate("standby-lost", f"the follow-up of job {name!r} ran in neither cluster")
+                self.context.violate("standby-lost", f"the last step of job {name!r} ran in neither cluster")
         for worker in workers:
             worker.ask_to_stop()
 
@@ -302,7 +310,9 @@ class Standby(Scenario):
         """Look at the stages in the order in which a job passes them."""
         has_jobs = await _lag(mq, STANDBY + JOBS)
         self._awaits_timers = not has_jobs and bool((await mq.timers.list(STANDBY + FOLLOW_UPS)).next)
-        return not (has_jobs or self._awaits_timers or await _lag(mq, STANDBY + FOLLOW_UPS))
+        if has_jobs or self._awaits_timers or await _lag(mq, STANDBY + FOLLOW_UPS):
+            return False
+        return not await _lag(mq, STANDBY + LAST_STEPS)
 
 
 def _client(machine: Machine) -> Corgi:

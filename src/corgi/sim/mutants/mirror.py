@@ -10,12 +10,13 @@ import msgspec
 
 from corgi.base.job_state import CopiedSchedule, GroupControls, Item
 from corgi.base.mirrors import MirrorEntry
+from corgi.mirror.cuts import Cut, CutMessages
 from corgi.mirror.jobs import JobCopier
 from corgi.mirror.promotion import _Promoter
 from corgi.mirror.runner import Mirror
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.run import Options
-from corgi.state import copied_jobs, job_changes, mirrored
+from corgi.state import copied_jobs, early_progress, job_changes, mirrored
 from corgi.state.group_state import GroupState
 from corgi.state.index import MirrorState, PartitionLog
 
@@ -30,10 +31,14 @@ def append_at_any_end() -> tuple[object, str, Callable[..., Any]]:
 
 
 def skip_the_wait_for_messages() -> tuple[object, str, Callable[..., Any]]:
-    async def at_once(*_: object) -> dict[object, bool]:
-        return {}
+    async def at_once(*_: object) -> Cut:
+        return Cut()
 
-    return JobCopier, "_wait_for_messages", at_once
+    return CutMessages, "wait", at_once
+
+
+def keep_early_progress() -> tuple[object, str, Callable[..., Any]]:
+    return early_progress, "rewind", lambda *_: None
 
 
 def keep_surplus_job_state() -> tuple[object, str, Callable[..., Any]]:
@@ -94,6 +99,13 @@ MIRROR_MUTANTS = {
         "a standby gets a settlement only after the messages that its handler published",
         (skip_the_wait_for_messages,),
         ("standby-lost", "standby-differs"),
+        rate=0.1,
+        options=Options(focus="standby"),
+    ),
+    "standby-keeps-early-progress": Mutant(
+        "a forced promotion takes back the settlements whose results are missing",
+        (keep_early_progress,),
+        ("standby-lost",),
         rate=0.1,
         options=Options(focus="standby"),
     ),

@@ -1,0 +1,194 @@
+"""Progress that a copy gets before its results is remembered, and a forced promotion takes it back."""
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from snapshot_support import joined, restore
+from state_values import TOPIC, Driver
+
+from corgi.base import errors, levels, mirrors
+from corgi.base.command import CommandKind
+from corgi.base.job_state import GroupControls, JobEntry, Progress, Reclaimed
+from corgi.base.mirrors import CopiedCursor, MirrorEntry
+from corgi.mirror.batches import empty_batch
+from corgi.state import early_progress
+from corgi.state.commands import Owner, encode_feature_level, encode_log_start, encode_owner, encode_partition_open
+from corgi.state.copied_jobs import encode_copied_jobs
+from corgi.state.cursors import CursorKey
+from corgi.state.fingerprint import fingerprint
+from corgi.state.mirrored import encode_mirrored
+from corgi.state.settled import PIECE, SettledKey
+from corgi.state.snapshot import Capture
+
+END = 3 * PIECE
+EDGES = [base + delta for base in range(0, END + 1, PIECE) for delta in (-2, -1, 0, 1, 2, 9) if 0 <= base + delta < END]
+KEY = CursorKey("g", TOPIC, 0, 0)
+SETTINGS = {"mirror_source": "corgi://primary:1", "queues": "true", "cleanup": "settled", "cleanup_groups": "g"}
+
+
+class Standby(Driver):
+    """A state machine with a mirrored partition that ends at END."""
+
+    def __init__(self, level=levels.EARLY_PROGRESS):
+        super().__init__()
+        for _ in range(2):
+            self.run(CommandKind.FEATURE_LEVEL, encode_feature_level(level))
+        self.configure(1, {"mirror": "following"})
+        batch = empty_batch(END - 1)
+        self.run(CommandKind.MIRRORED, encode_mirrored([MirrorEntry(TOPIC, 0, 0, len(batch))], batch))
+
+    def configure(self, version, settings):
+        self.run(CommandKind.PARTITION_OPEN, encode_partition_open(TOPIC, [0], version, SETTINGS | settings))
+
+    def promote(self, *, rewind=True):
+        self.configure(2, {"mirror": "promoted"} | ({mirrors.REWIND: "true"} if rewind else {}))
+
+    @property
+    def log(self):
+        return self.machine.partitions[TOPIC, 0]
+
+    @property
+    def done(self):
+        found = self.machine.settled.find(SettledKey("g", TOPIC, 0))
+        return {offset for offset in EDGES if found.has(offset)}
+
+    def write(self, results, *items):
+        entry = JobEntry(TOPIC, 0, self.log.mirror.jobs.round, 1, items, results=results)
+        assert self.run(CommandKind.COPIED_JOBS, encode_copied_jobs([entry])).error == errors.OK
+
+    def settle(self, results, offsets):
+        self.write(results, *[Progress("g", offset, offset + 1, b"\1") for offset in offsets])
+
+    def commit(self, results, *cursors):
+        entry = MirrorEntry(TOPIC, 0, round=self.log.mirror.round, cursors=cursors, results=results)
+        assert self.run(CommandKind.MIRRORED, encode_mirrored([entry], b"")).error == errors.OK
+
+
+def at(offset, **fields):
+    return CopiedCursor("g", 0, offset, **fields)
+
+
+offsets = st.sets(st.sampled_from(EDGES))
+
+
+@given(st.sampled_from(EDGES), offsets, st.sampled_from(EDGES), st.lists(offsets, max_size=3))
+def test_promotion_restores_the_settlements_from_before_the_early_ones(floor, safe, early_floor, early):
+    standby = Standby()
+    standby.write("copied", Progress("g", 0, floor + 1, None))
+    standby.settle("copied", safe)
+    before = standby.done
+    for some in early:
+        standby.settle("missing", some)
+        standby.write("missing", Progress("g", 0, early_floor + 1, None))
+    standby.promote()
+    assert standby.done == before
+
+
+def test_too_many_unsettled_ranges_make_more_jobs_run_again(monkeypatch):
+    monkeypatch.setattr(early_progress, "RANGES_MAX", 2)
+    standby = Standby()
+    standby.settle("copied", [1, 9, PIECE])
+    standby.settle("missing", [0])
+    standby.promote()
+    assert standby.done == {1}
+
+
+@pytest.mark.parametrize(("later", "rewind", "kept"), [("", True, False), ("copied", True, True), ("", False, True)])
+def test_progress_stays_if_its_results_arrive_or_the_promotion_keeps_it(later, rewind, kept):
+    standby = Standby()
+    standby.settle("copied", [0])
+    standby.commit("copied", at(1, ranges=((5, 7),), metadata="safe"))
+    for offset in (1, 2):
+        standby.settle("missing", [offset])
+        standby.commit("missing", at(10 * offset))
+    standby.write(later)
+    standby.commit(later)
+    standby.promote(rewind=rewind)
+    cursor = standby.machine.cursors.get(KEY)
+    assert standby.done == ({0, 1, 2} if kept else {0})
+    assert (cursor.offset, cursor.ranges, cursor.metadata) == ((20, (), "") if kept else (1, ((5, 7),), "safe"))
+
+
+def test_repeated_state_is_not_early():
+    standby = Standby()
+    for results in ("copied", "missing"):
+        standby.settle(results, [0, 9])
+    assert standby.log.mirror.early_jobs is None
+
+
+def test_nothing_is_deleted_while_settlements_are_early():
+    standby = Standby()
+    standby.write("missing", Progress("g", 0, 9, None), Reclaimed(9, 9))
+    standby.run(CommandKind.TRIM_SETTLED, encode_log_start([(TOPIC, 0, 9)]))
+    assert standby.log.start == 0
+    standby.write("copied")
+    assert standby.log.start == 9
+
+
+def test_promotion_never_moves_an_offset_forward():
+    standby = Standby()
+    standby.commit("copied", at(50))
+    standby.commit("missing", at(3))
+    standby.promote()
+    assert standby.machine.cursors.get(KEY).offset == 3
+
+
+def test_first_offset_of_a_consumer_group_stays():
+    standby = Standby()
+    for offset in (5, 8):
+        standby.commit("missing", at(offset))
+    standby.promote()
+    assert standby.machine.cursors.get(KEY).offset == 5
+
+
+def test_offset_does_not_go_below_the_log_start():
+    standby = Standby()
+    standby.commit("copied", at(1, ranges=((3, 4), (12, 14))))
+    standby.commit("missing", at(20))
+    standby.write("", Reclaimed(9, 9))
+    standby.promote()
+    cursor = standby.machine.cursors.get(KEY)
+    assert (cursor.offset, cursor.ranges) == (9, ((12, 14),))
+
+
+def test_consumer_that_has_moved_to_the_copy_keeps_its_offset():
+    standby = Standby()
+    standby.commit("copied", at(1))
+    standby.commit("missing", at(20))
+    standby.run(CommandKind.OWNER, encode_owner(Owner("g", TOPIC, 0, 0, 1, "member")))
+    assert standby.machine.cursors.get(KEY).member == "member"
+    standby.promote()
+    assert standby.machine.cursors.get(KEY).offset == 20
+
+
+def test_deleted_consumer_groups_are_forgotten():
+    standby = Standby()
+    standby.commit("copied", at(1))
+    standby.commit("missing", at(2))
+    standby.commit("", at(-1))
+    standby.write("missing", Progress("g", 0, 9, None), GroupControls("g", None))
+    assert not standby.log.mirror.early_jobs.unsettled
+    assert not standby.log.mirror.early_offsets.cursors
+
+
+def test_early_progress_survives_a_snapshot():
+    standby = Standby()
+    standby.commit("copied", at(1, ranges=((5, 7),)))
+    standby.commit("missing", at(20))
+    standby.write("missing", Progress("g", 1, 2, b"\1"), Reclaimed(0, 0))
+    restored = restore(joined(list(Capture(standby.machine).sections())), group=3)
+    assert restored.partitions[TOPIC, 0].mirror == standby.log.mirror
+    assert fingerprint(restored) == fingerprint(standby.machine)
+
+
+def test_earlier_level_stores_nothing_new():
+    level = levels.STANDBY_JOBS
+    standby = Standby(level)
+    standby.commit("copied", at(1))
+    standby.commit("missing", at(2))
+    standby.settle("missing", [0])
+    assert len(standby.log.mirror.stored()) == 10
+    jobs = encode_copied_jobs([JobEntry(TOPIC, 0, 0, 1, results="missing")], level=level)
+    offsets = encode_mirrored([MirrorEntry(TOPIC, 0, results="missing")], b"", level)
+    assert [len(msgspec.msgpack.decode(body[4:])[0]) for body in (jobs, offsets)] == [7, 13]
