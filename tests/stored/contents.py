@@ -353,7 +353,7 @@ async def _check_settlements(mq, prefix):
 
 
 async def _write_handover(mq, prefix):
-    """Store a frozen topic, a promoted one, and a standby's topic with early progress and a consumer group of its own."""
+    """Store a frozen topic, a promoted one, and a copy with early progress and a consumer group of its own."""
     from corgi.base.job_state import JobEntry, Progress
     from corgi.base.mirrors import MirrorEntry
     from corgi.base.records import encode_batch

@@ -95,6 +95,7 @@ class Standby(Scenario):
         self._pace = replace(PACE, linger_s=linger_s, stall_s=self.chance.choice((0.2, 0.2, 1.5)))
         self._copied: set[tuple[int, int]] = set()  # the jobs that the standby has ever stored
         self._seen: dict[int, int] = {}  # by partition: the offset up to which ``_copied`` is complete
+        self._is_promotion_near = asyncio.Event()
         self._stalled: set[str] = set()
         self._early: set[Place] = set()  # the partitions that have had settlements before their results
         self._promoted: dict[Place, JobState] = {}  # as of the promotion
@@ -121,8 +122,10 @@ class Standby(Scenario):
         ]
         while not await until_done(partial(_is_protected, mq)):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0.1)
-        await asyncio.sleep(self.chance.random() * 4)
-        if self.chance.random() < 0.5:  # one topic is not copied, while the others are
+        await asyncio.sleep(self.chance.random() * 3)
+        self._is_promotion_near.set()
+        await asyncio.sleep(self.chance.random())
+        if self.chance.random() < 0.7:  # one topic is not copied, while the others are
             stalled = self.chance.choice((FOLLOW_UPS, LAST_STEPS))
             primary.pop(CHAIN.index(LAST_STEPS)).kill(silently=False)
             self._stalled.add(STANDBY + stalled)
@@ -149,6 +152,8 @@ class Standby(Scenario):
     async def _produce(self, machine: Machine) -> None:
         mq = _client(machine)
         while len(self._stored) < JOBS_MAX:
+            if len(self._stored) == JOBS_MAX // 2:  # the others are for the stall and the promotion
+                await self._is_promotion_near.wait()
             name = b"%d" % len(self._stored)
             if self.chance.random() < 0.1:
                 await _insist(partial(mq.publish, JOBS, b"never", key=name, delay=LONG_S, timer_id=name.decode()))
