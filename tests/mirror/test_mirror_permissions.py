@@ -231,6 +231,7 @@ async def test_topic_without_alter_makes_the_progress_of_others_early(standby, m
 
     monkeypatch.setattr(jobs, "REFUSED_S", 0.05)
     monkeypatch.setattr(jobs, "REPORT_S", 0.05)
+    monkeypatch.setattr("corgi.client.admin.mirrors.EARLY_S", 0)
     world, target = standby
     reading = (Operation.READ, Operation.DESCRIBE_CONFIGS)
     await allow(world.source, *reading, Operation.ALTER)

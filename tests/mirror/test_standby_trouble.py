@@ -1,5 +1,8 @@
 """One topic's trouble does not stop the progress of the others, and a forced promotion still loses no follow-up."""
 
+import asyncio
+import subprocess
+import sys
 from functools import partial
 
 import pytest
@@ -10,12 +13,13 @@ from corgi import CorgiError
 from corgi.base import levels
 from corgi.base.job_state import CopiedSchedule, CopiedTimer
 from corgi.base.mirrors import MirrorEntry
+from corgi.client.admin import mirrors as status
 from corgi.mirror import groups, jobs, runner
 from corgi.mirror.kafka.source import KafkaSource
 from corgi.mirror.runner import Mirror
 from corgi.mirror.source import NO_LEADER, Leader
 from corgi.mirror.target import Target, Write
-from waiting import eventually
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -28,6 +32,7 @@ TROUBLES = ["stalled", "stopped", "recreated", "not created", "not expanded", "r
 @pytest.fixture
 async def world(monkeypatch):
     """The topic "jobs" has one finished job and two that wait, and the consumer group "g" has read one event."""
+    monkeypatch.setattr(status, "EARLY_S", 0)
     monkeypatch.setattr(jobs, "RETRY_S", 0.05)
     monkeypatch.setattr(jobs, "REPORT_S", 0.05)
     async with two_clusters(native=True) as found:
@@ -148,6 +153,18 @@ async def test_operator_keeps_the_progress_of_unrelated_topics(early):
     assert [job.value for job in await take(early.target, 1)] == [b"job 2"]
 
 
+async def test_command_keeps_progress_only_with_force(early):
+    async def promote(*options):
+        command = [sys.executable, "-m", "corgi", "mirror", "promote", "--cluster", early.target_broker.servers]
+        command += ["--keep-progress", "ev.*", "--timeout", "0s", "--quiet-for", "1ms", *options]
+        return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=PATIENCE_S)
+
+    assert "add --force" in (await promote()).stderr
+    assert (await promote("--force")).returncode == 0
+    assert await committed(early.target, "g") == {0: 2}
+    assert [job.value for job in await take(early.target, 1)] == [b"job 1"]
+
+
 @pytest.mark.parametrize("force", [False, True])
 async def test_promotion_that_completes_the_copy_keeps_all_progress(early, force):
     await early.promote(force=force, catch_up_s=60)
@@ -159,6 +176,63 @@ async def test_promotion_that_completes_the_copy_keeps_all_progress(early, force
 async def test_forced_promotion_from_a_running_source_takes_back_what_it_cannot_complete(early):
     await early.promote(force=True)
     await assert_work_runs_again(early)
+
+
+@pytest.mark.parametrize("force", [False, True])
+async def test_promotion_of_the_other_topics_confirms_nothing(early, force):
+    done = await early.promote("jobs|events", force=force)
+    assert len([text for text in done.warnings if ("was taken back" if force else "was kept") in text]) == 2
+    assert await committed(early.target, "g") == {0: 1 if force else 2}
+    assert [job.value for job in await take(early.target, 1)] == [b"job 1" if force else b"job 2"]
+
+
+async def test_planned_promotion_of_some_topics_keeps_what_it_has_copied(world):
+    async with world.mirror():
+        await has_caught_up(world)
+    await world.commit("g", 2, "events")
+    assert (await world.promote("events")).warnings == []
+    assert await committed(world.target, "g") == {0: 2}
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+async def test_refused_promotion_confirms_nothing(world, monkeypatch, is_early):
+    async with world.mirror(stall_s=STALL_S):
+        await has_caught_up(world)
+        if is_early:
+            await cause("refuses timers", world, monkeypatch)
+            await make_progress(world)
+    if not is_early:
+        await cause("refuses timers", world, monkeypatch)
+        await world.commit("g", 2, "events")
+    with pytest.raises(CorgiError, match="job state of next"):
+        await world.promote()
+    await lose_primary(world)
+    await assert_work_runs_again(world)
+
+
+@pytest.mark.parametrize("trouble", ["not created", "not expanded"])
+async def test_forced_promotion_confirms_nothing_while_a_copy_is_missing(world, monkeypatch, trouble):
+    async with world.mirror(stall_s=STALL_S):
+        await has_caught_up(world)
+        await cause(trouble, world, monkeypatch)
+        await make_progress(world)
+    await world.promote(force=True, freeze=True, catch_up_s=60)
+    await assert_work_runs_again(world)
+
+
+async def test_topic_that_has_recovered_follows_while_another_is_in_trouble(world, monkeypatch):
+    async with world.mirror(stall_s=STALL_S):
+        await has_caught_up(world)
+        await cause("stalled", world, monkeypatch)
+        with monkeypatch.context() as patch:
+            stall(patch, "jobs")
+            await world.source.publish("jobs", b"job 3")
+            await world.source.queues.pause("jobs", group="workers")
+            await world.commit("g", 2, "events")
+            await world.has_offsets("g", {0: 2})
+            await world.commit("g", 1, "events")  # one more cut, which comes after the pause was due
+            await world.has_offsets("g", {0: 1})
+        await same(world)
 
 
 async def test_new_mirror_confirms_early_progress(early):
@@ -209,7 +283,8 @@ async def test_timers_and_schedules_of_other_topics_are_followed(world, monkeypa
         await make_progress(world)
 
 
-async def test_progress_waits_below_the_level_that_can_take_it_back(world, monkeypatch):
+@pytest.mark.parametrize("trouble", ["stalled", "refuses timers"])
+async def test_progress_waits_below_the_level_that_can_take_it_back(world, monkeypatch, trouble):
     async def has_pause():
         return (await world.target.queues.stats("jobs", group="workers")).paused
 
@@ -219,7 +294,7 @@ async def test_progress_waits_below_the_level_that_can_take_it_back(world, monke
         await has_caught_up(world)
         before = job_state_of(world.target_broker)[1]["workers"][0]
         with monkeypatch.context() as patch:
-            await cause("stalled", world, patch)
+            await cause(trouble, world, patch)
             await take(world.source, 1)
             await world.commit("g", 2, "events")
             await world.source.queues.pause("jobs", group="workers")
@@ -270,12 +345,16 @@ async def test_one_of_two_mirrors_copies_everything(world, monkeypatch):
         await has_caught_up(world)
 
 
-async def test_mirrors_of_different_consumer_groups_both_copy_their_offsets(world):
-    async with world.mirror(groups="g"):
-        await world.has_offsets("g", {0: 1})
-        async with world.mirror(groups="workers"):
-            await same(world)
-            await take(world.source, 1)
-            await same(world)
-            await world.commit("g", 2, "events")
-            await world.has_offsets("g", {0: 2})
+async def test_mirrors_of_different_consumer_groups_both_copy_their_offsets(world, monkeypatch):
+    async def is_confirmed():
+        target = Target(world.target._shell)
+        [copy] = (await target.describe([((await target.topics())["events"], 0)])).values()
+        return copy.early_ms < 0
+
+    monkeypatch.setattr(jobs, "TAKEOVER_S", 0.5)
+    async with world.mirror(groups="g"), world.mirror(groups="h"):
+        for offset in (1, 2):
+            for group in "gh":
+                await world.commit(group, offset, "events")
+                await world.has_offsets(group, {0: offset})
+                await eventually(is_confirmed)

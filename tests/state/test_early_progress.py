@@ -42,7 +42,7 @@ class Standby(Driver):
         self.run(CommandKind.PARTITION_OPEN, encode_partition_open(TOPIC, [0], version, SETTINGS | settings))
 
     def promote(self, *, rewind=True):
-        self.configure(2, {"mirror": "promoted"} | ({mirrors.REWIND: "true"} if rewind else {}))
+        self.configure(2, {"mirror": "promoted"} | ({} if rewind else {mirrors.KEPT_PROGRESS: "true"}))
 
     @property
     def log(self):
@@ -110,6 +110,28 @@ def test_progress_stays_if_its_results_arrive_or_the_promotion_keeps_it(later, r
     assert (cursor.offset, cursor.ranges, cursor.metadata) == ((20, (), "") if kept else (1, ((5, 7),), "safe"))
 
 
+@given(offsets, st.lists(st.tuples(st.sampled_from(EDGES), st.booleans()), max_size=12))
+def test_job_stays_settled_only_if_it_was_never_open_meanwhile(safe, changes):
+    standby = Standby()
+    standby.write("copied", Progress("g", 0, 1, None))
+    standby.settle("copied", safe)
+    always = standby.done
+    for offset, is_settled in changes:
+        standby.write("missing", Progress("g", offset, offset + 1, b"\1" if is_settled else b""))
+        always &= standby.done
+    standby.promote()
+    assert standby.done == always
+
+
+def test_promotion_restores_the_lowest_offset_after_a_reset():
+    standby = Standby()
+    standby.commit("copied", at(50))
+    for offset in (60, 3, 70):
+        standby.commit("missing", at(offset))
+    standby.promote()
+    assert standby.machine.cursors.get(KEY).offset == 3
+
+
 def test_repeated_state_is_not_early():
     standby = Standby()
     for results in ("copied", "missing"):
@@ -129,17 +151,18 @@ def test_nothing_is_deleted_while_settlements_are_early():
 def test_promotion_never_moves_an_offset_forward():
     standby = Standby()
     standby.commit("copied", at(50))
-    standby.commit("missing", at(3))
+    standby.commit("missing", at(60))
+    standby.commit("", at(3))
     standby.promote()
     assert standby.machine.cursors.get(KEY).offset == 3
 
 
-def test_first_offset_of_a_consumer_group_stays():
+def test_consumer_group_without_an_earlier_offset_starts_at_the_beginning():
     standby = Standby()
     for offset in (5, 8):
         standby.commit("missing", at(offset))
     standby.promote()
-    assert standby.machine.cursors.get(KEY).offset == 5
+    assert standby.machine.cursors.get(KEY).offset == 0
 
 
 def test_offset_does_not_go_below_the_log_start():
@@ -169,7 +192,7 @@ def test_deleted_consumer_groups_are_forgotten():
     standby.commit("", at(-1))
     standby.write("missing", Progress("g", 0, 9, None), GroupControls("g", None))
     assert not standby.log.mirror.early_jobs.unsettled
-    assert not standby.log.mirror.early_offsets.cursors
+    assert standby.log.mirror.early_offsets is None
 
 
 def test_early_progress_survives_a_snapshot():

@@ -25,8 +25,8 @@ EVERYTHING = ".*"  # the default of TOPICS and GROUPS
 WITHOUT_JOBS = "label.mirror_without_jobs"  # set while a permission or a feature level keeps job state from the mirror
 OWN_GROUPS = "label.mirror_own_groups"  # lists the consumer groups with progress of their own in the copy
 PRIMARY_GROUPS = "label.mirror_primary_groups"  # lists the source's consumer groups that GROUPS does not select
-REWIND = "label.mirror_rewind"  # in the change that promotes a copy: take back its early progress
-LABELS = (WITHOUT_JOBS, OWN_GROUPS, PRIMARY_GROUPS, REWIND)
+KEPT_PROGRESS = "label.mirror_kept_progress"  # in the change that promotes a copy: do not take back its early progress
+LABELS = (WITHOUT_JOBS, OWN_GROUPS, PRIMARY_GROUPS, KEPT_PROGRESS)
 PLACEHOLDER = "__mirror."  # the prefix of an empty topic that stands for a mirror without any copy
 PLACEHOLDER_LABEL = "label.mirror."
 

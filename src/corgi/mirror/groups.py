@@ -59,11 +59,13 @@ async def copy_offsets(
     await_results: Callable[[], Awaitable[Sequence[str]]],
     *,
     final: bool = False,
+    once_copied: Results = "copied",
 ) -> GroupPass:
     """Write the offsets that differ, once the results that they depend on are copied.
 
     ``await_results`` waits for those, and returns the topics and partitions that still lack some. The offsets are then
-    marked as early (ADR 61). Copied offsets that the source has deleted are deleted at once.
+    marked as early (ADR 61), and otherwise as ``once_copied``. Copied offsets that the source has deleted are deleted
+    at once.
 
     A ``final`` pass writes to every partition, which voids older passes. If results are missing, it writes only the
     offsets of partitions in which a consumer group has none. Raises CorgiError if a cluster cannot be read.
@@ -94,13 +96,8 @@ async def copy_offsets(
     needs_results = bool(changed - active) or any(copy.early_offsets_ms >= 0 for _, copy, _ in pending)
     if not (needs_results or final):
         return result
-    try:
-        lacking = await await_results() if needs_results else ()
-    except CorgiError as error:
-        if error.code != "mirror-conflict":
-            raise
-        return result._replace(failure=error)  # another mirror copies the job state, and the offsets with it
-    results: Results = "copied" if needs_results and not lacking else ""
+    lacking = await await_results() if needs_results else ()
+    results = once_copied if needs_results and not lacking else ""
     if lacking and not final:
         if not await target.has_level(EARLY_PROGRESS):
             return result._replace(failure=CorgiError("timeout", lacking_text(lacking, can_rewind=False)))

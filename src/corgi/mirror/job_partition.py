@@ -23,7 +23,7 @@ class JobPartition:
         new: The items of the current cycle that must wait. ``due`` has the earlier ones.
         ending: The names of the timers whose end was read, but not written.
         successors: By name, the timers and schedule changes that may end one whose message is not copied yet.
-        partial: Items were withheld, so its whole job state has to be copied again.
+        withheld: The kinds of items that were dropped. To get them, its whole job state has to be copied again.
         due_at: When the source had the state that the target has after ``due``.
     """
 
@@ -56,7 +56,7 @@ class JobPartition:
         self.read_at: float | None = None
         self.due_at: float | None = None
         self.report_at = 0.0
-        self.partial = False
+        self.withheld: set[type] = set()
 
     def take_over(self, info: MirrorInfo) -> None:
         """Continue from the target's state."""
@@ -71,7 +71,7 @@ class JobPartition:
     @property
     def needs_cut(self) -> bool:
         """Whether its next write has to wait for a cut."""
-        return bool(self.due or self.partial or self.successors or self.is_early)
+        return bool(self.due or self.withheld or self.successors or self.is_early)
 
     @property
     def lacks_timers(self) -> bool:
@@ -81,7 +81,7 @@ class JobPartition:
     @property
     def is_complete(self) -> bool:
         """Whether the copy has everything that was read."""
-        return bool(self.report_at) and not (self.new or self.due or self.partial or self.successors)
+        return bool(self.report_at) and not (self.new or self.due or self.withheld or self.successors)
 
     def needs_write(self, now: float) -> bool:
         return self.due_at is not None and (bool(self.due or self.successors) or now >= self.report_at)
@@ -113,10 +113,13 @@ class JobPartition:
         return sorted(self.successors.values(), key=lambda item: item != deletion_of(item))
 
     def keep_only(self, kinds: tuple[type, ...]) -> None:
-        """Withhold the due items of all other kinds."""
-        items = [item for item in self.due if isinstance(item, kinds)]
-        self.partial |= len(items) < len(self.due)
-        self.due = items
+        """Withhold the due items of all other kinds. If some of these kinds were withheld before, start again."""
+        if any(issubclass(kind, kinds) for kind in self.withheld):
+            self.forget()
+            self.retry_at = 0.0
+            return
+        self.withheld.update(type(item) for item in self.due if not isinstance(item, kinds))
+        self.due = [item for item in self.due if isinstance(item, kinds)]
 
 
 def deletion_of(item: Item) -> Item | None:

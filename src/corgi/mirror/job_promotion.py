@@ -72,16 +72,17 @@ class JobPromotion:
                 changed |= {self._copies[topic].name for topic, _, item in page.changes if self._counts(topic, item)}
         self._problems += [f"the jobs of {name} are still being worked on in the source" for name in sorted(changed)]
 
-    async def copy(self, frozen: Collection[str], uncopied: Sequence[str]) -> list[str]:
+    async def copy(self, frozen: Collection[str], uncopied: Sequence[str], *, confirms: bool) -> list[str]:
         """Take over from the mirror, and copy until nothing differs. Return what the last cuts lack.
 
         ``frozen`` names the frozen topics, and ``uncopied`` those that may have results and have no copy.
+        ``confirms`` is as for ``JobCopier``.
         """
         lacking: list[str] = []
         for selection, topics in self._by_selection().items():
-            copier = JobCopier(self._source, self._target, selection, self._problems.append)
+            copier = JobCopier(self._source, self._target, selection, self._problems.append, confirms=confirms)
             lacking += await _complete(copier, Selected(topics, uncopied))
-            if incomplete := [*copier.incomplete(), *lacking]:
+            if incomplete := [*lacking, *copier.incomplete()]:
                 self._problems.append(f"the job state of {incomplete[0]} could not be copied completely")
             self._warnings += [
                 f"the schedules and delayed messages of {name} also fire in the source, until it is stopped"

@@ -54,6 +54,7 @@ RETRY_S = 1.0  # after a failure
 REFUSED_S = 5.0  # after one of the REFUSALS
 REFUSALS = ("unsupported-version", "permission-denied")
 KEEP_JOBS = "set its min_compaction_lag_ms above the mirror's lag"
+EVERYTHING = (object,)  # all kinds of items
 META_LANE = 0  # has the list of topics
 
 _Items: TypeAlias = dict[JobPartition, list[Item]]
@@ -69,6 +70,8 @@ class Selected(NamedTuple):
 class JobCopier:
     """``warn`` receives each problem. ``relist`` returns once the caller follows the topics that the source has now.
 
+    ``confirms`` is False if it copies only some of a mirror's topics, so that its cuts confirm no early progress.
+
     Attributes:
         with_timers: The topics in which a timer or schedule was read.
         refused: Whether ``run`` lacks a permission or a feature level, or None while that is unknown.
@@ -81,7 +84,10 @@ class JobCopier:
         selection: Selection,
         warn: Callable[[str], None],
         relist: Callable[[], Awaitable[None]] | None = None,
+        *,
+        confirms: bool = True,
     ) -> None:
+        self._confirms = confirms
         self._source = source
         self._target = target
         self._selection = selection
@@ -120,8 +126,7 @@ class JobCopier:
     async def next_cut(self) -> list[str] | None:
         """Wait until ``run`` has copied a new cut as far as it can, and return the topics and partitions that it lacks.
 
-        Return None if this mirror copies no job state. Raises CorgiError, and "mirror-conflict" while another mirror
-        with the same selection does.
+        Return None if this mirror copies no job state. Raises CorgiError.
         """
         return None if self._copies_nothing else await self._requests.add()
 
@@ -150,7 +155,9 @@ class JobCopier:
                 for one in owned:
                     one.begin_cycle()
             if fenced := [one for one in self._partitions.values() if one.fenced]:
-                self._leave_to_other_mirror(fenced)
+                await self._leave_to_other_mirror(fenced)
+                if owned:
+                    await self._read_lanes(confirm=False)  # for the new timers
                 return None
             now = monotonic()
             writing = [one for one in owned if one.needs_write(now)]
@@ -173,12 +180,17 @@ class JobCopier:
             self._relisted = False
             raise
 
-    def _leave_to_other_mirror(self, fenced: list[JobPartition]) -> None:
-        """Write nothing, so that one of two mirrors that each own some partitions takes all of them over."""
+    async def _leave_to_other_mirror(self, fenced: list[JobPartition]) -> None:
+        """Refresh nothing, so that one of two mirrors that each own some partitions takes all of them over.
+
+        Offsets that this mirror copies meanwhile are early, until the other confirms them.
+        """
         self._relisted = False
+        can_rewind = await self._target.has_level(EARLY_PROGRESS)
         self._requests.begin_cut()
-        is_twin = all(Selection.of(one.target.config) == self._selection for one in fenced)
-        self._requests.answer(CorgiError("mirror-conflict") if is_twin else None)
+        self._requests.answer([one.name for one in fenced] if can_rewind else None)
+        if shared := [one for one in fenced if Selection.of(one.target.config) != self._selection]:
+            self._warn(f"the job state is not copied: a mirror with another selection copies {shared[0].topic.name}")
 
     async def _relist_changed_topics(self) -> bool:
         """Return True if the cut has to be read again, because the source may have new topics."""
@@ -368,18 +380,22 @@ class JobCopier:
             if monotonic() < self._incomplete_since + pace.stall_s:
                 return None
             await self._write_early(writing, cut)
-        self._requests.answer(cut.lacking)
+        self._requests.answer(await self._lacking_for_offsets(cut))
         return cut
+
+    async def _lacking_for_offsets(self, cut: Cut) -> list[str]:
+        """Leave out what never held back the offsets of a standby that cannot take them back."""
+        if not cut.lacking or await self._target.has_level(EARLY_PROGRESS):
+            return cut.lacking
+        return [name for name in cut.missing if name not in self._denied]
 
     async def _write_complete(self, writing: list[JobPartition]) -> None:
         self._incomplete_since = inf
         for one in self._partitions.values():
             one.may_have_gap = False
-            if one.partial:
-                one.forget()
-                one.retry_at = 0.0
+            one.keep_only(EVERYTHING)
         early = [one for one in self._partitions.values() if one.is_early]
-        await self._write_due(list(dict.fromkeys([*writing, *early])), "copied")
+        await self._write_due(list(dict.fromkeys([*writing, *early])), "copied" if self._confirms else "")
 
     async def _write_early(self, writing: list[JobPartition], cut: Cut) -> None:
         can_rewind = await self._target.has_level(EARLY_PROGRESS)
@@ -392,10 +408,10 @@ class JobCopier:
         if one in cut.behind:
             return ()
         if not can_rewind:  # gaps alone could hold back a busy standby without end
-            return (Retries, GroupControls) if cut.missing else (object,)
+            return (Retries, GroupControls) if cut.missing else EVERYTHING
         if not self._may_end_timers(one, cut):
             return Retries, GroupControls, Progress, Reclaimed
-        return (object,)
+        return EVERYTHING
 
     def _may_end_timers(self, one: JobPartition, cut: Cut) -> bool:
         """Return whether the copy has the messages of its ended timers, schedules and IDs, or else their results."""
@@ -429,7 +445,7 @@ class JobCopier:
     def _entry(self, one: JobPartition, items: list[Item], results: Results, *, completes: bool) -> JobEntry:
         assert one.round is not None
         age_ms = -1
-        if completes and one.due_at is not None and not (one.partial or one.successors):
+        if completes and one.due_at is not None and not (one.withheld or one.successors):
             age_ms = round((monotonic() - one.due_at) * 1000)
         return JobEntry(*one.place, one.round, self._writer, tuple(items), age_ms, results=results)
 

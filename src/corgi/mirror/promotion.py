@@ -31,17 +31,18 @@ from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.formatting import format_duration, plural
 from corgi.base.ids import Offset
-from corgi.base.levels import EARLY_PROGRESS, HANDOVERS
-from corgi.base.mirrors import CopiedCursor, MirrorEntry
+from corgi.base.levels import HANDOVERS
+from corgi.base.mirrors import CopiedCursor, MirrorEntry, Results
 from corgi.mirror.copier import Copier
 from corgi.mirror.deferred_settings import without_deferred
+from corgi.mirror.early_progress import early_topics, early_warning
 from corgi.mirror.final_settings import OVERRIDDEN, final_settings
 from corgi.mirror.freezing import TO_BE_FROZEN, Freezing, await_promises, freeze_after_promotion
 from corgi.mirror.groups import GroupPass, copy_offsets, read_offsets, removed_offsets
 from corgi.mirror.job_promotion import JobPromotion, unverified_jobs
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
-from corgi.mirror.plan import Selection, relation
+from corgi.mirror.plan import Selection, plan_topic, relation
 from corgi.mirror.remedies import NOT_READY, is_refused_login, remedy
 from corgi.mirror.results import await_results, carries_jobs
 from corgi.mirror.source import Bounds, Place, Position, Settings, Source
@@ -147,7 +148,7 @@ async def promote_topics(
                 promoters, lambda address: stack.enter_async_context(open_source(address)), result, force=force
             )
             for promoter in promoters.values():
-                await promoter.promote(lambda name: force and not keeps_progress(name))
+                await promoter.promote(lambda name: not force or keeps_progress(name))
         except BaseException:  # also an interruption
             for promoter in promoters.values():
                 await promoter.abandon()
@@ -204,7 +205,9 @@ class _Promoter:
         self._only_if_lost = only_if_lost  # a source that is running is not frozen
         self._partition_counts: dict[str, int] = {}  # of the source's topics, when they were matched with the copies
         self._begun: set[str] = set()  # the topics that may have been promoted
-        self._uncopied: list[str] = []  # the source's topics with jobs that have no copy that follows them
+        self._uncopied: list[str] = []  # the source's topics that may have results, and no complete copy
+        self._leaves_topics = False  # their mirrors have further topics, which may have results too
+        self._early_by_promotion: set[str] = set()  # only the check before the freeze may have made their offsets early
         self._target = target
         self._topics = topics
         self._wanted = wanted
@@ -220,21 +223,22 @@ class _Promoter:
         self._settings: dict[str, Settings] = {}  # the source's, of the topics whose settings can be copied
         self._changes: dict[str, dict[str, str | None]] = {}
 
-    async def promote(self, rewinds: Callable[[str], bool]) -> None:
-        """Do steps 4 and 5. ``rewinds`` selects the topics whose early progress is taken back."""
+    async def promote(self, keeps_progress: Callable[[str], bool]) -> None:
+        """Do steps 4 and 5. ``keeps_progress`` selects the topics whose early progress is not taken back."""
         result = self._result
         copies = await self.copies()
         present = await self._target.topics()
         is_recorded = self._freezing is not None and await self._target.has_level(HANDOVERS)
-        can_rewind = await self._target.has_level(EARLY_PROGRESS)
+        early = early_topics(copies)
         for info in self._topics:
             changes = self._last_changes(present.get(info.name, info))
             if is_recorded and handover.source_history(info.config):
                 changes[handover.HANDOVER] = handover.PENDING
-            if can_rewind and rewinds(info.name):
-                changes[mirrors.REWIND] = "true"
+            if info.name in early and keeps_progress(info.name):
+                changes[mirrors.KEPT_PROGRESS] = "true"
             await self._open(info.name, changes)
-        result.warnings += _early_progress(copies, rewinds)
+            if info.name in early.keys() - self._early_by_promotion:
+                result.warnings.append(early_warning(info.name, early[info.name], is_kept=keeps_progress(info.name)))
         await self._complete(is_recorded=is_recorded)
         promoted_at = await self._target.promoted_ends(self._topics)  # a mirror may have written since ``copies``
         copies = {place: replace(copy, end=Offset(promoted_at.get(place, copy.end))) for place, copy in copies.items()}
@@ -299,8 +303,9 @@ class _Promoter:
         if problems:
             return ""
         names = {at.topic.name for at in self._positions}
-        for selection, topics in self._selections.items():
-            self._report_groups(await self._final_pass(source, topics, selection, ()))
+        self._early_by_promotion = names - early_topics(await self.copies()).keys()
+        for selection, topics in self._selections.items():  # results can be timers, which are not copied yet
+            self._report_groups(await self._final_pass(source, topics, selection, (), "missing"))
         await self._copy_settings(source, names)
         return "" if problems else await self.check_retention()
 
@@ -464,6 +469,7 @@ class _Promoter:
                 problems.append(
                     f"{info.name} has {len(topic.leaders)} partitions in the source, and {len(info.groups)} here"
                 )
+                self._uncopied.append(info.name)
             self._positions += [Position(topic, p, 0) for p in range(min(len(topic.leaders), len(info.groups)))]
         absent = []
         for name, topic in sorted(topics.items()):
@@ -476,11 +482,16 @@ class _Promoter:
                 if name not in present:
                     absent.append(name)
         for name, settings in (await source.settings(absent, self._target.replicas)).items():
-            if carries_jobs(name, settings.values):
+            if carries_jobs(name, settings.values) or plan_topic(topics[name], None, settings, {}).action == "create":
                 self._uncopied.append(name)
+        mirrored = [name for name in topics if name not in present or present[name].settings.is_following]
+        self._leaves_topics = any(self._is_selected(name) and not self._is_wanted(name) for name in mirrored)
+
+    def _is_selected(self, name: str) -> bool:
+        return any(one.has_topic(name) for one in self._selections)
 
     def _is_wanted(self, name: str) -> bool:
-        return self._wanted.has_topic(name) and any(one.has_topic(name) for one in self._selections)
+        return self._wanted.has_topic(name) and self._is_selected(name)
 
     async def _committed(self, source: Source) -> set[tuple[Place, CopiedCursor]]:
         listed = (await source.groups()).with_offsets
@@ -534,11 +545,12 @@ class _Promoter:
         if not self._result.problems and (failure := next(filter(None, await self._target.write(starts)), None)):
             raise failure
         await self._copy_settings(source, topics)
-        lacking = self._uncopied if jobs is None else await jobs.copy(frozen, self._uncopied)
+        confirms = not self._leaves_topics and (jobs is not None or source.jobs is None)
+        lacking = self._uncopied if jobs is None else await jobs.copy(frozen, self._uncopied, confirms=confirms)
         self._jobs_copied = jobs is not None and not self._result.problems
         for selection, its in self._selections.items():
             continued = [info for info in its if info.name in topics]
-            await self._copy_offsets(source, continued, selection, lacking)
+            await self._copy_offsets(source, continued, selection, lacking, "copied" if confirms else "")
             removed = await removed_offsets(source, self._target, continued, selection, await self._target.groups())
             self._result.warnings += [_removed(name, places) for name, places in sorted(removed.items())]
 
@@ -565,12 +577,17 @@ class _Promoter:
             self._result.warnings += [warning] if warning else []
 
     async def _copy_offsets(
-        self, source: Source, topics: Sequence[TopicInfo], selection: Selection, lacking: Sequence[str]
+        self,
+        source: Source,
+        topics: Sequence[TopicInfo],
+        selection: Selection,
+        lacking: Sequence[str],
+        once_copied: Results,
     ) -> None:
         """Repeat the final pass until one finds nothing to change."""
         done = GroupPass(set(), set(), [], {})
         for _ in range(PASSES_MAX):
-            done = await self._final_pass(source, topics, selection, lacking)
+            done = await self._final_pass(source, topics, selection, lacking, once_copied)
             if done.failure is not None and done.failure.code != "mirror-conflict":
                 raise done.failure
             if done.failure is None and (done.held or not done.differing):
@@ -587,7 +604,12 @@ class _Promoter:
         self._report_groups(done)
 
     async def _final_pass(
-        self, source: Source, topics: Sequence[TopicInfo], selection: Selection, lacking: Sequence[str]
+        self,
+        source: Source,
+        topics: Sequence[TopicInfo],
+        selection: Selection,
+        lacking: Sequence[str],
+        once_copied: Results,
     ) -> GroupPass:
         """Copy the committed offsets. ``lacking`` has what is already known to lack results."""
         names = {info.name for info in topics}  # the other topics go on following the source
@@ -597,7 +619,9 @@ class _Promoter:
                 return lacking
             return await await_results(source, self._target, names.__contains__, stall_s=0, with_stopped=True)
 
-        return await copy_offsets(source, self._target, topics, selection, missing_results, final=True)
+        return await copy_offsets(
+            source, self._target, topics, selection, missing_results, final=True, once_copied=once_copied
+        )
 
     def _report_groups(self, done: GroupPass) -> None:
         self._result.problems += [
@@ -608,20 +632,6 @@ class _Promoter:
             f"{text}; to leave it behind, run the mirror with --groups" for text in done.unreadable.values()
         ]
         self._result.warnings += [f"the progress of {name} as a share group is not copied" for name in done.others]
-
-
-def _early_progress(copies: Mapping[Place, MirrorInfo], rewinds: Callable[[str], bool]) -> list[str]:
-    """Return a warning for each topic whose progress was ahead of missing results."""
-    ages_ms: dict[str, int] = {}
-    for (name, _), copy in copies.items():
-        if copy.early_ms >= 0:
-            ages_ms[name] = max(copy.early_ms, ages_ms.get(name, 0))
-    warnings = []
-    for name, age_ms in sorted(ages_ms.items()):
-        effect = "was taken back, so that work runs again" if rewinds(name) else "was kept, so they stay missing"
-        progress = f"the progress that {name} made in the last {format_duration(age_ms / 1000)}"
-        warnings.append(f"results of {progress} may be missing; it {effect}")
-    return warnings
 
 
 def _removed(group: str, places: Sequence[Place]) -> str:

@@ -361,8 +361,7 @@ class Mirror:
 
     async def _await_results(self) -> list[str]:
         """Wait for the results of the offsets that were read, and return the topics and partitions that lack some."""
-        can_rewind = await self._target.has_level(EARLY_PROGRESS)
-        if self._jobs is not None and can_rewind and (lacking := await self._jobs.next_cut()) is not None:
+        if self._jobs is not None and (lacking := await self._jobs.next_cut()) is not None:
             return lacking
         uncopied = self._selected.uncopied
         lacking = await await_results(
@@ -374,7 +373,7 @@ class Mirror:
             warn=self._warn,
         )
         lacking += uncopied
-        if lacking and can_rewind:
+        if lacking and await self._target.has_level(EARLY_PROGRESS):
             self._warn(lacking_text(lacking, can_rewind=True))
         return lacking
 

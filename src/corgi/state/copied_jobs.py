@@ -126,11 +126,14 @@ def _before_early_item(state: GroupState, log: PartitionLog, early: EarlyJobs | 
     """Return what the partition must remember to take back an item whose results are missing."""
     if isinstance(item, GroupControls) and item.controls is None:
         return early_progress.without_set(early, item.group)
-    if not isinstance(item, Progress) or (early is not None and item.group in early.unsettled):
+    if not isinstance(item, Progress):
         return early
     before = state.settled.find(SettledKey(item.group, log.topic, log.partition)) or Settled()
-    if copied_set(before, item, log.end, state.elapsed_ms) == before:
+    after = copied_set(before, item, log.end, state.elapsed_ms)
+    if after is None or after == before:
         return early
+    if early is not None and item.group in early.unsettled:
+        return early_progress.with_reopened(early, item, after)
     return early_progress.with_earlier_set(early, item.group, before, log.end, state.log_time_ms)
 
 

@@ -1,4 +1,4 @@
-"""Progress that a copy has received before its results, and how a forced promotion takes it back (ADR 61).
+"""Progress that a copy has received before its results, and how a promotion takes it back (ADR 61).
 
 A mirror does not let one topic in trouble hold back the others. It copies their settlements and committed offsets, and
 says that results are missing. The partition then records what each consumer group had before, until a mirror says that
@@ -9,11 +9,15 @@ Invariant: taking progress back only makes messages run again. It never settles 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
+from operator import attrgetter
 
 from corgi.base.errors import CorgiError
+from corgi.base.job_state import Progress
 from corgi.base.mirrors import OFFSET_MAX, CopiedCursor
+from corgi.base.offset_ranges import Range, Ranges, union
 from corgi.state import settled as sets
 from corgi.state.cursors import Cursor, CursorKey
 from corgi.state.group_state import GroupState
@@ -25,12 +29,27 @@ RANGES_MAX = 256  # of a consumer group's unsettled offsets. The last one is ope
 
 
 def with_earlier_set(early: EarlyJobs | None, group: str, settled: Settled, end: int, now_ms: int) -> EarlyJobs:
-    """Record the set that a consumer group had before an early settlement, unless an older one is recorded."""
+    """Record the set that a consumer group had before its first early settlement."""
     early = early or EarlyJobs(now_ms, {})
-    if group in early.unsettled:
+    ranges = _bounded(settled.open_ranges(0, max(end, settled.floor) + 1))
+    return early._replace(unsettled=early.unsettled | {group: ranges})
+
+
+def with_reopened(early: EarlyJobs, item: Progress, settled: Settled) -> EarlyJobs:
+    """Add the jobs that an item leaves unsettled in ``settled``, because the source may have reopened them."""
+    recorded = early.unsettled[item.group]
+    end = min(item.end, recorded[-1][0])
+    reopened = list(islice(settled.open_ranges(item.first, end), RANGES_MAX))
+    if not reopened:
         return early
-    *ranges, last = islice(settled.open_ranges(0, max(end, settled.floor) + 1), RANGES_MAX)
-    return early._replace(unsettled=early.unsettled | {group: (*ranges, (last[0], OFFSET_MAX))})
+    if len(reopened) == RANGES_MAX:
+        reopened[-1] = reopened[-1][0], OFFSET_MAX
+    return early._replace(unsettled=early.unsettled | {item.group: _bounded(union(recorded, reopened))})
+
+
+def _bounded(ranges: Iterable[Range]) -> Ranges:
+    *closed, last = islice(ranges, RANGES_MAX)
+    return *closed, (last[0], OFFSET_MAX)
 
 
 def without_set(early: EarlyJobs | None, group: str) -> EarlyJobs | None:
@@ -40,14 +59,18 @@ def without_set(early: EarlyJobs | None, group: str) -> EarlyJobs | None:
     return early._replace(unsettled={name: ranges for name, ranges in early.unsettled.items() if name != group})
 
 
-def with_earlier_cursor(early: EarlyOffsets | None, key: CursorKey, cursor: Cursor, now_ms: int) -> EarlyOffsets:
-    """Record the cursor that a consumer group had before an early offset, unless an older one is recorded."""
+def with_earlier_cursor(
+    early: EarlyOffsets | None, key: CursorKey, before: Cursor, after: Cursor, now_ms: int
+) -> EarlyOffsets:
+    """Record the lowest cursor that a consumer group has had since its last confirmed one. None counts as offset 0."""
     early = early or EarlyOffsets(now_ms, {})
     name = cursor_name(key.group, key.slice)
-    if name in early.cursors:
-        return early
-    earlier = CopiedCursor(key.group, key.slice, cursor.offset, cursor.ranges, cursor.metadata)
-    return early._replace(cursors=early.cursors | {name: earlier})
+    candidates = [early.cursors.get(name) or _copied(key, before), _copied(key, after)]
+    return early._replace(cursors=early.cursors | {name: min(candidates, key=attrgetter("offset"))})
+
+
+def _copied(key: CursorKey, cursor: Cursor) -> CopiedCursor:
+    return CopiedCursor(key.group, key.slice, max(cursor.offset, 0), cursor.ranges, cursor.metadata)
 
 
 def rewind(state: GroupState, log: PartitionLog, mirror: MirrorState) -> None:
@@ -62,7 +85,7 @@ def rewind(state: GroupState, log: PartitionLog, mirror: MirrorState) -> None:
             _restore(state, log, earlier, mirror.copied.get(name))
 
 
-def _reopen(state: GroupState, log: PartitionLog, group: str, ranges: tuple[tuple[int, int], ...]) -> None:
+def _reopen(state: GroupState, log: PartitionLog, group: str, ranges: Ranges) -> None:
     key = SettledKey(group, log.topic, log.partition)
     settled = state.settled.find(key)
     if settled is None:

@@ -217,12 +217,13 @@ def _copy_cursors(state: GroupState, log: PartitionLog, mirror: MirrorState, ent
             )
         except CorgiError:  # locked by a transaction, or too many; the sender reads the cursors again
             continue
-        if results == "missing" and present.offset >= 0:
-            early = with_earlier_cursor(early, key, present, state.log_time_ms)
+        if results == "missing":
+            early = with_earlier_cursor(early, key, present, moved, state.log_time_ms)
         state.cursors.put(key, moved)
         copied[name] = moved.version
     cursors_here = state.cursors.by_partition.get((log.topic, log.partition), ())
     copied = {name: copied[name] for name in sorted(copied.keys() & {cursor_name(*one) for one in cursors_here})}
     if early is not None:
-        early = early._replace(cursors={name: one for name, one in early.cursors.items() if name in copied})
+        remaining = {name: one for name, one in early.cursors.items() if name in copied}
+        early = early._replace(cursors=remaining) if remaining else None
     return mirror._replace(round=mirror.round + 1, copied=copied, early_offsets=early)

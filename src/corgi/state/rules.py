@@ -304,7 +304,7 @@ def _configure(state: GroupState, log: PartitionLog, config: dict[str, str]) -> 
     if log.settings.is_following:
         log.mirror = log.mirror or MirrorState({})
     elif log.mirror is not None:
-        if mirrors.REWIND in config:
+        if mirrors.KEPT_PROGRESS not in config:
             early_progress.rewind(state, log, log.mirror)
         log.mirror = None
         if state.level >= levels.HANDOVERS:

@@ -21,6 +21,7 @@ from corgi.wire.mirror_messages import DescribeMirror, DescribeMirrorReply, Hand
 
 STALLED_S = 15.0  # a running mirror reports on every partition several times in this period
 JOBS_REPORT_S = 3.0  # and on its job state at least once in this one
+EARLY_S = STALLED_S  # progress can be early for a moment without any trouble, for example with two mirrors
 _UNKNOWN = "it is unknown whether its consumer groups, its settings and the other selected topics are copied"
 _NO_REPORT = f"{_UNKNOWN}; that needs feature level 5 and a running mirror of release 0.5 or later"
 _NO_JOBS = "its job state has not been copied yet; see the mirror's output"
@@ -226,10 +227,10 @@ def _blocked_letter_topics(topics: Sequence[TopicInfo], found: Partitions) -> It
 def _early_progress(partitions: Sequence[MirrorInfo]) -> str:
     """Return the warning about progress that a forced promotion would take back, or ""."""
     early_ms = max([one.early_ms for one in partitions], default=-1)
-    if early_ms < 0:
+    if early_ms < EARLY_S * 1000:
         return ""
-    what = f"results of its progress in the last {early_ms // 1000} s may be missing; see the mirror's output"
-    return f"{what}. A forced promotion takes that progress back, unless --keep-progress names this topic"
+    what = f"its progress in the last {early_ms // 1000} s may have results that are not copied"
+    return f"{what}; a forced promotion takes that progress back, unless --keep-progress names this topic"
 
 
 def _missing(finding: Finding, source: str, *notes: str) -> MirroredTopic:
