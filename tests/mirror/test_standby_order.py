@@ -304,7 +304,7 @@ async def test_primary_keeps_settled_jobs_until_they_are_copied(world, stalls):
         await settle_one(world)
         stalls.begin("second")
         for topic in ("second", "third"):
-            await world.source.publish(topic, b"B")
+            await world.source.publish(topic, b"B", timestamp=1_700_000_000_000)
             await take(world.source, 1, topic=topic)
         await eventually(partial(has_deleted, world, "third"))
         assert not await has_deleted(world, "second")
@@ -315,6 +315,10 @@ async def test_primary_keeps_settled_jobs_until_they_are_copied(world, stalls):
 
 @pytest.mark.parametrize("end", ["age", "disconnection"])
 async def test_primary_does_not_keep_jobs_without_end(world, stalls, monkeypatch, end):
+    async def has_aged():
+        await world.source.publish("second", b"later")  # only a later command dates the earlier ones
+        return await has_deleted(world, "second")
+
     await world.source.topics.create("second", **QUEUE, **SETTLED)
     async with world.mirror():
         await settle_one(world)
@@ -323,7 +327,7 @@ async def test_primary_does_not_keep_jobs_without_end(world, stalls, monkeypatch
         await take(world.source, 1, topic="second")
         if end == "age":
             monkeypatch.setattr(reclaiming, "KEEP_MS", 1)
-            await eventually(partial(has_deleted, world, "second"))
+            await eventually(has_aged)
     await eventually(partial(has_deleted, world, "second"))
 
 

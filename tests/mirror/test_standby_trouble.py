@@ -235,6 +235,61 @@ async def test_topic_that_has_recovered_follows_while_another_is_in_trouble(worl
         await same(world)
 
 
+@pytest.mark.parametrize("has_follow_up", [False, True])
+async def test_forced_promotion_of_some_topics_checks_the_others(world, has_follow_up):
+    async with world.mirror():
+        await has_caught_up(world)
+    if has_follow_up:
+        await world.source.publish("next", b"follow-up")
+    await take(world.source, 1)
+    await world.commit("g", 2, "events")
+    done = await world.promote("jobs|events", force=True)
+    assert any("taken back" in text for text in done.warnings) == has_follow_up
+    assert await committed(world.target, "g") == {0: 1 if has_follow_up else 2}
+    assert [job.value for job in await take(world.target, 1)] == [b"job 1" if has_follow_up else b"job 2"]
+
+
+async def test_forced_promotion_copies_a_pause_and_names_the_topic_without_a_copy(world):
+    async with world.mirror():
+        await has_caught_up(world)
+    await world.source.topics.create("uncopied", **QUEUE)
+    await world.source.queues.pause("jobs", group="workers")
+    done = await world.promote(force=True)
+    assert "the job state of uncopied could not be copied completely" in done.problems
+    assert (await world.target.queues.stats("jobs", group="workers")).paused
+
+
+async def test_stopped_topic_without_jobs_makes_progress_early(world):
+    await world.source.topics.create("plain", partitions=1)
+    async with world.mirror(stall_s=STALL_S):
+        await has_caught_up(world)
+        await world.source.topics.delete("plain")
+        await world.source.topics.create("plain", partitions=1)
+        await world.source.publish("plain", b"result")
+        await make_progress(world)
+    await lose_primary(world)
+    await assert_work_runs_again(world)
+
+
+async def test_second_mirror_does_not_copy_an_offset_before_its_delayed_result(world, monkeypatch):
+    monkeypatch.setattr(jobs, "TAKEOVER_S", 0.3)
+    async with world.mirror(stall_s=STALL_S), world.mirror(stall_s=STALL_S):
+        await has_caught_up(world)
+        await cause("refuses timers", world, monkeypatch)
+        await world.commit("g", 2, "events")
+        await world.has_offsets("g", {0: 2})
+    await lose_primary(world)
+    assert await committed(world.target, "g") == {0: 1}
+
+
+async def test_mirrors_that_share_a_topic_copy_their_offsets(world):
+    async with world.mirror("events|next"):
+        await world.has_offsets("g", {0: 1})
+        async with world.mirror("jobs|next"):
+            await world.commit("g", 2, "events")
+            await world.has_offsets("g", {0: 2})
+
+
 async def test_new_mirror_confirms_early_progress(early):
     async with early.mirror():
         await has_caught_up(early)
@@ -299,7 +354,7 @@ async def test_progress_waits_below_the_level_that_can_take_it_back(world, monke
             await world.commit("g", 2, "events")
             await world.source.queues.pause("jobs", group="workers")
             await eventually(has_pause)
-            await world.heard("offsets cannot be copied: next/0 is not being copied")
+            await world.heard("offsets cannot be copied: next/0 is not copied completely")
             assert job_state_of(world.target_broker)[1]["workers"][0] == before
             assert await committed(world.target, "g") == {0: 1}
         await same(world)

@@ -85,13 +85,22 @@ def test_promotion_restores_the_settlements_from_before_the_early_ones(floor, sa
     assert standby.done == before
 
 
-def test_too_many_unsettled_ranges_make_more_jobs_run_again(monkeypatch):
-    monkeypatch.setattr(early_progress, "RANGES_MAX", 2)
+def test_scattered_unsettled_jobs_are_restored_exactly():
+    standby = Standby()
+    standby.write("copied", Progress("g", 0, PIECE, b"\xaa" * (PIECE // 8)))
+    before = standby.machine.settled.find(SettledKey("g", TOPIC, 0))
+    standby.settle("missing", [0])
+    standby.promote()
+    assert standby.machine.settled.find(SettledKey("g", TOPIC, 0)) == before
+
+
+def test_jobs_beyond_the_limit_of_the_record_run_again(monkeypatch):
+    monkeypatch.setattr(early_progress, "BITMAP_BYTES_MAX", 2)
     standby = Standby()
     standby.settle("copied", [1, 9, PIECE])
     standby.settle("missing", [0])
     standby.promote()
-    assert standby.done == {1}
+    assert standby.done == {1, 9}
 
 
 @pytest.mark.parametrize(("later", "rewind", "kept"), [("", True, False), ("copied", True, True), ("", False, True)])
@@ -185,13 +194,24 @@ def test_consumer_that_has_moved_to_the_copy_keeps_its_offset():
     assert standby.machine.cursors.get(KEY).offset == 20
 
 
+def test_consumer_that_has_joined_and_left_is_taken_back():
+    standby = Standby()
+    standby.commit("copied", at(1))
+    standby.commit("missing", at(20))
+    for epoch, member in ((1, "member"), (2, "")):
+        standby.run(CommandKind.OWNER, encode_owner(Owner("g", TOPIC, 0, 0, epoch, member)))
+    assert standby.machine.cursors.get(KEY).owner_epoch == 2
+    standby.promote()
+    assert standby.machine.cursors.get(KEY).offset == 1
+
+
 def test_deleted_consumer_groups_are_forgotten():
     standby = Standby()
     standby.commit("copied", at(1))
     standby.commit("missing", at(2))
     standby.commit("", at(-1))
     standby.write("missing", Progress("g", 0, 9, None), GroupControls("g", None))
-    assert not standby.log.mirror.early_jobs.unsettled
+    assert not standby.log.mirror.early_jobs.settled
     assert standby.log.mirror.early_offsets is None
 
 
@@ -199,6 +219,7 @@ def test_early_progress_survives_a_snapshot():
     standby = Standby()
     standby.commit("copied", at(1, ranges=((5, 7),)))
     standby.commit("missing", at(20))
+    standby.write("copied", Progress("g", 9, 10, b"\1"), Progress("g", PIECE, 2 * PIECE, None))
     standby.write("missing", Progress("g", 1, 2, b"\1"), Reclaimed(0, 0))
     restored = restore(joined(list(Capture(standby.machine).sections())), group=3)
     assert restored.partitions[TOPIC, 0].mirror == standby.log.mirror

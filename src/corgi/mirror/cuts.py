@@ -115,10 +115,12 @@ class CutRequests:
     def __init__(self) -> None:
         self._new: list[asyncio.Future[list[str] | None]] = []
         self.due: list[asyncio.Future[list[str] | None]] = []  # the current cut is for these
+        self.added_at = 0.0  # of the latest
 
     def add(self) -> asyncio.Future[list[str] | None]:
         future: asyncio.Future[list[str] | None] = asyncio.get_running_loop().create_future()
         self._new.append(future)
+        self.added_at = monotonic()
         return future
 
     def begin_cut(self) -> None:

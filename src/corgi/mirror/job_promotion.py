@@ -9,6 +9,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.formatting import format_duration
 from corgi.base.ids import TopicId
 from corgi.base.job_state import Item, Reclaimed
+from corgi.base.mirrors import Results
 from corgi.mirror.group_labels import own_groups
 from corgi.mirror.job_access import Pair, check_levels, check_own_groups, has_copied_jobs
 from corgi.mirror.job_feed import Numbered
@@ -72,15 +73,15 @@ class JobPromotion:
                 changed |= {self._copies[topic].name for topic, _, item in page.changes if self._counts(topic, item)}
         self._problems += [f"the jobs of {name} are still being worked on in the source" for name in sorted(changed)]
 
-    async def copy(self, frozen: Collection[str], uncopied: Sequence[str], *, confirms: bool) -> list[str]:
+    async def copy(self, frozen: Collection[str], uncopied: Sequence[str], once_copied: Results) -> list[str]:
         """Take over from the mirror, and copy until nothing differs. Return what the last cuts lack.
 
         ``frozen`` names the frozen topics, and ``uncopied`` those that may have results and have no copy.
-        ``confirms`` is as for ``JobCopier``.
+        ``once_copied`` is as for ``JobCopier``.
         """
         lacking: list[str] = []
         for selection, topics in self._by_selection().items():
-            copier = JobCopier(self._source, self._target, selection, self._problems.append, confirms=confirms)
+            copier = JobCopier(self._source, self._target, selection, self._problems.append, once_copied=once_copied)
             lacking += await _complete(copier, Selected(topics, uncopied))
             if incomplete := [*lacking, *copier.incomplete()]:
                 self._problems.append(f"the job state of {incomplete[0]} could not be copied completely")
@@ -135,7 +136,7 @@ async def _complete(copier: JobCopier, topics: Selected) -> list[str]:
     """Copy until nothing differs, for at most CYCLES_MAX cycles. Return what the last cut lacks."""
     lacking = [source.name for source, _ in topics.following]
     for _ in range(CYCLES_MAX):
-        if (cut := await copier.cycle(topics, PACE, PATIENCE_S, needs_cut=True)) is not None:
+        if (cut := await copier.cycle(topics, PACE, PATIENCE_S, final=True)) is not None:
             lacking = cut.lacking
         if not (lacking or copier.incomplete()):
             break

@@ -70,7 +70,7 @@ class Selected(NamedTuple):
 class JobCopier:
     """``warn`` receives each problem. ``relist`` returns once the caller follows the topics that the source has now.
 
-    ``confirms`` is False if it copies only some of a mirror's topics, so that its cuts confirm no early progress.
+    ``once_copied`` marks the writes after a complete cut. It is "missing" if the cut omits topics of the mirror.
 
     Attributes:
         with_timers: The topics in which a timer or schedule was read.
@@ -85,9 +85,9 @@ class JobCopier:
         warn: Callable[[str], None],
         relist: Callable[[], Awaitable[None]] | None = None,
         *,
-        confirms: bool = True,
+        once_copied: Results = "copied",
     ) -> None:
-        self._confirms = confirms
+        self._once_copied = once_copied
         self._source = source
         self._target = target
         self._selection = selection
@@ -126,7 +126,8 @@ class JobCopier:
     async def next_cut(self) -> list[str] | None:
         """Wait until ``run`` has copied a new cut as far as it can, and return the topics and partitions that it lacks.
 
-        Return None if this mirror copies no job state. Raises CorgiError.
+        Return None if this mirror copies no job state, so that the caller has to wait for the messages.
+        Raises CorgiError.
         """
         return None if self._copies_nothing else await self._requests.add()
 
@@ -139,12 +140,11 @@ class JobCopier:
         partitions = self._partitions.values()
         return [one.name for one in partitions if not one.is_complete]
 
-    async def cycle(
-        self, topics: Selected, pace: Pace, patience_s: float = inf, *, needs_cut: bool = False
-    ) -> Cut | None:
+    async def cycle(self, topics: Selected, pace: Pace, patience_s: float = inf, *, final: bool = False) -> Cut | None:
         """Read the changes, and write those of the previous cycle. Return the cut that they were written after, if any.
 
-        It waits up to ``patience_s`` for the cut's messages. Raises CorgiError, and then starts again.
+        It waits up to ``patience_s`` for the cut's messages. A ``final`` cycle always reads a cut, and does not wait
+        for a later one if that is incomplete. Raises CorgiError, and then starts again.
         """
         try:
             self._follow(topics.following)
@@ -155,13 +155,11 @@ class JobCopier:
                 for one in owned:
                     one.begin_cycle()
             if fenced := [one for one in self._partitions.values() if one.fenced]:
-                await self._leave_to_other_mirror(fenced)
-                if owned:
-                    await self._read_lanes(confirm=False)  # for the new timers
+                await self._leave_to_other_mirror(fenced, topics, pace)
                 return None
             now = monotonic()
             writing = [one for one in owned if one.needs_write(now)]
-            needs_cut |= bool(self._requests.due) or any(one.needs_cut for one in writing)
+            needs_cut = final or bool(self._requests.due) or any(one.needs_cut for one in writing)
             ends = await self._read_lanes(confirm=needs_cut or bool(writing)) if owned or needs_cut else {}
             self._source.check_same([source for source, _ in topics.following])
             if not needs_cut:
@@ -172,7 +170,7 @@ class JobCopier:
                 return None
             cut = await self._messages.wait(ends, pace, patience_s)
             cut.missing += topics.uncopied
-            return await self._write_after(cut, writing, pace)
+            return await self._write_after(cut, writing, 0.0 if final else pace.stall_s)
         except CorgiError:
             for one in self._partitions.values():
                 one.forget()
@@ -180,17 +178,25 @@ class JobCopier:
             self._relisted = False
             raise
 
-    async def _leave_to_other_mirror(self, fenced: list[JobPartition]) -> None:
-        """Refresh nothing, so that one of two mirrors that each own some partitions takes all of them over.
+    async def _leave_to_other_mirror(self, fenced: list[JobPartition], topics: Selected, pace: Pace) -> None:
+        """Copy only new timers, so that one of two mirrors that each own some partitions takes all of them over.
 
-        Offsets that this mirror copies meanwhile are early, until the other confirms them.
+        A request for a cut is answered once the other mirror has copied newer job state.
         """
         self._relisted = False
-        can_rewind = await self._target.has_level(EARLY_PROGRESS)
-        self._requests.begin_cut()
-        self._requests.answer([one.name for one in fenced] if can_rewind else None)
         if shared := [one for one in fenced if Selection.of(one.target.config) != self._selection]:
             self._warn(f"the job state is not copied: a mirror with another selection copies {shared[0].topic.name}")
+        self._requests.begin_cut()
+        if len(fenced) < len(self._partitions):
+            await self._read_lanes(confirm=bool(self._requests.due))
+        if not self._requests.due:
+            return
+        waited_s = monotonic() - self._requests.added_at
+        found = await self._target.describe((one.target, one.number) for one in fenced)
+        current = {place for place, info in found.items() if 0 <= info.jobs_behind_ms < waited_s * 1000}
+        missing = [one.name for one in self._partitions.values() if one.lacks_timers and one.place not in current]
+        if not missing or waited_s >= TAKEOVER_S + pace.stall_s:
+            self._requests.answer(await self._lacking_for_offsets(Cut([*missing, *topics.uncopied])) or None)
 
     async def _relist_changed_topics(self) -> bool:
         """Return True if the cut has to be read again, because the source may have new topics."""
@@ -364,7 +370,7 @@ class JobCopier:
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
-    async def _write_after(self, cut: Cut, writing: list[JobPartition], pace: Pace) -> Cut | None:
+    async def _write_after(self, cut: Cut, writing: list[JobPartition], grace_s: float) -> Cut | None:
         """Write the successors and the due items. Return None if those still wait for a complete cut."""
         partitions = list(self._partitions.values())
         cut.missing += [one.name for one in partitions if one.lacks_timers and not one.successors]
@@ -377,7 +383,7 @@ class JobCopier:
             await self._write_complete(writing)
         else:
             self._incomplete_since = min(self._incomplete_since, monotonic())
-            if monotonic() < self._incomplete_since + pace.stall_s:
+            if monotonic() < self._incomplete_since + grace_s:
                 return None
             await self._write_early(writing, cut)
         self._requests.answer(await self._lacking_for_offsets(cut))
@@ -395,7 +401,7 @@ class JobCopier:
             one.may_have_gap = False
             one.keep_only(EVERYTHING)
         early = [one for one in self._partitions.values() if one.is_early]
-        await self._write_due(list(dict.fromkeys([*writing, *early])), "copied" if self._confirms else "")
+        await self._write_due(list(dict.fromkeys([*writing, *early])), self._once_copied)
 
     async def _write_early(self, writing: list[JobPartition], cut: Cut) -> None:
         can_rewind = await self._target.has_level(EARLY_PROGRESS)

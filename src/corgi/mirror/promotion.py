@@ -44,7 +44,7 @@ from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
 from corgi.mirror.plan import Selection, plan_topic, relation
 from corgi.mirror.remedies import NOT_READY, is_refused_login, remedy
-from corgi.mirror.results import await_results, carries_jobs
+from corgi.mirror.results import await_results, awaits_stopped, carries_jobs
 from corgi.mirror.source import Bounds, Place, Position, Settings, Source
 from corgi.mirror.target import Target, Write
 from corgi.mirror.unread import UnreadMessages
@@ -53,6 +53,7 @@ from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
 CHECK_S = 0.1
+LEFT_STALL_S = 2.0  # for the topics that a forced promotion leaves to their mirror
 PASSES_MAX = 10  # over the committed offsets
 SHOWN_MAX = 5
 DELETED = "the source has no such topic; delete the copy, or leave it behind with --exclude"
@@ -206,8 +207,9 @@ class _Promoter:
         self._partition_counts: dict[str, int] = {}  # of the source's topics, when they were matched with the copies
         self._begun: set[str] = set()  # the topics that may have been promoted
         self._uncopied: list[str] = []  # the source's topics that may have results, and no complete copy
-        self._leaves_topics = False  # their mirrors have further topics, which may have results too
-        self._early_by_promotion: set[str] = set()  # only the check before the freeze may have made their offsets early
+        self._left: set[str] = set()  # the other topics of their mirrors, which may have results too
+        self._confirmed_before: set[str] = set()  # the topics that had no early progress before the promotion
+        self._has_results = False  # of the progress that the promotion itself has copied
         self._target = target
         self._topics = topics
         self._wanted = wanted
@@ -234,10 +236,11 @@ class _Promoter:
             changes = self._last_changes(present.get(info.name, info))
             if is_recorded and handover.source_history(info.config):
                 changes[handover.HANDOVER] = handover.PENDING
-            if info.name in early and keeps_progress(info.name):
+            is_verified = self._has_results and info.name in self._confirmed_before
+            if info.name in early and (is_verified or keeps_progress(info.name)):
                 changes[mirrors.KEPT_PROGRESS] = "true"
             await self._open(info.name, changes)
-            if info.name in early.keys() - self._early_by_promotion:
+            if info.name in early and not is_verified:
                 result.warnings.append(early_warning(info.name, early[info.name], is_kept=keeps_progress(info.name)))
         await self._complete(is_recorded=is_recorded)
         promoted_at = await self._target.promoted_ends(self._topics)  # a mirror may have written since ``copies``
@@ -290,6 +293,7 @@ class _Promoter:
         problems = self._result.problems
         await self._match_topics(source)
         self.source_is_running()
+        self._confirmed_before = {info.name for info in self._topics} - early_topics(await self.copies()).keys()
         if force:
             return ""
         await self._check_stopped()
@@ -303,7 +307,6 @@ class _Promoter:
         if problems:
             return ""
         names = {at.topic.name for at in self._positions}
-        self._early_by_promotion = names - early_topics(await self.copies()).keys()
         for selection, topics in self._selections.items():  # results can be timers, which are not copied yet
             self._report_groups(await self._final_pass(source, topics, selection, (), "missing"))
         await self._copy_settings(source, names)
@@ -327,6 +330,7 @@ class _Promoter:
         await self._check_complete(source, bounds, copies, has_grown=bool(grown))
         if force or not problems:
             await self._copy_last_changes(source, jobs, frozen)
+            self._has_results = not force or (self._has_results and await self._left_topics_are_copied(source))
 
     async def _check_complete(
         self, source: Source, bounds: Mapping[Place, Bounds], copies: Mapping[Place, MirrorInfo], *, has_grown: bool
@@ -462,7 +466,7 @@ class _Promoter:
             reason = DELETED if topic is None else relation(topic, info)[1]
             if topic is None or reason:
                 problems.append(f"{info.name}: {reason}")
-                if topic is not None and carries_jobs(info.name, info.config):
+                if topic is not None and awaits_stopped(info.name, info.config, self._target.level):
                     self._uncopied.append(info.name)
                 continue
             if len(topic.leaders) != len(info.groups):
@@ -485,7 +489,7 @@ class _Promoter:
             if carries_jobs(name, settings.values) or plan_topic(topics[name], None, settings, {}).action == "create":
                 self._uncopied.append(name)
         mirrored = [name for name in topics if name not in present or present[name].settings.is_following]
-        self._leaves_topics = any(self._is_selected(name) and not self._is_wanted(name) for name in mirrored)
+        self._left = {name for name in mirrored if self._is_selected(name) and not self._is_wanted(name)}
 
     def _is_selected(self, name: str) -> bool:
         return any(one.has_topic(name) for one in self._selections)
@@ -545,14 +549,23 @@ class _Promoter:
         if not self._result.problems and (failure := next(filter(None, await self._target.write(starts)), None)):
             raise failure
         await self._copy_settings(source, topics)
-        confirms = not self._leaves_topics and (jobs is not None or source.jobs is None)
-        lacking = self._uncopied if jobs is None else await jobs.copy(frozen, self._uncopied, confirms=confirms)
+        once_copied: Results = "copied" if jobs is not None or source.jobs is None else ""
+        if self._left:
+            once_copied = "missing"
+        lacking = self._uncopied if jobs is None else await jobs.copy(frozen, self._uncopied, once_copied)
+        self._has_results = not lacking
         self._jobs_copied = jobs is not None and not self._result.problems
         for selection, its in self._selections.items():
             continued = [info for info in its if info.name in topics]
-            await self._copy_offsets(source, continued, selection, lacking, "copied" if confirms else "")
+            await self._copy_offsets(source, continued, selection, lacking, once_copied)
             removed = await removed_offsets(source, self._target, continued, selection, await self._target.groups())
             self._result.warnings += [_removed(name, places) for name, places in sorted(removed.items())]
+
+    async def _left_topics_are_copied(self, source: Source) -> bool:
+        """Return whether a mirror copies the current messages of the topics that are not promoted."""
+        stall_s = min(self._waits.catch_up_s, LEFT_STALL_S)
+        is_left = self._left.__contains__
+        return not await await_results(source, self._target, is_left, stall_s=stall_s, with_stopped=True)
 
     async def _copy_settings(self, source: Source, names: Collection[str]) -> None:
         await source.topics()  # a Corgi source reads the settings with these

@@ -78,7 +78,17 @@ def lacking_text(lacking: Sequence[str], *, can_rewind: bool) -> str:
         effect = "a forced promotion takes back the progress of all topics since then"
     else:
         effect = f"below feature level {EARLY_PROGRESS}, the progress of all topics waits for it"
-    return f"{lacking[0]} is not being copied, and may have results of other topics: {effect}; repair or exclude it"
+    return (
+        f"{lacking[0]} is not copied completely, and may have results of other topics: {effect}; repair or exclude it"
+    )
+
+
+def awaits_stopped(name: str, config: Mapping[str, str], level: int) -> bool:
+    """Return whether a stopped topic counts as lacking results in a target with this feature level.
+
+    Below EARLY_PROGRESS that would hold back the other topics, which earlier releases promised to continue.
+    """
+    return level >= EARLY_PROGRESS or carries_jobs(name, config)
 
 
 def carries_jobs(name: str, config: Mapping[str, str]) -> bool:

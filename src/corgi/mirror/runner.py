@@ -25,7 +25,7 @@ from corgi.mirror.jobs import JobCopier, Selected
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
 from corgi.mirror.plan import Selection, TopicPlan, plan_topic
-from corgi.mirror.results import await_results, carries_jobs, lacking_text
+from corgi.mirror.results import await_results, awaits_stopped, lacking_text
 from corgi.mirror.source import Settings, Source, SourceTopic
 from corgi.mirror.stalls import Stalls
 from corgi.mirror.target import Target
@@ -221,17 +221,14 @@ class Mirror:
         return plans
 
     def _uncopied(self, plans: list[TopicPlan], following: Collection[str]) -> list[str]:
-        """Return the selected topics that may have results, and lack a copy or partitions, or are stopped.
-
-        A stopped topic counts only if it carries jobs, because earlier releases promised that the others continue.
-        """
+        """Return the selected topics that may have results, and lack a copy or partitions, or are stopped."""
         names = set(filter(self._selection.has_topic, self._listed))
         for plan in plans:
             name = plan.source.name
             if name in following:
                 is_uncopied = bool(plan.more_partitions)
             elif plan.action in ("follow", "stop"):
-                is_uncopied = carries_jobs(name, plan.settings.values)
+                is_uncopied = awaits_stopped(name, plan.settings.values, self._target.level)
             else:
                 is_uncopied = plan.action == "create"
             if not is_uncopied:

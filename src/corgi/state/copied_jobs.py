@@ -132,9 +132,7 @@ def _before_early_item(state: GroupState, log: PartitionLog, early: EarlyJobs | 
     after = copied_set(before, item, log.end, state.elapsed_ms)
     if after is None or after == before:
         return early
-    if early is not None and item.group in early.unsettled:
-        return early_progress.with_reopened(early, item, after)
-    return early_progress.with_earlier_set(early, item.group, before, log.end, state.log_time_ms)
+    return early_progress.with_settlement(early, item.group, before, after, state.log_time_ms)
 
 
 def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:

@@ -9,54 +9,41 @@ Invariant: taking progress back only makes messages run again. It never settles 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import suppress
-from itertools import islice
 from operator import attrgetter
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_state import Progress
-from corgi.base.mirrors import OFFSET_MAX, CopiedCursor
-from corgi.base.offset_ranges import Range, Ranges, union
-from corgi.state import settled as sets
+from corgi.base.ids import Offset
+from corgi.base.limits import MIB
+from corgi.base.mirrors import CopiedCursor
 from corgi.state.cursors import Cursor, CursorKey
 from corgi.state.group_state import GroupState
 from corgi.state.index import PartitionLog
-from corgi.state.mirror_state import EarlyJobs, EarlyOffsets, MirrorState, cursor_name
-from corgi.state.settled import Settled, SettledKey
+from corgi.state.mirror_state import EarlyCursor, EarlyJobs, EarlyOffsets, EarlySet, MirrorState, cursor_name
+from corgi.state.reclaim import piece_of
+from corgi.state.settled import FULL, NOTHING, Settled, SettledKey, assigned
 
-RANGES_MAX = 256  # of a consumer group's unsettled offsets. The last one is open-ended, so it covers any further ones.
+BITMAP_BYTES_MAX = 8 * MIB  # per partition, whose snapshot section has them. The jobs of further pieces run again.
 
 
-def with_earlier_set(early: EarlyJobs | None, group: str, settled: Settled, end: int, now_ms: int) -> EarlyJobs:
-    """Record the set that a consumer group had before its first early settlement."""
+def with_settlement(early: EarlyJobs | None, group: str, before: Settled, after: Settled, now_ms: int) -> EarlyJobs:
+    """Record an early change of a set. The record has the jobs that were settled before it, and ever since."""
     early = early or EarlyJobs(now_ms, {})
-    ranges = _bounded(settled.open_ranges(0, max(end, settled.floor) + 1))
-    return early._replace(unsettled=early.unsettled | {group: ranges})
-
-
-def with_reopened(early: EarlyJobs, item: Progress, settled: Settled) -> EarlyJobs:
-    """Add the jobs that an item leaves unsettled in ``settled``, because the source may have reopened them."""
-    recorded = early.unsettled[item.group]
-    end = min(item.end, recorded[-1][0])
-    reopened = list(islice(settled.open_ranges(item.first, end), RANGES_MAX))
-    if not reopened:
+    recorded = early.settled.get(group)
+    if recorded is not None and not _reopens(before, after):
         return early
-    if len(reopened) == RANGES_MAX:
-        reopened[-1] = reopened[-1][0], OFFSET_MAX
-    return early._replace(unsettled=early.unsettled | {item.group: _bounded(union(recorded, reopened))})
-
-
-def _bounded(ranges: Iterable[Range]) -> Ranges:
-    *closed, last = islice(ranges, RANGES_MAX)
-    return *closed, (last[0], OFFSET_MAX)
+    kept = _intersection(before if recorded is None else _decoded(recorded), after)
+    others = early.size - (0 if recorded is None else recorded.size)
+    encoded = _encoded(kept, BITMAP_BYTES_MAX - others)
+    return early._replace(settled=early.settled | {group: encoded}, size=others + encoded.size)
 
 
 def without_set(early: EarlyJobs | None, group: str) -> EarlyJobs | None:
     """Forget a consumer group that was deleted."""
-    if early is None:
-        return None
-    return early._replace(unsettled={name: ranges for name, ranges in early.unsettled.items() if name != group})
+    if early is None or group not in early.settled:
+        return early
+    remaining = {name: one for name, one in early.settled.items() if name != group}
+    return early._replace(settled=remaining, size=early.size - early.settled[group].size)
 
 
 def with_earlier_cursor(
@@ -65,42 +52,32 @@ def with_earlier_cursor(
     """Record the lowest cursor that a consumer group has had since its last confirmed one. None counts as offset 0."""
     early = early or EarlyOffsets(now_ms, {})
     name = cursor_name(key.group, key.slice)
-    candidates = [early.cursors.get(name) or _copied(key, before), _copied(key, after)]
-    return early._replace(cursors=early.cursors | {name: min(candidates, key=attrgetter("offset"))})
-
-
-def _copied(key: CursorKey, cursor: Cursor) -> CopiedCursor:
-    return CopiedCursor(key.group, key.slice, max(cursor.offset, 0), cursor.ranges, cursor.metadata)
+    recorded = early.cursors.get(name)
+    candidates = [_copied(key, before) if recorded is None else recorded.lowest, _copied(key, after)]
+    cursor = EarlyCursor(min(candidates, key=attrgetter("offset")), after.offset)
+    return early._replace(cursors=early.cursors | {name: cursor})
 
 
 def rewind(state: GroupState, log: PartitionLog, mirror: MirrorState) -> None:
     """Take back the early progress of a partition. Progress that was made in this cluster stays."""
     if mirror.early_jobs is not None:
-        for group, ranges in mirror.early_jobs.unsettled.items():
-            if group not in mirror.own:
-                _reopen(state, log, group, ranges)
+        for group, recorded in mirror.early_jobs.settled.items():
+            key = SettledKey(group, log.topic, log.partition)
+            if group not in mirror.own and (present := state.settled.find(key)) is not None:
+                state.work += 1 + len(recorded.pieces)
+                state.settled.put(key, _from_start(_intersection(present, _decoded(recorded)), log.start))
         state.settled.changed.restarted[log.topic, log.partition] = None
     if mirror.early_offsets is not None:
-        for name, earlier in mirror.early_offsets.cursors.items():
-            _restore(state, log, earlier, mirror.copied.get(name))
+        for name, cursor in mirror.early_offsets.cursors.items():
+            _restore(state, log, cursor, mirror.copied.get(name))
 
 
-def _reopen(state: GroupState, log: PartitionLog, group: str, ranges: Ranges) -> None:
-    key = SettledKey(group, log.topic, log.partition)
-    settled = state.settled.find(key)
-    if settled is None:
-        return
-    state.work += len(ranges)
-    for first, end in reversed(ranges):
-        if log.start < end:
-            settled = sets.assigned(settled, max(first, log.start), end, 0)
-    state.settled.put(key, settled)
-
-
-def _restore(state: GroupState, log: PartitionLog, earlier: CopiedCursor, copied_version: int | None) -> None:
+def _restore(state: GroupState, log: PartitionLog, cursor: EarlyCursor, copied_version: int | None) -> None:
+    earlier = cursor.lowest
     key = CursorKey(earlier.group, log.topic, log.partition, earlier.slice)
     present = state.cursors.get(key)
-    if present.version != copied_version or present.member or present.offset < earlier.offset:
+    has_moved_here = present.version != copied_version and present.offset != cursor.latest
+    if has_moved_here or present.member or present.offset < earlier.offset:
         return
     state.work += 1
     # An offset below the log start would leave the position to the consumer's policy, which may be "latest".
@@ -110,3 +87,41 @@ def _restore(state: GroupState, log: PartitionLog, earlier: CopiedCursor, copied
         owner = present.owner_epoch, present.member
         checkpoint = offset, ranges, earlier.metadata
         state.cursors.put(key, state.cursors.move(key, owner, checkpoint, log.end, state.log_time_ms, reset=True))
+
+
+def _copied(key: CursorKey, cursor: Cursor) -> CopiedCursor:
+    return CopiedCursor(key.group, key.slice, max(cursor.offset, 0), cursor.ranges, cursor.metadata)
+
+
+def _reopens(before: Settled, after: Settled) -> bool:
+    changed = [(number, bits) for number, bits in before.pieces.items() if after.pieces.get(number) is not bits]
+    return after.floor < before.floor or any(bits & ~piece_of(after, number) for number, bits in changed)
+
+
+def _intersection(one: Settled, other: Settled) -> Settled:
+    """Return ``one`` with only the offsets that both have settled."""
+    lower, higher = sorted((one, other), key=attrgetter("floor"))
+    pieces = {number: bits & piece_of(higher, number) for number, bits in lower.pieces.items()}
+    pieces = {number: FULL if bits == FULL else bits for number, bits in pieces.items() if bits}
+    return one._replace(floor=lower.floor, pieces=pieces or NOTHING)
+
+
+def _from_start(settled: Settled, start: int) -> Settled:
+    """Deleted messages count as settled."""
+    return assigned(settled, 0, start, None) if start else settled
+
+
+def _encoded(settled: Settled, bytes_max: int) -> EarlySet:
+    pieces: dict[int, bytes] = {}
+    size = 0
+    for number, bits in sorted(settled.pieces.items()):
+        bitmap = b"" if bits is FULL else bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+        if size + len(bitmap) <= bytes_max:
+            pieces[number] = bitmap
+            size += len(bitmap)
+    return EarlySet(settled.floor, tuple(pieces.items()), size)
+
+
+def _decoded(recorded: EarlySet) -> Settled:
+    pieces = {number: int.from_bytes(bitmap, "little") or FULL for number, bitmap in recorded.pieces}
+    return Settled(Offset(recorded.floor), pieces)

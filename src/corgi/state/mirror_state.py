@@ -41,17 +41,34 @@ class Observations(NamedTuple):
     report_ms: int = 0
 
 
+class EarlySet(NamedTuple):
+    """The offsets of a settled set. An empty bitmap stands for a full piece. ``size`` is that of all bitmaps."""
+
+    floor: int
+    pieces: tuple[tuple[int, bytes], ...]
+    size: int
+
+
+class EarlyCursor(NamedTuple):
+    """The cursor to go back to, and the latest early offset."""
+
+    lowest: CopiedCursor
+    latest: int
+
+
 class EarlyJobs(NamedTuple):
     """The settlements that a partition had before early ones arrived (``state.early_progress``).
 
     Attributes:
         since_ms: The log time of the first early settlement.
-        unsettled: The half-open ranges that each consumer group had not settled. It is replaced, never changed.
+        settled: What each consumer group had settled. The dictionary is replaced, never changed.
+        size: The sum of the sizes in ``settled``.
         start: The source's log start, which the partition follows once the results are copied.
     """
 
     since_ms: int
-    unsettled: dict[str, tuple[tuple[int, int], ...]]
+    settled: dict[str, EarlySet]
+    size: int = 0
     start: int = 0
 
 
@@ -59,7 +76,7 @@ class EarlyOffsets(NamedTuple):
     """The same for committed offsets. The keys of ``cursors`` are those of ``MirrorState.copied``."""
 
     since_ms: int
-    cursors: dict[str, CopiedCursor]
+    cursors: dict[str, EarlyCursor]
 
 
 class MirrorState(NamedTuple):

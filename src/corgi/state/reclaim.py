@@ -68,7 +68,7 @@ class SettledByAll:
         if self._last[0] != number:
             bits = FULL
             for one in self._sets:
-                own = _piece_of(one, number)
+                own = piece_of(one, number)
                 if own is not FULL:
                     bits = own if bits is FULL else bits & own
             self._last = (number, bits)
@@ -85,7 +85,8 @@ class SettledByAll:
         return bits
 
 
-def _piece_of(settled: Settled, number: int) -> int:
+def piece_of(settled: Settled, number: int) -> int:
+    """Return the bitmap of one piece, including the offsets below the floor."""
     below_floor = settled.floor - (number << PIECE_BITS)
     if below_floor >= PIECE:
         return FULL

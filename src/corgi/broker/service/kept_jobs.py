@@ -2,7 +2,7 @@
 
 This only saves a mirror from repeating its wait, so it is not replicated: the mirror detects what was deleted anyway.
 
-Invariant: a mirror keeps no message that is older than KEEP_MS, and none beyond its connection.
+Invariant: a mirror keeps no message that was stored more than KEEP_MS ago, and none beyond its connection.
 """
 
 from __future__ import annotations

@@ -192,18 +192,16 @@ class Reclaiming(Service):
         """
         if log.mirror is not None and is_standby(log, term.group.level):
             return Offset(min(log.mirror.jobs.reclaimed, log.end))
-        young = self._first_younger_than(term, log, log.settings.min_compaction_lag_ms)
-        needed = self._kept.first_needed(term.group.id, log)
-        if needed < young:
-            return Offset(min(young, max(needed, self._first_younger_than(term, log, KEEP_MS))))
-        return young
-
-    def _first_younger_than(self, term: _Term, log: PartitionLog, lag_ms: int) -> Offset:
-        if not lag_ms:
-            return log.end
         now_ms = self._host.timekeeper.confirmed_ms()
-        first = log.find_since(now_ms - lag_ms + 1, now_ms, term.group.machine.timeline)
-        return log.entry(first).base_offset if first < log.count else log.end
+        timeline = term.group.machine.timeline
+        young = log.end
+        if lag_ms := log.settings.min_compaction_lag_ms:
+            young = _base_offset(log, log.find_since(now_ms - lag_ms + 1, now_ms, timeline))
+        needed = self._kept.first_needed(term.group.id, log)
+        if needed < young:  # by the time of storage, because a delayed message has an old timestamp
+            recent = _base_offset(log, log.find_slot(timeline.since(now_ms - KEEP_MS)))
+            young = min(young, Offset(max(needed, recent)))
+        return young
 
     async def _trim(self, term: _Term, starts: list[_LogStart]) -> None:
         """Propose the new log starts, one command after the other."""
@@ -299,3 +297,7 @@ class Reclaiming(Service):
     def _spend(self, size: int) -> None:
         earliest = self._host.clock.now() - BURST_S
         self._budget_from = max(self._budget_from, earliest) + size / self._host.options.compaction_bytes_per_s
+
+
+def _base_offset(log: PartitionLog, index: int) -> Offset:
+    return log.entry(index).base_offset if index < log.count else log.end
