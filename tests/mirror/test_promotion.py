@@ -170,7 +170,7 @@ async def test_stopped_and_skipped_topics_do_not_hold_offsets(world: MirrorFixtu
     for name in ("skipped", "stopped", "t"):
         await world.fill(name, 1)
     await world.commit("g", 1)
-    async with world.mirror():
+    async with world.mirror(stall_s=0.05):
         await world.has_offsets("g", {0: 1})
 
 

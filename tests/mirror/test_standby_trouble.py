@@ -11,14 +11,17 @@ from standby_support import NEVER, job_state_of, refuse_items, same, stall, take
 
 from corgi import CorgiError
 from corgi.base import levels
+from corgi.base.ids import Offset
 from corgi.base.job_state import CopiedSchedule, CopiedTimer
 from corgi.base.mirrors import MirrorEntry
 from corgi.client.admin import mirrors as status
+from corgi.client.transport.requests import ask_for
 from corgi.mirror import groups, jobs, runner
 from corgi.mirror.kafka.source import KafkaSource
 from corgi.mirror.runner import Mirror
 from corgi.mirror.source import NO_LEADER, Leader
 from corgi.mirror.target import Target, Write
+from corgi.wire.group_messages import Commit, CommitEntry, CommitReply
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
@@ -288,6 +291,15 @@ async def test_mirrors_that_share_a_topic_copy_their_offsets(world):
         async with world.mirror("jobs|next"):
             await world.commit("g", 2, "events")
             await world.has_offsets("g", {0: 2})
+
+
+async def test_consumer_that_has_committed_on_the_standby_keeps_its_offset(early):
+    await early.source_broker.stop()
+    topic = (await Target(early.target._shell).topics())["events"].topic
+    entry = CommitEntry(topic, 0, 0, 0, -1, Offset(2), reset=True)
+    assert (await ask_for(early.target._shell, Commit("g", "", 10_000, (entry,)), CommitReply)).entries == (0,)
+    await early.promote(force=True)
+    assert await committed(early.target, "g") == {0: 2}
 
 
 async def test_new_mirror_confirms_early_progress(early):

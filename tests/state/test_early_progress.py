@@ -184,23 +184,12 @@ def test_offset_does_not_go_below_the_log_start():
     assert (cursor.offset, cursor.ranges) == (9, ((12, 14),))
 
 
-def test_consumer_that_has_moved_to_the_copy_keeps_its_offset():
+def test_consumer_that_has_joined_without_committing_is_taken_back():
     standby = Standby()
     standby.commit("copied", at(1))
     standby.commit("missing", at(20))
     standby.run(CommandKind.OWNER, encode_owner(Owner("g", TOPIC, 0, 0, 1, "member")))
     assert standby.machine.cursors.get(KEY).member == "member"
-    standby.promote()
-    assert standby.machine.cursors.get(KEY).offset == 20
-
-
-def test_consumer_that_has_joined_and_left_is_taken_back():
-    standby = Standby()
-    standby.commit("copied", at(1))
-    standby.commit("missing", at(20))
-    for epoch, member in ((1, "member"), (2, "")):
-        standby.run(CommandKind.OWNER, encode_owner(Owner("g", TOPIC, 0, 0, epoch, member)))
-    assert standby.machine.cursors.get(KEY).owner_epoch == 2
     standby.promote()
     assert standby.machine.cursors.get(KEY).offset == 1
 

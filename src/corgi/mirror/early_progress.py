@@ -8,7 +8,7 @@ from corgi.base.formatting import format_duration
 from corgi.mirror.source import Place
 from corgi.wire.mirror_messages import MirrorInfo
 
-TAKEN_BACK = "it was taken back, except for deleted messages and for consumer groups that have begun to consume here"
+TAKEN_BACK = "it was taken back, except for deleted messages and for consumer groups that have committed here"
 KEPT = "it was kept, so those results are not published again"
 
 

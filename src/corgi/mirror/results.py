@@ -78,9 +78,8 @@ def lacking_text(lacking: Sequence[str], *, can_rewind: bool) -> str:
         effect = "a forced promotion takes back the progress of all topics since then"
     else:
         effect = f"below feature level {EARLY_PROGRESS}, the progress of all topics waits for it"
-    return (
-        f"{lacking[0]} is not copied completely, and may have results of other topics: {effect}; repair or exclude it"
-    )
+    problem = f"{lacking[0]} is not copied completely, and may have results of other topics"
+    return f"{problem}: {effect}; repair or exclude it"
 
 
 def awaits_stopped(name: str, config: Mapping[str, str], level: int) -> bool:

@@ -19,7 +19,7 @@ from corgi.base.mirrors import CopiedCursor
 from corgi.state.cursors import Cursor, CursorKey
 from corgi.state.group_state import GroupState
 from corgi.state.index import PartitionLog
-from corgi.state.mirror_state import EarlyCursor, EarlyJobs, EarlyOffsets, EarlySet, MirrorState, cursor_name
+from corgi.state.mirror_state import EarlyJobs, EarlyOffsets, EarlySet, MirrorState, cursor_name
 from corgi.state.reclaim import piece_of
 from corgi.state.settled import FULL, NOTHING, Settled, SettledKey, assigned
 
@@ -52,9 +52,7 @@ def with_earlier_cursor(
     """Record the lowest cursor that a consumer group has had since its last confirmed one. None counts as offset 0."""
     early = early or EarlyOffsets(now_ms, {})
     name = cursor_name(key.group, key.slice)
-    recorded = early.cursors.get(name)
-    candidates = [_copied(key, before) if recorded is None else recorded.lowest, _copied(key, after)]
-    cursor = EarlyCursor(min(candidates, key=attrgetter("offset")), after.offset)
+    cursor = min(early.cursors.get(name) or _copied(key, before), _copied(key, after), key=attrgetter("offset"))
     return early._replace(cursors=early.cursors | {name: cursor})
 
 
@@ -72,12 +70,11 @@ def rewind(state: GroupState, log: PartitionLog, mirror: MirrorState) -> None:
             _restore(state, log, cursor, mirror.copied.get(name))
 
 
-def _restore(state: GroupState, log: PartitionLog, cursor: EarlyCursor, copied_version: int | None) -> None:
-    earlier = cursor.lowest
+def _restore(state: GroupState, log: PartitionLog, earlier: CopiedCursor, copied_version: int | None) -> None:
+    """A cursor keeps its last member after that has left, so only a commit shows that the consumer group is here."""
     key = CursorKey(earlier.group, log.topic, log.partition, earlier.slice)
     present = state.cursors.get(key)
-    has_moved_here = present.version != copied_version and present.offset != cursor.latest
-    if has_moved_here or present.member or present.offset < earlier.offset:
+    if present.version != copied_version or present.offset < earlier.offset:
         return
     state.work += 1
     # An offset below the log start would leave the position to the consumer's policy, which may be "latest".

@@ -49,13 +49,6 @@ class EarlySet(NamedTuple):
     size: int
 
 
-class EarlyCursor(NamedTuple):
-    """The cursor to go back to, and the latest early offset."""
-
-    lowest: CopiedCursor
-    latest: int
-
-
 class EarlyJobs(NamedTuple):
     """The settlements that a partition had before early ones arrived (``state.early_progress``).
 
@@ -76,7 +69,7 @@ class EarlyOffsets(NamedTuple):
     """The same for committed offsets. The keys of ``cursors`` are those of ``MirrorState.copied``."""
 
     since_ms: int
-    cursors: dict[str, EarlyCursor]
+    cursors: dict[str, CopiedCursor]
 
 
 class MirrorState(NamedTuple):
