@@ -238,18 +238,42 @@ async def test_topic_that_has_recovered_follows_while_another_is_in_trouble(worl
         await same(world)
 
 
-@pytest.mark.parametrize("has_follow_up", [False, True])
-async def test_forced_promotion_of_some_topics_checks_the_others(world, has_follow_up):
+@pytest.mark.parametrize("delay", [None, "1h"])
+async def test_forced_promotion_of_some_topics_takes_back_what_it_has_copied(world, delay):
     async with world.mirror():
         await has_caught_up(world)
-    if has_follow_up:
-        await world.source.publish("next", b"follow-up")
+    await world.source.publish("next", b"follow-up", delay=delay)
     await take(world.source, 1)
     await world.commit("g", 2, "events")
     done = await world.promote("jobs|events", force=True)
-    assert any("taken back" in text for text in done.warnings) == has_follow_up
-    assert await committed(world.target, "g") == {0: 1 if has_follow_up else 2}
-    assert [job.value for job in await take(world.target, 1)] == [b"job 1" if has_follow_up else b"job 2"]
+    assert len([text for text in done.warnings if "taken back" in text]) == 2
+    await assert_work_runs_again(world)
+
+
+async def test_forced_promotion_of_the_topic_in_trouble_warns_about_the_others(early):
+    done = await early.promote("next", force=True)
+    assert [text for text in done.warnings if "the progress of events, jobs no longer waits" in text]
+
+
+async def test_forced_promotion_opens_the_topic_in_trouble_last(world, monkeypatch):
+    alter = Target.alter
+    opened = []
+
+    async def note_order(target, name, partitions, settings):
+        if settings.get("mirror") == "promoted":
+            opened.append(name)
+        await alter(target, name, partitions, settings)
+
+    await world.source.topics.create("a", **QUEUE)
+    async with world.mirror(stall_s=STALL_S):
+        await has_caught_up(world)
+        await world.source.topics.delete("a")
+        await world.source.topics.create("a", **QUEUE)
+        await world.stopped("a")
+        await make_progress(world)
+    monkeypatch.setattr(Target, "alter", note_order)
+    await lose_primary(world)
+    assert opened == ["events", "jobs", "next", "a"]
 
 
 async def test_forced_promotion_copies_a_pause_and_names_the_topic_without_a_copy(world):

@@ -157,6 +157,15 @@ def test_nothing_is_deleted_while_settlements_are_early():
     assert standby.log.start == 9
 
 
+def test_nothing_is_deleted_after_a_change_of_cleanup():
+    standby = Standby()
+    standby.write("missing", Progress("g", 0, 9, None), Reclaimed(9, 9))
+    standby.configure(2, {"mirror": "following", "cleanup": "delete"})
+    assert not standby.log.settings.settling_groups
+    standby.run(CommandKind.MIRRORED, encode_mirrored([MirrorEntry(TOPIC, 0, source_start=9)], b""))
+    assert standby.log.start == 0
+
+
 def test_promotion_never_moves_an_offset_forward():
     standby = Standby()
     standby.commit("copied", at(50))

@@ -35,7 +35,7 @@ from corgi.base.levels import HANDOVERS
 from corgi.base.mirrors import CopiedCursor, MirrorEntry, Results
 from corgi.mirror.copier import Copier
 from corgi.mirror.deferred_settings import without_deferred
-from corgi.mirror.early_progress import early_topics, early_warning
+from corgi.mirror.early_progress import early_topics, early_warning, in_opening_order, others_warning
 from corgi.mirror.final_settings import OVERRIDDEN, final_settings
 from corgi.mirror.freezing import TO_BE_FROZEN, Freezing, await_promises, freeze_after_promotion
 from corgi.mirror.groups import GroupPass, copy_offsets, read_offsets, removed_offsets
@@ -53,7 +53,6 @@ from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
 CHECK_S = 0.1
-LEFT_STALL_S = 2.0  # for the topics that a forced promotion leaves to their mirror
 PASSES_MAX = 10  # over the committed offsets
 SHOWN_MAX = 5
 DELETED = "the source has no such topic; delete the copy, or leave it behind with --exclude"
@@ -208,8 +207,7 @@ class _Promoter:
         self._begun: set[str] = set()  # the topics that may have been promoted
         self._uncopied: list[str] = []  # the source's topics that may have results, and no complete copy
         self._left: set[str] = set()  # the other topics of their mirrors, which may have results too
-        self._confirmed_before: set[str] = set()  # the topics that had no early progress before the promotion
-        self._has_results = False  # of the progress that the promotion itself has copied
+        self._confirmed_before: set[str] = set()  # the topics without early progress before a planned promotion
         self._target = target
         self._topics = topics
         self._wanted = wanted
@@ -232,17 +230,19 @@ class _Promoter:
         present = await self._target.topics()
         is_recorded = self._freezing is not None and await self._target.has_level(HANDOVERS)
         early = early_topics(copies)
-        for info in self._topics:
+        left = [present[name] for name in sorted(self._left) if name in present]
+        about_others = await others_warning(self._target, left) if result.problems else []
+        for info in in_opening_order(self._topics, copies):
             changes = self._last_changes(present.get(info.name, info))
             if is_recorded and handover.source_history(info.config):
                 changes[handover.HANDOVER] = handover.PENDING
-            is_verified = self._has_results and info.name in self._confirmed_before
-            if info.name in early and (is_verified or keeps_progress(info.name)):
+            if info.name in early and keeps_progress(info.name):
                 changes[mirrors.KEPT_PROGRESS] = "true"
             await self._open(info.name, changes)
-            if info.name in early and not is_verified:
+            if info.name in early.keys() - self._confirmed_before:
                 result.warnings.append(early_warning(info.name, early[info.name], is_kept=keeps_progress(info.name)))
         await self._complete(is_recorded=is_recorded)
+        result.warnings += about_others
         promoted_at = await self._target.promoted_ends(self._topics)  # a mirror may have written since ``copies``
         copies = {place: replace(copy, end=Offset(promoted_at.get(place, copy.end))) for place, copy in copies.items()}
         ends = {place: bounds.stable for place, bounds in self._bounds.items()}
@@ -293,9 +293,9 @@ class _Promoter:
         problems = self._result.problems
         await self._match_topics(source)
         self.source_is_running()
-        self._confirmed_before = {info.name for info in self._topics} - early_topics(await self.copies()).keys()
         if force:
             return ""
+        self._confirmed_before = {info.name for info in self._topics} - early_topics(await self.copies()).keys()
         await self._check_stopped()
         if problems or self._freezing is None or source.freezer is None:
             return ""
@@ -330,7 +330,6 @@ class _Promoter:
         await self._check_complete(source, bounds, copies, has_grown=bool(grown))
         if force or not problems:
             await self._copy_last_changes(source, jobs, frozen)
-            self._has_results = not force or (self._has_results and await self._left_topics_are_copied(source))
 
     async def _check_complete(
         self, source: Source, bounds: Mapping[Place, Bounds], copies: Mapping[Place, MirrorInfo], *, has_grown: bool
@@ -553,19 +552,12 @@ class _Promoter:
         if self._left:
             once_copied = "missing"
         lacking = self._uncopied if jobs is None else await jobs.copy(frozen, self._uncopied, once_copied)
-        self._has_results = not lacking
         self._jobs_copied = jobs is not None and not self._result.problems
         for selection, its in self._selections.items():
             continued = [info for info in its if info.name in topics]
             await self._copy_offsets(source, continued, selection, lacking, once_copied)
             removed = await removed_offsets(source, self._target, continued, selection, await self._target.groups())
             self._result.warnings += [_removed(name, places) for name, places in sorted(removed.items())]
-
-    async def _left_topics_are_copied(self, source: Source) -> bool:
-        """Return whether a mirror copies the current messages of the topics that are not promoted."""
-        stall_s = min(self._waits.catch_up_s, LEFT_STALL_S)
-        is_left = self._left.__contains__
-        return not await await_results(source, self._target, is_left, stall_s=stall_s, with_stopped=True)
 
     async def _copy_settings(self, source: Source, names: Collection[str]) -> None:
         await source.topics()  # a Corgi source reads the settings with these

@@ -146,7 +146,8 @@ def _start_is_job_state(log: PartitionLog, mirror: MirrorState) -> bool:
 
     An entry that reports a problem moves it nevertheless. Only mirrors of release 0.5.0 send a start with one.
     """
-    return bool(mirror.jobs.round and log.settings.settling_groups)
+    is_postponed = mirror.early_jobs is not None and mirror.early_jobs.start > 0  # even if ``cleanup`` has changed
+    return is_postponed or bool(mirror.jobs.round and log.settings.settling_groups)
 
 
 def follow_start(state: GroupState, log: PartitionLog, source_start: int) -> None:
