@@ -21,7 +21,8 @@ from corgi.mirror.target import Target
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
-CYCLES_MAX = 5
+CYCLES_MAX = 5  # after each takeover
+TAKEOVERS_MAX = 20  # a running mirror can write between the reading of a round and its use
 PATIENCE_S = 2.0  # for messages, which the promotion has waited for already
 PACE = Pace(stall_s=PATIENCE_S / 4)
 WHAT = "settlements, retries, pauses, delayed messages, schedules and deduplication IDs"
@@ -133,11 +134,21 @@ def unverified_jobs(copies: Sequence[MirrorInfo]) -> str:
 
 
 async def _complete(copier: JobCopier, topics: Selected) -> list[str]:
-    """Copy until nothing differs, for at most CYCLES_MAX cycles. Return what the last cut lacks."""
+    """Copy the job state, and start again if a mirror interferes. Return the topics that the last cut lacks."""
+    for _ in range(TAKEOVERS_MAX):
+        copier.insist()
+        lacking = await _copy_until_equal(copier, topics)
+        if not copier.is_fenced:
+            break
+    return lacking
+
+
+async def _copy_until_equal(copier: JobCopier, topics: Selected) -> list[str]:
     lacking = [source.name for source, _ in topics.following]
     for _ in range(CYCLES_MAX):
-        if (cut := await copier.cycle(topics, PACE, PATIENCE_S, final=True)) is not None:
+        cut = await copier.cycle(topics, PACE, PATIENCE_S, final=True)
+        if cut is not None:
             lacking = cut.lacking
-        if not (lacking or copier.incomplete()):
+        if copier.is_fenced or not (lacking or copier.incomplete()):
             break
     return lacking

@@ -11,14 +11,15 @@ If cuts stay incomplete, the items are written nevertheless, and marked as early
 ``_kinds_allowed_early``. Whatever is withheld is dropped, and read again.
 
 A mirror takes over a partition with an empty write, which fences any other. It then reads the partition's job state in
-both clusters. The fenced mirror takes it back only if the job state stops being refreshed. The target ignores
-the items of consumer groups that have progress of their own there.
+both clusters. The fenced mirror takes it back only if the job state stops being refreshed, and the topic is not frozen
+for a promotion. A promotion takes it back at once. The target ignores the items of consumer groups that have progress
+of their own there.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from math import inf
 from typing import NamedTuple, TypeAlias
@@ -61,10 +62,16 @@ _Items: TypeAlias = dict[JobPartition, list[Item]]
 
 
 class Selected(NamedTuple):
-    """The topics of a mirror. ``uncopied`` names those that may have results, and no copy that follows them."""
+    """The topics of a mirror.
+
+    Attributes:
+        uncopied: The names of those that may have results, and no copy that follows them.
+        frozen: The names of those that a promotion has frozen in the source.
+    """
 
     following: Sequence[Pair] = ()
     uncopied: Sequence[str] = ()
+    frozen: Collection[str] = ()
 
 
 class JobCopier:
@@ -140,6 +147,18 @@ class JobCopier:
         partitions = self._partitions.values()
         return [one.name for one in partitions if not one.is_complete]
 
+    @property
+    def is_fenced(self) -> bool:
+        """Whether another writer has taken over one of the partitions."""
+        return any(one.fenced for one in self._partitions.values())
+
+    def insist(self) -> None:
+        """Make the next cycle take back the partitions that another writer has taken over."""
+        for one in self._partitions.values():
+            if one.fenced:
+                one.fenced = False
+                one.retry_at = 0.0
+
     async def cycle(self, topics: Selected, pace: Pace, patience_s: float = inf, *, final: bool = False) -> Cut | None:
         """Read the changes, and write those of the previous cycle. Return the cut that they were written after, if any.
 
@@ -148,7 +167,7 @@ class JobCopier:
         """
         try:
             self._follow(topics.following)
-            await self._take_over()
+            await self._take_over(topics.frozen)
             owned = [one for one in self._partitions.values() if one.round is not None]
             if not self._relisted:
                 self._requests.begin_cut()
@@ -254,7 +273,7 @@ class JobCopier:
 
     def _without_denied(self, topics: Selected) -> Selected:
         allowed = [pair for pair in topics.following if pair[0].name not in self._denied]
-        return Selected(allowed, [*topics.uncopied, *self._denied])
+        return Selected(allowed, [*topics.uncopied, *self._denied], topics.frozen)
 
     async def _warn_of(self, cut: Cut) -> None:
         if cut.gaps:
@@ -264,7 +283,7 @@ class JobCopier:
 
     # -- taking over --------------------------------------------------------------------------------------------------
 
-    async def _take_over(self) -> None:
+    async def _take_over(self, frozen: Collection[str]) -> None:
         now = monotonic()
         wanted = [one for one in self._partitions.values() if one.round is None]
         if not any(now >= one.retry_at for one in wanted):  # all together, so that there is a cycle that has read all
@@ -280,7 +299,10 @@ class JobCopier:
         for one in wanted:
             info = found.get(one.place)  # None until a new partition is open
             one.retry_at = now + (RETRY_S / 10 if info is None else RETRY_S)
-            if info is not None and not (one.fenced and 0 <= info.jobs_behind_ms < TAKEOVER_S * 1000):
+            if info is None:
+                continue
+            has_writer = one.topic.name in frozen or 0 <= info.jobs_behind_ms < TAKEOVER_S * 1000
+            if not (one.fenced and has_writer):
                 one.take_over(info)
         await self._write({one: [] for one in wanted if one.round is not None})
         taken = _by(lambda one: one.group, [one for one in wanted if one.round is not None])

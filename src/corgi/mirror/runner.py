@@ -132,9 +132,7 @@ class Mirror:
             handover.HANDOVER in config and config.get(mirrors.TOPICS) == self._selection.topics for config in own
         )
         late = {
-            name
-            for name, one in selected.items()
-            if name not in present and (is_over or freezer.freeze_of(one) == (handover.FROZEN, self._target.history))
+            name for name, one in selected.items() if name not in present and (is_over or self._is_being_promoted(one))
         }
         for name in sorted(late):
             self._warn(f"{name} is not copied, because the source has handed over to this cluster", inf)
@@ -214,7 +212,9 @@ class Mirror:
                 lanes.setdefault(one.leader.lane, []).append(one)
         self._copier.lanes = lanes
         pairs = [(plan.source, target) for plan, target, _ in following]
-        self._selected = Selected(pairs, self._uncopied(plans, {source.name for source, _ in pairs}))
+        uncopied = self._uncopied(plans, {source.name for source, _ in pairs})
+        frozen = {source.name for source, _ in pairs if self._is_being_promoted(source)}
+        self._selected = Selected(pairs, uncopied, frozen)
         self._reconciled_from = began
         await self._stop_recreated(plans)
         self._coverage.topics_read(self._topic_pass(plans, began))
@@ -267,6 +267,10 @@ class Mirror:
         """Return whether the topic is frozen for another standby, so that its copy protects nothing new."""
         freezer = self._source.freezer
         return freezer is not None and freezer.freeze_of(topic)[1] not in ("", self._target.history)
+
+    def _is_being_promoted(self, topic: SourceTopic) -> bool:
+        freezer = self._source.freezer
+        return freezer is not None and freezer.freeze_of(topic) == (handover.FROZEN, self._target.history)
 
     def _topic_pass(self, plans: list[TopicPlan], began: float) -> TopicPass:
         """Account for every selected topic of the source, and for the copies whose source topic is gone."""
