@@ -62,6 +62,7 @@ class CorgiSource:
         self._mq = mq
         self._shell = mq._shell
         self._infos: dict[str, TopicInfo] = {}
+        self._deleted: set[str] = set()  # the origins of unlisted copies, so that each is asked for only once
 
     @property
     def jobs(self) -> JobSource:
@@ -114,9 +115,18 @@ class CorgiSource:
         try:
             await ask_for(self._shell, DescribeMirror(((TopicId(number), 0),)), DescribeMirrorReply)
         except CorgiError as error:
-            is_same_cluster = handover.source_history(copy.config) == self.history
-            return error.code == "unknown-topic" and is_same_cluster
+            return error.code == "unknown-topic" and self._is_source_of(copy)
         return False
+
+    async def hidden(self, copies: Sequence[TopicInfo]) -> list[str]:
+        own = {copy.settings.mirror_origin: copy for copy in copies if self._is_source_of(copy)}
+        deleted = self._deleted & own.keys()
+        deleted |= {origin for origin, copy in own.items() if origin not in deleted and await self.has_deleted(copy)}
+        self._deleted = deleted
+        return [copy.name for origin, copy in own.items() if origin not in deleted]
+
+    def _is_source_of(self, copy: TopicInfo) -> bool:
+        return handover.source_history(copy.config) == self.history
 
     def _info(self, topic: SourceTopic) -> TopicInfo:
         info = self._infos.get(topic.name)

@@ -44,7 +44,7 @@ from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
 from corgi.mirror.plan import Selection, plan_topic, relation
 from corgi.mirror.remedies import NOT_READY, is_refused_login, remedy
-from corgi.mirror.results import await_results, awaits_stopped, carries_jobs
+from corgi.mirror.results import await_results, awaits_stopped, carries_jobs, hidden_topics
 from corgi.mirror.source import Bounds, Place, Position, Settings, Source
 from corgi.mirror.target import Target, Write
 from corgi.mirror.unread import UnreadMessages
@@ -56,6 +56,7 @@ CHECK_S = 0.1
 PASSES_MAX = 10  # over the committed offsets
 SHOWN_MAX = 5
 DELETED = "the source has no such topic; delete the copy, or leave it behind with --exclude"
+HIDDEN = "the source does not list it; grant Describe on it, delete the copy, or leave it behind with --exclude"
 PARTIAL_TRANSACTIONS = (
     "a transaction that wrote both to missing offsets and to other partitions is visible only in part"
 )
@@ -460,9 +461,11 @@ class _Promoter:
         problems = self._result.problems
         topics, present = await source.topics(), await self._target.topics()
         self._partition_counts = {name: len(topic.leaders) for name, topic in topics.items()}
+        hidden = await hidden_topics(source, topics, present, self._is_selected, self._target.level)
+        self._uncopied += filter(self._is_wanted, hidden)
         for info in self._topics:
             topic = topics.get(info.name)
-            reason = DELETED if topic is None else relation(topic, info)[1]
+            reason = (HIDDEN if info.name in hidden else DELETED) if topic is None else relation(topic, info)[1]
             if topic is None or reason:
                 problems.append(f"{info.name}: {reason}")
                 if topic is not None and awaits_stopped(info.name, info.config, self._target.level):
@@ -488,7 +491,7 @@ class _Promoter:
             if carries_jobs(name, settings.values) or plan_topic(topics[name], None, settings, {}).action == "create":
                 self._uncopied.append(name)
         mirrored = [name for name in topics if name not in present or present[name].settings.is_following]
-        self._left = {name for name in mirrored if self._is_selected(name) and not self._is_wanted(name)}
+        self._left = {name for name in [*mirrored, *hidden] if self._is_selected(name) and not self._is_wanted(name)}
 
     def _is_selected(self, name: str) -> bool:
         return any(one.has_topic(name) for one in self._selections)

@@ -15,7 +15,7 @@ A result can also be a timer or a schedule, so a mirror that copies job state wa
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from math import inf
 
 from corgi.base.dead_letters import holds_letters
@@ -45,12 +45,14 @@ async def await_results(
 ) -> list[str]:
     """Wait until the selected topics are copied up to their current end offsets. Return the partitions that are not.
 
-    Those have no leader, or have made no progress for ``stall_s``. Topics that no mirror will continue are left out:
-    the skipped, the promoted and, unless ``with_stopped``, the stopped ones without jobs. Raises CorgiError.
+    Those have no leader, have made no progress for ``stall_s``, or belong to a hidden topic. Topics that no mirror will
+    continue are left out: the skipped, the promoted and, unless ``with_stopped``, the stopped ones without jobs.
+    Raises CorgiError.
     """
     stalls = stalls or Stalls()
     topics = {name: one for name, one in (await source.topics()).items() if selected(name)}
     present = await target.topics()
+    hidden = await hidden_topics(source, topics, present, selected, target.level)
     names = await _copyable_topics(source, target, topics, present)
     positions = [Position(topics[name], p, 0) for name in names for p in range(len(topics[name].leaders))]
     stalled = [at.place for at in positions if not _has_leader(at)]
@@ -69,7 +71,28 @@ async def await_results(
             present = await target.topics()
         lagging = {name for name, _ in lags if name not in present or present[name].settings.is_following}
         ends = {place: end for place, end in ends.items() if place[0] in lagging}
-    return [f"{name}/{number}" for name, number in sorted([*stalled, *lags])]
+    return [*hidden, *[f"{name}/{number}" for name, number in sorted([*stalled, *lags])]]
+
+
+async def hidden_topics(
+    source: Source,
+    listed: Container[str],
+    present: Mapping[str, TopicInfo],
+    selected: Callable[[str], bool],
+    level: int,
+) -> list[str]:
+    """Return the selected copies that the source no longer lists, unless it confirms their deletion.
+
+    Such a topic can still receive results, for example after the mirror has lost its Describe permission.
+    ``level`` is the target's feature level. Raises CorgiError.
+    """
+    unlisted = [
+        copy
+        for name, copy in sorted(present.items())
+        if name not in listed and selected(name) and copy.settings.is_following
+    ]
+    awaited = [copy for copy in unlisted if awaits_stopped(copy.name, copy.config, level)]
+    return await source.hidden(awaited) if awaited else []
 
 
 def lacking_text(lacking: Sequence[str], *, can_rewind: bool) -> str:

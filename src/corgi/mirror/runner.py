@@ -25,7 +25,7 @@ from corgi.mirror.jobs import JobCopier, Selected
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
 from corgi.mirror.plan import Selection, TopicPlan, plan_topic
-from corgi.mirror.results import await_results, awaits_stopped, lacking_text
+from corgi.mirror.results import await_results, awaits_stopped, hidden_topics, lacking_text
 from corgi.mirror.source import Settings, Source, SourceTopic
 from corgi.mirror.stalls import Stalls
 from corgi.mirror.target import Target
@@ -195,6 +195,9 @@ class Mirror:
             plans = await self.plan()
         if any([await self._carry_out(plan) for plan in plans]):
             plans = await self.plan()
+        hidden = await hidden_topics(
+            self._source, self._listed, self._present, self._selection.has_topic, self._target.level
+        )
         before, self._partitions = self._partitions, {}
         following = []
         for plan in plans:
@@ -214,7 +217,7 @@ class Mirror:
         pairs = [(plan.source, target) for plan, target, _ in following]
         uncopied = self._uncopied(plans, {source.name for source, _ in pairs})
         frozen = {source.name for source, _ in pairs if self._is_being_promoted(source)}
-        self._selected = Selected(pairs, uncopied, frozen)
+        self._selected = Selected(pairs, [*uncopied, *hidden], frozen)
         self._reconciled_from = began
         await self._stop_recreated(plans)
         self._coverage.topics_read(self._topic_pass(plans, began))

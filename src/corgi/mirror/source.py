@@ -187,6 +187,10 @@ class Source(Protocol):
         """Return all topics except the source's internal ones."""
         ...
 
+    async def hidden(self, copies: Sequence[TopicInfo]) -> list[str]:
+        """Return the names of these copies whose topics this cluster may still have, although it does not list them."""
+        ...
+
     async def settings(self, names: Sequence[str], replicas: int) -> Mapping[str, Settings]:
         """Return the effective settings of topics, for a target with this replica count."""
         ...

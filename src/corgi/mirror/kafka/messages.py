@@ -16,14 +16,15 @@ from corgi.kafka.apis import (
     sasl_authenticate,
     sasl_handshake,
 )
+from corgi.kafka.apis.metadata import Wanted
 from corgi.kafka.codec import NO_UUID, Body, Int8, Int16, Int32, Int64, Since, Until, Uuid, read_body
 from corgi.kafka.primitives import Reader
 
 
 class MetadataRequest(Body, frozen=True):
-    """Requests all topics."""
+    """Requests all topics, unless it names some. It creates none."""
 
-    topics: tuple[Int32, ...] | None = None
+    topics: tuple[Wanted, ...] | None = None
     create: bool = False
     cluster_operations: Annotated[bool, Since(8), Until(10)] = False
     topic_operations: Annotated[bool, Since(8)] = False

@@ -17,6 +17,7 @@ from corgi.base.mirrors import OFFSET_MAX, CopiedCursor
 from corgi.kafka import acls
 from corgi.kafka.apis import describe_acls, describe_configs, find_coordinator, list_groups, list_offsets, offset_fetch
 from corgi.kafka.apis import offset_for_leader_epoch as epochs
+from corgi.kafka.apis.metadata import Wanted
 from corgi.kafka.codec import NO_UUID
 from corgi.kafka.errors import Code
 from corgi.mirror.final_settings import with_overridden
@@ -25,6 +26,7 @@ from corgi.mirror.kafka.brokers import Brokers
 from corgi.mirror.kafka.connection import Login, error_name
 from corgi.mirror.kafka.translation import translate_acls, translate_settings
 from corgi.mirror.source import NO_LEADER, Acl, Bounds, Fetched, Groups, Leader, Place, Position, Settings, SourceTopic
+from corgi.wire.messages import TopicInfo
 
 T = TypeVar("T")
 TOPICS_PER_REQUEST = 200
@@ -47,11 +49,13 @@ class KafkaSource:
         self.freezer = None
         self._overrides = overrides or {}
         self._brokers = Brokers(servers, login)
+        self._cluster = ""
         self._lacks_coordinator = False
         self._coordinators: dict[str, int] = {}
 
     async def topics(self) -> dict[str, SourceTopic]:
         metadata = await self._brokers.refresh()
+        self._cluster = metadata.cluster or ""
         listed = {one.node for one in metadata.brokers}
         self._lacks_coordinator = any(
             one.leader not in listed
@@ -64,8 +68,18 @@ class KafkaSource:
             if topic.name and topic.partitions and not topic.internal:
                 known = {one.partition: Leader(one.leader, one.epoch) for one in topic.partitions}
                 leaders = tuple([known.get(p, Leader(NO_LEADER, -1)) for p in range(len(known))])
-                found[topic.name] = SourceTopic(topic.name, metadata.cluster or "", topic.hex_id, leaders)
+                found[topic.name] = SourceTopic(topic.name, self._cluster, topic.hex_id, leaders)
         return found
+
+    async def hidden(self, copies: Sequence[TopicInfo]) -> list[str]:
+        """A request by name is denied for a topic that the login may not describe, whether or not that exists."""
+        names = [copy.name for copy in copies if copy.settings.mirror_origin.rpartition("/")[0] == self._cluster]
+        deleted: set[str | None] = set()
+        for at in range(0, len(names), TOPICS_PER_REQUEST):
+            wanted = [Wanted(name=name) for name in names[at : at + TOPICS_PER_REQUEST]]
+            response = await self._brokers.any.ask(m.MetadataRequest(tuple(wanted)), m.MetadataResponse)
+            deleted |= {one.name for one in response.topics if one.error == Code.UNKNOWN_TOPIC_OR_PARTITION}
+        return [name for name in names if name not in deleted]
 
     async def settings(self, names: Sequence[str], replicas: int) -> Mapping[str, Settings]:
         found = {}

@@ -12,6 +12,7 @@ from corgi.base.mirrors import CopiedCursor
 from corgi.base.records import encode_batch, restamped, sign
 from corgi.mirror.pace import monotonic
 from corgi.mirror.source import Acl, Bounds, Fetched, Groups, Leader, Place, Position, Settings, SourceTopic
+from corgi.wire.messages import TopicInfo
 
 TOPIC = "copied"
 GROUP = "readers"
@@ -70,6 +71,9 @@ class ModelSource:
 
     async def topics(self) -> dict[str, SourceTopic]:
         return {TOPIC: SourceTopic(TOPIC, "model", "1", tuple([Leader(p % 2, 0) for p in range(PARTITIONS)]))}
+
+    async def hidden(self, copies: Sequence[TopicInfo]) -> list[str]:
+        return []
 
     async def settings(self, names: Sequence[str], replicas: int) -> Mapping[str, Settings]:
         return dict.fromkeys(names, Settings({}))
