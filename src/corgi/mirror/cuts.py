@@ -71,7 +71,7 @@ class CutMessages:
         cleaned = await self._source.cleaned_ends([Position(one.topic, one.number, 0) for one in grown])
         gaps = [one for one in grown if cleaned[one.topic.name, one.number] > before[one]]
         for one in gaps:
-            one.may_have_gap = True
+            one.gap_at = monotonic()
         for one, end in copied.items():  # only now, so that a failure leaves these offsets to the next check
             one.copied_end = end
         return Cut([one.name for one in behind], set(behind), [one.name for one in gaps])

@@ -1,8 +1,23 @@
-"""The job state that a mirror has read from one partition, and has yet to write. It does no I/O."""
+"""The job state that a mirror has read from one partition, and has yet to write. It does no I/O.
+
+With ``cleanup=settled``, a copy can have a gap where the message of a timer, a schedule or a deduplication ID was:
+
+1. A timer fires while no mirror is running. Its job publishes a result to a topic in trouble, and is deleted.
+2. A new mirror copies the end of the timer.
+3. The standby has neither the timer, nor its job, nor the result. No promotion can take that back.
+
+Such items are **doubtful**, and wait for a complete cut. They are those of the readings up to the first one that began
+after the gap was found. The messages of later items are beyond the gap, so those items are written as usual, unless
+they concern a doubtful name.
+"""
 
 from __future__ import annotations
 
-from corgi.base.job_state import CopiedSchedule, CopiedTimer, GroupControls, Item
+from collections.abc import Callable
+from itertools import filterfalse
+from math import inf
+
+from corgi.base.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Item
 from corgi.mirror.job_feed import Numbered
 from corgi.mirror.source import SourceTopic
 from corgi.wire.messages import TopicInfo
@@ -15,7 +30,7 @@ class JobPartition:
     Attributes:
         groups: The consumer groups that have progress in the source.
         copied_end: The offset up to which the copy was checked for gaps, or -1. The source keeps the messages after it.
-        may_have_gap: The copy may have skipped a job since the last complete cut.
+        gap_at: When a possible gap was last found, or None if a complete cut has followed.
         is_early: The copy may have settlements that are ahead of their results.
         is_absent: The source has deleted the partition, or has not opened it yet.
         round: The round of the next write, or None if this mirror has not taken the partition over.
@@ -24,6 +39,8 @@ class JobPartition:
         ending: The names of the timers whose end was read, but not written.
         successors: By name, the timers and schedule changes that may end one whose message is not copied yet.
         withheld: The kinds of items that were dropped. To get them, its whole job state has to be copied again.
+        doubtful: The doubtful items. A timer or a schedule is represented by its deletion.
+        next_runs: The next run of each schedule in the copy.
         due_at: When the source had the state that the target has after ``due``.
     """
 
@@ -38,7 +55,7 @@ class JobPartition:
         self.group = target.groups[self.number]
         self.groups: set[str] = set()
         self.copied_end = -1
-        self.may_have_gap = True
+        self.gap_at: float | None = None
         self.is_early = False
         self.is_absent = False
         self.fenced = False
@@ -57,9 +74,13 @@ class JobPartition:
         self.due_at: float | None = None
         self.report_at = 0.0
         self.withheld: set[type] = set()
+        self.doubtful: set[Item] = set()
+        self.next_runs: dict[str, int] = {}
+        self._has_dropped_doubtful = False
+        self._checked_at = -inf  # when the last reading began whose items were compared with ``gap_at``
 
-    def take_over(self, info: MirrorInfo) -> None:
-        """Continue from the target's state."""
+    def take_over(self, info: MirrorInfo, now: float) -> None:
+        """Continue from the target's state. An earlier mirror may have left a gap."""
         self.round = info.jobs_round
         self.fenced = False
         self.surplus = {}
@@ -67,11 +88,17 @@ class JobPartition:
         self.is_early = info.early_jobs_ms >= 0
         if self.copied_end < 0:
             self.copied_end = info.end
+            self.gap_at = now
 
     @property
     def needs_cut(self) -> bool:
         """Whether its next write has to wait for a cut."""
-        return bool(self.due or self.withheld or self.successors or self.is_early)
+        return bool(self.due or self.is_held_back or self.is_early)
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether the copy lacks items that are older than the due ones, or successors."""
+        return bool(self.withheld or self.successors or self._has_dropped_doubtful)
 
     @property
     def lacks_timers(self) -> bool:
@@ -81,7 +108,7 @@ class JobPartition:
     @property
     def is_complete(self) -> bool:
         """Whether the copy has everything that was read."""
-        return bool(self.report_at) and not (self.new or self.due or self.withheld or self.successors)
+        return bool(self.report_at) and not (self.new or self.due or self.is_held_back)
 
     def needs_write(self, now: float) -> bool:
         return self.due_at is not None and (bool(self.due or self.successors) or now >= self.report_at)
@@ -108,18 +135,81 @@ class JobPartition:
         self.due = [item for item in self.due if timer_name(item) not in timers]
         self.new = [item for item in self.new if timer_name(item) not in timers]
 
-    def ordered_successors(self) -> list[Item]:
+    def ordered_successors(self, *, with_doubtful: bool) -> list[Item]:
         """Return the deletions of schedules first, because the others may need their capacity."""
-        return sorted(self.successors.values(), key=lambda item: item != deletion_of(item))
+        items = [item for item in self.successors.values() if with_doubtful or not self._is_doubtful(item)]
+        return sorted(items, key=lambda item: item != deletion_of(item))
+
+    def note_copied(self, item: Item) -> None:
+        """Record that the copy has an item."""
+        if isinstance(item, CopiedTimer):
+            self.successors.pop(item.id, None)
+        elif isinstance(item, CopiedSchedule):
+            self.successors.pop(item.name, None)
+            self.next_runs.pop(item.name, None)
+            if item.batch:
+                self.next_runs[item.name] = item.next_ms
+
+    def note_due_copied(self) -> None:
+        self.ending.difference_update(map(timer_name, self.due))
+        if self.doubtful:
+            self.doubtful.difference_update(map(_subject, self.due))
+        self.due = []
+
+    def find_doubtful(self) -> None:
+        """Mark the due items and successors whose messages may be in a gap. The copy must have reached the cut."""
+        if self.gap_at is not None and self._checked_at <= self.gap_at:
+            items = filter(self._may_follow_message, [*self.due, *self.successors.values()])
+            self.doubtful.update(map(_subject, items))
+        if self.due_at is not None:
+            self._checked_at = self.due_at
+
+    def _may_follow_message(self, item: Item) -> bool:
+        """A schedule that is new, or whose next run is unchanged, has published nothing that the copy could repeat."""
+        if isinstance(item, CopiedSchedule):
+            return self.next_runs.get(item.name, item.next_ms) != item.next_ms
+        return isinstance(item, CopiedTimer | DedupRows)
+
+    def _is_doubtful(self, item: Item) -> bool:
+        return _subject(item) in self.doubtful
+
+    def drop_doubtful(self) -> None:
+        """Withhold the due items that are doubtful."""
+        if self.doubtful and self._drop(self._is_doubtful):
+            self._has_dropped_doubtful = True
+
+    def clear_doubts(self) -> None:
+        """Record that all results are copied. If doubtful items were dropped, start again."""
+        self.gap_at = None
+        self.doubtful = set()
+        if self._has_dropped_doubtful:
+            self.start_again()
 
     def keep_only(self, kinds: tuple[type, ...]) -> None:
         """Withhold the due items of all other kinds. If some of these kinds were withheld before, start again."""
         if any(issubclass(kind, kinds) for kind in self.withheld):
-            self.forget()
-            self.retry_at = 0.0
+            self.start_again()
             return
-        self.withheld.update(type(item) for item in self.due if not isinstance(item, kinds))
-        self.due = [item for item in self.due if isinstance(item, kinds)]
+        self.withheld.update(map(type, self._drop(lambda item: not isinstance(item, kinds))))
+
+    def _drop(self, is_dropped: Callable[[Item], bool]) -> list[Item]:
+        """Remove due items, and return them. Only names stay doubtful, because only they can recur."""
+        dropped = list(filter(is_dropped, self.due))
+        if dropped:
+            self.due = list(filterfalse(is_dropped, self.due))
+            self.doubtful.difference_update(_subject(item) for item in dropped if timer_name(item) is None)
+        return dropped
+
+    def start_again(self) -> None:
+        """Copy the whole job state again in the next cycle."""
+        self.forget()
+        self.retry_at = 0.0
+
+
+def _subject(item: Item) -> Item:
+    """Return the same value for all items about one timer or schedule."""
+    deletion = deletion_of(item)
+    return item if deletion is None else deletion
 
 
 def deletion_of(item: Item) -> Item | None:

@@ -135,6 +135,7 @@ def unverified_jobs(copies: Sequence[MirrorInfo]) -> str:
 
 async def _complete(copier: JobCopier, topics: Selected) -> list[str]:
     """Copy the job state, and start again if a mirror interferes. Return the topics that the last cut lacks."""
+    lacking: list[str] = []
     for _ in range(TAKEOVERS_MAX):
         copier.insist()
         lacking = await _copy_until_equal(copier, topics)

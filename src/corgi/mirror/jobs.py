@@ -8,7 +8,7 @@ A change of a schedule, or a named timer that replaces another, can be both a fo
 Such a successor is written after the messages of the cycle that has read it, and before everything else.
 
 If cuts stay incomplete, the items are written nevertheless, and marked as early (ADR 61). The exceptions are in
-``_kinds_allowed_early``. Whatever is withheld is dropped, and read again.
+``_kinds_allowed_early`` and ``mirror.job_partition``. Whatever is withheld is dropped, and read again.
 
 A mirror takes over a partition with an empty write, which fences any other. It then reads the partition's job state in
 both clusters. The fenced mirror takes it back only if the job state stops being refreshed, and the topic is not frozen
@@ -32,8 +32,6 @@ from corgi.base.job_state import (
     GroupControls,
     Item,
     JobEntry,
-    Progress,
-    Reclaimed,
     Retries,
 )
 from corgi.base.levels import EARLY_PROGRESS
@@ -41,7 +39,7 @@ from corgi.base.mirrors import Results
 from corgi.mirror.cuts import Cut, CutMessages, CutRequests
 from corgi.mirror.job_access import Pair, check_levels, check_own_groups, denied_topics, has_copied_jobs
 from corgi.mirror.job_feed import JobFeed, Numbered, Page
-from corgi.mirror.job_partition import JobPartition, deletion_of, timer_name
+from corgi.mirror.job_partition import JobPartition, deletion_of
 from corgi.mirror.job_requests import in_requests
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.plan import Selection
@@ -303,7 +301,7 @@ class JobCopier:
                 continue
             has_writer = one.topic.name in frozen or 0 <= info.jobs_behind_ms < TAKEOVER_S * 1000
             if not (one.fenced and has_writer):
-                one.take_over(info)
+                one.take_over(info, monotonic())
         await self._write({one: [] for one in wanted if one.round is not None})
         taken = _by(lambda one: one.group, [one for one in wanted if one.round is not None])
         await _together(self._read_target(group, partitions) for group, partitions in taken.items())
@@ -312,9 +310,11 @@ class JobCopier:
         places = [one.place for one in partitions]
         async for page in self._target.job_feed(group).read(places, places, confirm=True):
             for topic, number, item in page.changes:
-                surplus, deletion = self._partitions[topic, number].surplus, deletion_of(item)
-                if surplus is not None and deletion is not None and self._is_selected(item):
-                    surplus[deletion] = _digest(item)
+                one = self._partitions[topic, number]
+                deletion = deletion_of(item)
+                if one.surplus is not None and deletion is not None and self._is_selected(item):
+                    one.surplus[deletion] = _digest(item)
+                    one.note_copied(item)
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
@@ -345,8 +345,7 @@ class JobCopier:
                 if one.is_absent:
                     one.forget()
                 elif page.restarted and one.round is not None and one.surplus is None:
-                    one.forget()
-                    one.retry_at = 0.0
+                    one.start_again()
             await self._write(self._sort(page, by_source))
         for one in partitions:
             if one.round is not None:
@@ -395,11 +394,14 @@ class JobCopier:
     async def _write_after(self, cut: Cut, writing: list[JobPartition], grace_s: float) -> Cut | None:
         """Write the successors and the due items. Return None if those still wait for a complete cut."""
         partitions = list(self._partitions.values())
+        reached = [one for one in partitions if one not in cut.behind]
+        for one in reached:
+            if self._source.deletes_settled(one.topic.name):
+                one.find_doubtful()
+        await self._write_successors(reached, with_doubtful=False)
         cut.missing += [one.name for one in partitions if one.lacks_timers and not one.successors]
-        succeeding = [one for one in partitions if one.successors and self._may_end_timers(one, cut)]
-        await self._write({one: one.ordered_successors() for one in succeeding})
-        for one in succeeding:
-            one.successors = {}
+        if not cut.lacking:
+            await self._write_successors(reached, with_doubtful=True)
         cut.missing = list(dict.fromkeys([*cut.missing, *[one.name for one in partitions if one.lacks_timers]]))
         if not cut.lacking:
             await self._write_complete(writing)
@@ -411,6 +413,14 @@ class JobCopier:
         self._requests.answer(await self._lacking_for_offsets(cut))
         return cut
 
+    async def _write_successors(self, partitions: list[JobPartition], *, with_doubtful: bool) -> None:
+        writable = {one: one.ordered_successors(with_doubtful=with_doubtful) for one in partitions if one.successors}
+        await self._write({one: items for one, items in writable.items() if items})
+        for one, items in writable.items():
+            if one.round is not None:
+                for item in items:
+                    one.note_copied(item)
+
     async def _lacking_for_offsets(self, cut: Cut) -> list[str]:
         """Leave out what never held back the offsets of a standby that cannot take them back."""
         if not cut.lacking or await self._target.has_level(EARLY_PROGRESS):
@@ -420,7 +430,7 @@ class JobCopier:
     async def _write_complete(self, writing: list[JobPartition]) -> None:
         self._incomplete_since = inf
         for one in self._partitions.values():
-            one.may_have_gap = False
+            one.clear_doubts()
             one.keep_only(EVERYTHING)
         early = [one for one in self._partitions.values() if one.is_early]
         await self._write_due(list(dict.fromkeys([*writing, *early])), self._once_copied)
@@ -429,6 +439,8 @@ class JobCopier:
         can_rewind = await self._target.has_level(EARLY_PROGRESS)
         for one in writing:
             one.keep_only(self._kinds_allowed_early(one, cut, can_rewind=can_rewind))
+            if can_rewind:
+                one.drop_doubtful()
         await self._write_due(writing, "missing")
 
     def _kinds_allowed_early(self, one: JobPartition, cut: Cut, *, can_rewind: bool) -> tuple[type, ...]:
@@ -437,14 +449,7 @@ class JobCopier:
             return ()
         if not can_rewind:  # gaps alone could hold back a busy standby without end
             return (Retries, GroupControls) if cut.missing else EVERYTHING
-        if not self._may_end_timers(one, cut):
-            return Retries, GroupControls, Progress, Reclaimed
         return EVERYTHING
-
-    def _may_end_timers(self, one: JobPartition, cut: Cut) -> bool:
-        """Return whether the copy has the messages of its ended timers, schedules and IDs, or else their results."""
-        may_lack_message = one.may_have_gap and self._source.deletes_settled(one.topic.name)
-        return one not in cut.behind and not (cut.lacking and may_lack_message)
 
     async def _write_due(self, partitions: list[JobPartition], results: Results) -> None:
         partitions = [one for one in partitions if one.round is not None]
@@ -454,8 +459,7 @@ class JobCopier:
         for one in partitions:
             if one.round is not None:
                 one.is_early &= results != "copied"
-                one.ending.difference_update(map(timer_name, one.due))
-                one.due = []
+                one.note_due_copied()
                 one.report_at = monotonic() + REPORT_S
 
     async def _write(self, items: _Items, results: Results = "", *, completes: bool = False) -> None:
@@ -473,7 +477,7 @@ class JobCopier:
     def _entry(self, one: JobPartition, items: list[Item], results: Results, *, completes: bool) -> JobEntry:
         assert one.round is not None
         age_ms = -1
-        if completes and one.due_at is not None and not (one.withheld or one.successors):
+        if completes and one.due_at is not None and not one.is_held_back:
             age_ms = round((monotonic() - one.due_at) * 1000)
         return JobEntry(*one.place, one.round, self._writer, tuple(items), age_ms, results=results)
 
