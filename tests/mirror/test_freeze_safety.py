@@ -15,6 +15,7 @@ from corgi.mirror.kafka.connection import Login
 from corgi.mirror.opening import open_source
 from corgi.mirror.plan import Selection
 from corgi.mirror.target import Target
+from corgi.mirror.unread import UnreadMessages
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
@@ -97,7 +98,7 @@ async def test_foreseeable_refusal_does_not_freeze(world, monkeypatch, obstacle)
     if obstacle == "prepared message":
         await world.source.prepare("t", b"undecided", producer="shop")
     elif obstacle == "has not read":
-        monkeypatch.setattr(promotion.UnreadMessages, "endangered", endangered)
+        monkeypatch.setattr(UnreadMessages, "endangered", endangered)
     else:
         await world.fill("t", 1)
     with pytest.raises(CorgiError, match=obstacle):

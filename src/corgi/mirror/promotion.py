@@ -36,27 +36,25 @@ from corgi.base.mirrors import CopiedCursor, MirrorEntry, Results
 from corgi.mirror.copier import Copier
 from corgi.mirror.deferred_settings import without_deferred
 from corgi.mirror.early_progress import early_topics, early_warning, in_opening_order, others_warning
+from corgi.mirror.final_offsets import FinalOffsets
 from corgi.mirror.final_settings import OVERRIDDEN, final_settings
 from corgi.mirror.freezing import TO_BE_FROZEN, Freezing, await_promises, freeze_after_promotion
-from corgi.mirror.groups import GroupPass, copy_offsets, read_offsets, removed_offsets
+from corgi.mirror.groups import read_offsets
 from corgi.mirror.job_promotion import JobPromotion, unverified_jobs
+from corgi.mirror.matching import DELETED, Matcher, Matching
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
-from corgi.mirror.plan import Selection, plan_topic, relation
+from corgi.mirror.plan import Selection
 from corgi.mirror.remedies import NOT_READY, is_refused_login, remedy
-from corgi.mirror.results import await_results, awaits_stopped, carries_jobs, hidden_topics
 from corgi.mirror.source import Bounds, Place, Position, Settings, Source
 from corgi.mirror.target import Target, Write
-from corgi.mirror.unread import UnreadMessages
+from corgi.mirror.unread import retention_problems
 from corgi.mirror.users import await_users
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
 CHECK_S = 0.1
-PASSES_MAX = 10  # over the committed offsets
 SHOWN_MAX = 5
-DELETED = "the source has no such topic; delete the copy, or leave it behind with --exclude"
-HIDDEN = "the source does not list it; grant Describe on it, delete the copy, or leave it behind with --exclude"
 PARTIAL_TRANSACTIONS = (
     "a transaction that wrote both to missing offsets and to other partitions is visible only in part"
 )
@@ -204,10 +202,8 @@ class _Promoter:
     ) -> None:
         self._freezing = freezing
         self._only_if_lost = only_if_lost  # a source that is running is not frozen
-        self._partition_counts: dict[str, int] = {}  # of the source's topics, when they were matched with the copies
+        self._matching = Matching()
         self._begun: set[str] = set()  # the topics that may have been promoted
-        self._uncopied: list[str] = []  # the source's topics that may have results, and no complete copy
-        self._left: set[str] = set()  # the other topics of their mirrors, which may have results too
         self._confirmed_before: set[str] = set()  # the topics without early progress before a planned promotion
         self._target = target
         self._topics = topics
@@ -218,11 +214,14 @@ class _Promoter:
         self._selections: dict[Selection, list[TopicInfo]] = {}
         for info in topics:
             self._selections.setdefault(Selection.of(info.config), []).append(info)
-        self._positions: list[Position] = []  # of the source partitions that continue their copies
         self._bounds: dict[Place, Bounds] = {}
         self._jobs_copied = False
         self._settings: dict[str, Settings] = {}  # the source's, of the topics whose settings can be copied
         self._changes: dict[str, dict[str, str | None]] = {}
+
+    @property
+    def _positions(self) -> list[Position]:
+        return self._matching.positions
 
     async def promote(self, keeps_progress: Callable[[str], bool]) -> None:
         """Do steps 4 and 5. ``keeps_progress`` selects the topics whose early progress is not taken back."""
@@ -231,7 +230,7 @@ class _Promoter:
         present = await self._target.topics()
         is_recorded = self._freezing is not None and await self._target.has_level(HANDOVERS)
         early = early_topics(copies)
-        left = [present[name] for name in sorted(self._left) if name in present]
+        left = [present[name] for name in sorted(self._matching.left) if name in present]
         about_others = await others_warning(self._target, left) if result.problems else []
         for info in in_opening_order(self._topics, copies):
             changes = self._last_changes(present.get(info.name, info))
@@ -292,7 +291,8 @@ class _Promoter:
     async def check_beforehand(self, source: Source, *, force: bool) -> str:
         """Find the problems that show without a freeze. Return their remedy, or "". Raises CorgiError."""
         problems = self._result.problems
-        await self._match_topics(source)
+        matcher = Matcher(self._target, self._is_selected, self._is_wanted, problems)
+        self._matching = await matcher.match(source, self._topics, self._result.topics)
         self.source_is_running()
         if force:
             return ""
@@ -308,8 +308,9 @@ class _Promoter:
         if problems:
             return ""
         names = {at.topic.name for at in self._positions}
-        for selection, topics in self._selections.items():  # results can be timers, which are not copied yet
-            self._report_groups(await self._final_pass(source, topics, selection, (), "missing"))
+        offsets = FinalOffsets(source, self._target, problems, self._result.warnings)
+        for selection, topics in self._selections.items():
+            await offsets.check(topics, selection)
         await self._copy_settings(source, names)
         return "" if problems else await self.check_retention()
 
@@ -367,7 +368,8 @@ class _Promoter:
         result.warnings += findings.warnings
         if frozen := self._freezing.frozen:
             after = await source.topics()
-            changed = [name for name, one in after.items() if len(one.leaders) != self._partition_counts.get(name)]
+            counts = self._matching.partition_counts
+            changed = [name for name, one in after.items() if len(one.leaders) != counts.get(name)]
             late = [name for name in sorted(changed) if self._is_wanted(name)]
             result.problems += [f"the source's {name} was created or expanded meanwhile; try again" for name in late]
             result.warnings += await self._uncommitted(source)
@@ -414,7 +416,7 @@ class _Promoter:
     async def check_retention(self) -> str:
         """Report the consumer groups that would lose unread messages. Return the remedy, or "" if there are none."""
         try:
-            found = await self._unread(self._topics, await self._target.groups())
+            found = await retention_problems(self._target, self._topics, self._changes)
         except CorgiError as error:
             finding = f"the retention of the copy could not be checked: {error.message}"
             if error.code == "permission-denied":  # a mirror's user needs no Read on the copy
@@ -424,21 +426,6 @@ class _Promoter:
             return error.hint
         self._result.problems += found
         return UNREAD if found else ""
-
-    async def _unread(self, topics: Sequence[TopicInfo], groups: Sequence[str]) -> list[str]:
-        copies = await self._target.describe([(info, p) for info in topics for p in range(len(info.groups))], groups)
-        infos = {info.topic: info for info in topics}
-        found: dict[tuple[str, str], str] = {}
-        for (topic, p), copy in copies.items():
-            info = infos[topic]
-            changed = {**info.config, **self._changes.get(info.name, {})}
-            config = {key: value for key, value in changed.items() if value is not None}
-            endangered = await UnreadMessages(self._target._shell, info.groups[p], copy).endangered(config)
-            found.update({(name, info.name): setting for name, setting in endangered.items()})
-        return [
-            f"the consumer group {name} has not read messages of {topic} that {setting} deletes after the promotion"
-            for (name, topic), setting in sorted(found.items())
-        ]
 
     def _last_changes(self, info: TopicInfo) -> dict[str, str | None]:
         """Return the change that promotes a topic. It repeats the settings, which a mirror may have set back since."""
@@ -455,43 +442,6 @@ class _Promoter:
         pairs = [(topics[info.name], info) for info in self._topics if info.name in topics]
         jobs = JobPromotion(source.jobs, self._target, pairs, self._result.problems, self._result.warnings)
         return jobs if await jobs.watch() else None
-
-    async def _match_topics(self, source: Source) -> None:
-        """Find the source's partitions, and the topics and partitions that are in only one of the clusters."""
-        problems = self._result.problems
-        topics, present = await source.topics(), await self._target.topics()
-        self._partition_counts = {name: len(topic.leaders) for name, topic in topics.items()}
-        hidden = await hidden_topics(source, topics, present, self._is_selected, self._target.level)
-        self._uncopied += filter(self._is_wanted, hidden)
-        for info in self._topics:
-            topic = topics.get(info.name)
-            reason = (HIDDEN if info.name in hidden else DELETED) if topic is None else relation(topic, info)[1]
-            if topic is None or reason:
-                problems.append(f"{info.name}: {reason}")
-                if topic is not None and awaits_stopped(info.name, info.config, self._target.level):
-                    self._uncopied.append(info.name)
-                continue
-            if len(topic.leaders) != len(info.groups):
-                problems.append(
-                    f"{info.name} has {len(topic.leaders)} partitions in the source, and {len(info.groups)} here"
-                )
-                self._uncopied.append(info.name)
-            self._positions += [Position(topic, p, 0) for p in range(min(len(topic.leaders), len(info.groups)))]
-        absent = []
-        for name, topic in sorted(topics.items()):
-            if (
-                self._is_wanted(name)
-                and name not in self._result.topics
-                and (name not in present or relation(topic, present[name])[0] == "skip")
-            ):
-                problems.append(f"the source's {name} has no copy; to leave it behind, name it with --exclude")
-                if name not in present:
-                    absent.append(name)
-        for name, settings in (await source.settings(absent, self._target.replicas)).items():
-            if carries_jobs(name, settings.values) or plan_topic(topics[name], None, settings, {}).action == "create":
-                self._uncopied.append(name)
-        mirrored = [name for name in topics if name not in present or present[name].settings.is_following]
-        self._left = {name for name in [*mirrored, *hidden] if self._is_selected(name) and not self._is_wanted(name)}
 
     def _is_selected(self, name: str) -> bool:
         return any(one.has_topic(name) for one in self._selections)
@@ -552,15 +502,16 @@ class _Promoter:
             raise failure
         await self._copy_settings(source, topics)
         once_copied: Results = "copied" if jobs is not None or source.jobs is None else ""
-        if self._left:
+        if self._matching.left:
             once_copied = "missing"
-        lacking = self._uncopied if jobs is None else await jobs.copy(frozen, self._uncopied, once_copied)
+        lacking = self._matching.uncopied
+        if jobs is not None:
+            lacking = await jobs.copy(frozen, lacking, once_copied)
         self._jobs_copied = jobs is not None and not self._result.problems
+        offsets = FinalOffsets(source, self._target, self._result.problems, self._result.warnings)
         for selection, its in self._selections.items():
             continued = [info for info in its if info.name in topics]
-            await self._copy_offsets(source, continued, selection, lacking, once_copied)
-            removed = await removed_offsets(source, self._target, continued, selection, await self._target.groups())
-            self._result.warnings += [_removed(name, places) for name, places in sorted(removed.items())]
+            await offsets.copy(continued, selection, lacking, once_copied)
 
     async def _copy_settings(self, source: Source, names: Collection[str]) -> None:
         await source.topics()  # a Corgi source reads the settings with these
@@ -583,71 +534,6 @@ class _Promoter:
             self._settings[name] = settings
             self._changes[name] = self._changes.get(name, {}) | changes
             self._result.warnings += [warning] if warning else []
-
-    async def _copy_offsets(
-        self,
-        source: Source,
-        topics: Sequence[TopicInfo],
-        selection: Selection,
-        lacking: Sequence[str],
-        once_copied: Results,
-    ) -> None:
-        """Repeat the final pass until one finds nothing to change."""
-        done = GroupPass(set(), set(), [], {})
-        for _ in range(PASSES_MAX):
-            done = await self._final_pass(source, topics, selection, lacking, once_copied)
-            if done.failure is not None and done.failure.code != "mirror-conflict":
-                raise done.failure
-            if done.failure is None and (done.held or not done.differing):
-                break
-        else:
-            self._result.problems.append(
-                f"the offsets of {', '.join(sorted(done.differing)) or 'consumer groups'} could not be copied"
-            )
-        self._result.problems += [
-            f"the results of the consumer group {name} may be among the missing messages; it keeps its earlier "
-            "offsets, and gets the source's only where it had none"
-            for name in sorted(done.held)
-        ]
-        self._report_groups(done)
-
-    async def _final_pass(
-        self,
-        source: Source,
-        topics: Sequence[TopicInfo],
-        selection: Selection,
-        lacking: Sequence[str],
-        once_copied: Results,
-    ) -> GroupPass:
-        """Copy the committed offsets. ``lacking`` has what is already known to lack results."""
-        names = {info.name for info in topics}  # the other topics go on following the source
-
-        async def missing_results() -> Sequence[str]:
-            if lacking:
-                return lacking
-            return await await_results(source, self._target, names.__contains__, stall_s=0, with_stopped=True)
-
-        return await copy_offsets(
-            source, self._target, topics, selection, missing_results, final=True, once_copied=once_copied
-        )
-
-    def _report_groups(self, done: GroupPass) -> None:
-        self._result.problems += [
-            f"the consumer group {name} has members here, but is further ahead in the source"
-            for name in sorted(done.active)
-        ]
-        self._result.problems += [
-            f"{text}; to leave it behind, run the mirror with --groups" for text in done.unreadable.values()
-        ]
-        self._result.warnings += [f"the progress of {name} as a share group is not copied" for name in done.others]
-
-
-def _removed(group: str, places: Sequence[Place]) -> str:
-    more = f" and {len(places) - SHOWN_MAX} more" if len(places) > SHOWN_MAX else ""
-    return (
-        f"the consumer group {group} keeps offsets that were deleted or have expired in the source, for "
-        f"{', '.join(map(_name, places[:SHOWN_MAX]))}{more}; delete or reset it, unless it is to continue there"
-    )
 
 
 def _name(place: Place) -> str:

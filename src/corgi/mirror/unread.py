@@ -8,7 +8,7 @@ aborted one.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from corgi.base.batch import HEADER_BYTES, LENGTH_OVERHEAD, BatchHeader, parse_header
@@ -21,7 +21,8 @@ from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
-from corgi.wire.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply
+from corgi.mirror.target import Target
+from corgi.wire.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply, TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
 EXPIRING_MS = 60_000  # a Corgi source is about to delete the messages that have expired within this
@@ -32,6 +33,26 @@ SAMPLE_BYTES = 4 * MIB  # of unread messages; the size of any further ones is ex
 class _Batch(NamedTuple):
     header: BatchHeader
     size: int
+
+
+async def retention_problems(
+    target: Target, topics: Sequence[TopicInfo], changes: Mapping[str, Mapping[str, str | None]]
+) -> list[str]:
+    """Describe each loss that the topics' settings would cause after ``changes``. Raises CorgiError."""
+    partitions = [(info, partition) for info in topics for partition in range(len(info.groups))]
+    copies = await target.describe(partitions, await target.groups())
+    infos = {info.topic: info for info in topics}
+    losses: dict[tuple[str, str], str] = {}
+    for (topic, partition), copy in copies.items():
+        info = infos[topic]
+        changed = {**info.config, **changes.get(info.name, {})}
+        config = {key: value for key, value in changed.items() if value is not None}
+        endangered = await UnreadMessages(target._shell, info.groups[partition], copy).endangered(config)
+        losses.update({(name, info.name): setting for name, setting in endangered.items()})
+    return [
+        f"the consumer group {name} has not read messages of {topic} that {setting} deletes after the promotion"
+        for (name, topic), setting in sorted(losses.items())
+    ]
 
 
 class UnreadMessages:
