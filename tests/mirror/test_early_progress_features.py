@@ -1,11 +1,20 @@
 """Taking early progress back, together with the other features of queues."""
 
+import asyncio
+import subprocess
+import sys
+import time
+from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
-from mirror_fixture import false_on_error, rows, two_clusters
+from aiokafka import AIOKafkaProducer, TopicPartition
+from confluent_kafka import ShareConsumer
+from mirror_fixture import Copying, committed, false_on_error, rows, two_clusters
 from standby_support import job_state_of, same, stall, take
 
+import corgi
+from backup.backup_support import RestoredCluster
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
@@ -20,8 +29,8 @@ async def world():
         yield found
 
 
-async def fail_over_after(world, monkeypatch, work):
-    """Run ``work`` in the primary while the topic "next" is stalled, and then promote the standby without it."""
+async def lose_primary_after(world, monkeypatch, work):
+    """Run ``work`` in the primary while the topic "next" is stalled, and then stop the primary."""
 
     async def is_protected():
         return (await world.state("jobs")).protected
@@ -37,6 +46,10 @@ async def fail_over_after(world, monkeypatch, work):
         await work()
         await eventually(lambda: job_state_of(world.source_broker)[:4] == job_state_of(world.target_broker)[:4])
     await world.source_broker.stop()
+
+
+async def fail_over_after(world, monkeypatch, work):
+    await lose_primary_after(world, monkeypatch, work)
     assert [text for text in (await world.promote(force=True)).warnings if "taken back" in text]
 
 
@@ -87,3 +100,71 @@ async def test_missing_follow_up_is_not_taken_for_a_duplicate(world, monkeypatch
     assert job.message.value == b"job"
     assert not (await world.target.publish("next", b"follow-up", dedup_id="follow-up", key="k")).duplicate
     assert len(await rows(world.target, "next")) == 1
+
+
+async def test_message_of_a_transaction_is_processed_again(world, monkeypatch):
+    async def process():
+        async with (
+            AIOKafkaProducer(
+                bootstrap_servers=world.source_broker.kafka_servers, transactional_id="t", retry_backoff_ms=5
+            ) as producer,
+            producer.transaction(),
+        ):
+            await producer.send_and_wait("next", b"result", partition=0)
+            await producer.send_offsets_to_transaction({TopicPartition("jobs", 0): 1}, "g")
+        await world.has_offsets("g", {0: 1})
+
+    await world.source.topics.delete("next")  # a queue takes no transactions
+    for name in ("jobs", "next"):
+        await world.source.topics.create(name, partitions=1)
+    await world.source.publish("jobs", b"job")
+    await fail_over_after(world, monkeypatch, process)
+    assert await committed(world.target, "g") == {0: 0}
+    assert await rows(world.target, "next") == []
+
+
+def accept_in_share_group(servers):
+    """Accept the first messages that arrive, and return their values."""
+    consumer = ShareConsumer({"bootstrap.servers": servers, "group.id": "workers"})
+    try:
+        consumer.subscribe(["jobs"])
+        deadline = time.monotonic() + PATIENCE_S
+        while not (messages := consumer.poll(0.05)):
+            assert time.monotonic() < deadline
+        consumer.commit_sync(PATIENCE_S)
+        return [message.value() for message in messages]
+    finally:
+        consumer.close()
+
+
+async def test_messages_that_a_share_group_has_accepted_run_again(world, monkeypatch):
+    async def work():
+        await world.source.publish("jobs", b"early")
+        assert await asyncio.to_thread(accept_in_share_group, world.source_broker.kafka_servers) == [b"early"]
+
+    await world.source.topics.create("jobs", keyless=True, **SETTLED)
+    await world.source.publish("jobs", b"confirmed")
+    await take(world.source, 1)
+    await fail_over_after(world, monkeypatch, work)
+    assert await asyncio.to_thread(accept_in_share_group, world.target_broker.kafka_servers) == [b"early"]
+
+
+async def test_restored_standby_takes_early_progress_back(world, monkeypatch, tmp_path):
+    async def work():
+        await take(world.source, 1)
+        await world.commit("g", 2, "jobs")
+        await world.has_offsets("g", {0: 2})
+
+    await world.source.topics.create("jobs", keyless=True, **SETTLED)
+    await world.source.publish_many("jobs", [b"confirmed", b"early"])
+    await take(world.source, 1)
+    await lose_primary_after(world, monkeypatch, work)
+    backup = [sys.executable, "-m", "corgi", "backup", tmp_path / "store", "--cluster", world.target_broker.servers]
+    await asyncio.to_thread(subprocess.run, backup, check=True, capture_output=True, timeout=PATIENCE_S)
+    async with AsyncExitStack() as stack:
+        restored = RestoredCluster(tmp_path / "new", tmp_path / "store", nodes=1, groups=2)
+        await asyncio.to_thread(stack.enter_context, restored)
+        mq = await stack.enter_async_context(corgi.connect(restored.native))
+        await Copying(world.address, mq).promote(force=True)
+        assert await committed(mq, "g") == {0: 0}
+        assert await values(mq, 1) == [b"early"]
