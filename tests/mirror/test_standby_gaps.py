@@ -1,18 +1,24 @@
 """After jobs were deleted without being copied, a standby keeps what published them, and follows everything else."""
 
+import asyncio
 from functools import partial
+from itertools import count
 
 import pytest
 from mirror_fixture import two_clusters
 from standby_support import NEVER, job_state_of, machine_of, refuse_items, same, stall, take
 
+from corgi.base import levels
 from corgi.base.job_state import CopiedSchedule
+from corgi.broker.service.kept_jobs import KeptJobs
 from corgi.mirror import jobs
-from waiting import eventually
+from corgi.mirror.corgi_source import CorgiSource
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
 QUEUE = {"partitions": 1, "queues": True, "keyless": True}
+LIMITS = count(100)
 YEARLY = "0 0 1 7 *"
 
 
@@ -67,7 +73,7 @@ async def pass_cycles(world):
         sets = job_state_of(world.target_broker)[1]
         return "workers" in sets and sets["workers"][2].concurrency == limit
 
-    for limit in (101, 102, 103):
+    for limit in [next(LIMITS) for _ in range(3)]:
         await world.source.queues.configure("jobs", group="workers", concurrency=limit)
         await eventually(partial(has_limit, limit))
 
@@ -89,44 +95,147 @@ async def test_later_timers_end_while_the_one_in_the_gap_stays(world, monkeypatc
     assert [job.value for job in await take(world.target, 1)] == [b"first"]
 
 
+async def delayed_values(world):
+    """Return the jobs that the promoted standby runs, once all of its timers have fired."""
+    pending = timer_count(world)
+    await world.target.jobs.run_all_now("jobs", group="workers")
+    return sorted(job.value for job in await take(world.target, pending))
+
+
+async def remind(world, value):
+    return await world.source.publish("jobs", value, key="k", delay="1h", timer_id="reminder")
+
+
+@pytest.mark.parametrize("keeps_progress", [False, True])
 @pytest.mark.parametrize("replaced", ["before the restart", "after the restart"])
-async def test_named_timer_in_the_gap_is_neither_replaced_nor_ended(world, monkeypatch, replaced):
-    replace = partial(world.source.publish, "jobs", b"second", key="k", delay="2h", timer_id="reminder")
-    await world.source.publish("jobs", b"first", key="k", delay="1h", timer_id="reminder")
+async def test_named_timer_in_the_gap_survives_beside_its_successor(world, monkeypatch, replaced, keeps_progress):
+    await remind(world, b"first")
     await copy(world)
-    before = job_state_of(world.target_broker)[2]
     await fire_and_finish(world)
     if replaced == "before the restart":
-        second = await replace()
+        await remind(world, b"second")
+    stall(monkeypatch, "next")
     async with world.mirror(stall_s=0.05):
-        with monkeypatch.context() as patch:
-            stall(patch, "next")
+        await pass_cycles(world)
+        if replaced == "after the restart":
+            await remind(world, b"second")
             await pass_cycles(world)
-            if replaced == "after the restart":
-                second = await replace()
+    await world.source_broker.stop()
+    await world.promote(force=True, keeps_progress=lambda _: keeps_progress)
+    assert await delayed_values(world) == [b"first", b"second"]
+
+
+@pytest.mark.parametrize("end", ["same mirror", "new mirror", "planned promotion"])
+async def test_stand_in_survives_restarts_until_the_trouble_ends(world, monkeypatch, end):
+    await remind(world, b"first")
+    await copy(world)
+    await fire_and_finish(world)
+    await remind(world, b"second")
+    with monkeypatch.context() as patch:
+        stall(patch, "next")
+        for is_last in (False, True):
+            async with world.mirror(stall_s=0.05):
                 await pass_cycles(world)
-            await second.cancel()
-            await pass_cycles(world)
-            assert job_state_of(world.target_broker)[2] == before
-        await same(world)
+                assert timer_count(world) == 2
+                if is_last and end == "same mirror":
+                    patch.undo()
+                    await same(world)
+    if end == "new mirror":
+        await copy(world)
+    await world.promote(catch_up_s=PATIENCE_S)
+    assert await delayed_values(world) == [b"second"]
 
 
-async def test_schedules_that_have_not_run_in_the_gap_are_followed(world, monkeypatch):
+@pytest.mark.parametrize("named", [False, True])
+@pytest.mark.parametrize("keeps_progress", [False, True])
+async def test_forced_promotion_of_one_topic_keeps_the_timer_unless_it_keeps_progress(world, named, keeps_progress):
+    await (remind(world, b"first") if named else world.source.publish("jobs", b"first", key="k", delay="1h"))
+    await copy(world)
+    await fire_and_finish(world)
+    done = await world.promote("jobs", force=True, catch_up_s=PATIENCE_S, keeps_progress=lambda _: keeps_progress)
+    assert done.problems == []
+    assert timer_count(world) == (0 if keeps_progress else 1)
+
+
+@pytest.mark.parametrize("named", [False, True])
+async def test_running_mirror_keeps_the_timer_of_a_job_that_was_deleted_early(world, monkeypatch, named):
+    monkeypatch.setattr(KeptJobs, "keep", lambda *_: None)
+    await (remind(world, b"first") if named else world.source.publish("jobs", b"first", key="k", delay="1h"))
+    await world.commit("g", 0, "jobs")
+    async with world.mirror(stall_s=0.05):
+        await world.has_offsets("g", {0: 0})
+        await pass_cycles(world)
+        stall(monkeypatch, "next")
+        may_read = asyncio.Event()
+        with monkeypatch.context() as patch:
+            stall(patch, "jobs")
+            await hold_readings(patch, may_read)
+            await fire_and_finish(world)
+        await eventually(lambda: job_state_of(world.target_broker)[0] == 1)
+        may_read.set()
+        await pass_cycles(world)
+    await world.source_broker.stop()
+    await world.promote(force=True)
+    assert await delayed_values(world) == [b"first"]
+
+
+async def hold_readings(patch, may_read):
+    """Return once the mirror waits for ``may_read`` before it reads job state."""
+    read_lanes = jobs.JobCopier._read_lanes
+    is_waiting = asyncio.Event()
+
+    async def later(*arguments, **options):
+        is_waiting.set()
+        await may_read.wait()
+        return await read_lanes(*arguments, **options)
+
+    patch.setattr(jobs.JobCopier, "_read_lanes", later)
+    await is_waiting.wait()
+
+
+async def test_schedules_are_followed_and_a_run_in_the_gap_is_repeated(world, monkeypatch):
     put = world.source.schedules.put
     for name in ("changed", "deleted", "moved"):
-        await put(name, "jobs", b"", cron=NEVER)
+        await put(name, "jobs", name.encode(), cron=NEVER)
     await copy(world)
     await put("moved", "jobs", b"", cron=YEARLY)  # to a mirror, this looks like a run
     await put("new", "jobs", b"", cron=NEVER)
     await world.source.publish("next", b"follow-up")
+    stall(monkeypatch, "next")
     async with world.mirror(stall_s=0.05):
-        with monkeypatch.context() as patch:
-            stall(patch, "next")
-            await pass_cycles(world)
-            await put("changed", "jobs", b"", cron=YEARLY)
-            await world.source.schedules.delete("deleted", "jobs")
-            await eventually(lambda: schedules(world) == {"changed": YEARLY, "moved": NEVER, "new": NEVER})
-        await same(world)
+        await pass_cycles(world)
+        await put("changed", "jobs", b"", cron=YEARLY)
+        await world.source.schedules.delete("deleted", "jobs")
+        await eventually(lambda: schedules(world) == {"changed": YEARLY, "moved": YEARLY, "new": NEVER})
+    await world.source_broker.stop()
+    await world.promote(force=True)
+    assert await delayed_values(world) == [b"moved"]
+
+
+async def test_schedule_is_replaced_at_the_limit_after_a_restart(world, monkeypatch):
+    monkeypatch.setattr("corgi.state.schedules.SCHEDULES_MAX", 1)
+    await world.source.schedules.put("old", "jobs", b"", cron=NEVER)
+    await copy(world)
+    await world.source.schedules.delete("old", "jobs")
+    await world.source.schedules.put("new", "jobs", b"", cron=NEVER)
+    await copy(world)
+
+
+async def test_gaps_alone_hold_nothing_back_below_the_level_that_can_rewind(world, monkeypatch):
+    async def always_deleted(_source, partitions):
+        await world.source.publish("jobs", b"job")
+        return {one.place: 10**9 for one in partitions}
+
+    await world.source.schedules.put("tick", "jobs", b"", cron=NEVER)
+    await world.source.publish("next", b"job")
+    await copy(world)
+    monkeypatch.setattr(jobs, "EARLY_PROGRESS", levels.NEWEST + 1)
+    monkeypatch.setattr(CorgiSource, "cleaned_ends", always_deleted)
+    await world.source.schedules.put("tick", "jobs", b"", cron=YEARLY)
+    await take(world.source, 1, topic="next")
+    async with world.mirror(stall_s=0.05):
+        await eventually(lambda: job_state_of(world.target_broker, "next") == job_state_of(world.source_broker, "next"))
+        assert schedules(world) == {"tick": YEARLY}
 
 
 async def test_follow_up_in_the_gap_is_not_taken_for_a_duplicate(world, monkeypatch):
@@ -158,5 +267,5 @@ async def test_timer_in_the_gap_stays_while_the_schedule_that_it_created_is_refu
         with monkeypatch.context() as patch:
             refuse_items(patch, CopiedSchedule)
             await pass_cycles(world)
-            assert job_state_of(world.target_broker)[2] == before
+            assert before[0][1] in [due_ms for _, due_ms in job_state_of(world.target_broker)[2]]
         await same(world)

@@ -5,14 +5,14 @@ from itertools import count
 
 import pytest
 from mirror_fixture import two_clusters
-from standby_support import same, take
+from standby_support import job_state_of, same, take
 
 from corgi import CorgiError
 from corgi.base.job_state import JobEntry
 from corgi.mirror import jobs
 from corgi.mirror.job_promotion import JobPromotion
 from corgi.mirror.target import Target
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -76,3 +76,34 @@ async def test_mirror_leaves_a_frozen_topic_to_a_slow_promotion(world, monkeypat
     async with world.mirror():
         await same(world)
         assert (await world.promote(catch_up_s=PATIENCE_S)).problems == []
+
+
+async def test_mirror_continues_after_a_promotion_that_left_a_topic_frozen(world, monkeypatch):
+    async def no_reply(*_):
+        raise CorgiError("timeout")
+
+    def is_copied():
+        return job_state_of(world.target_broker, "other") == job_state_of(world.source_broker, "other")
+
+    for name in ("TAKEOVER_S", "RETRY_S", "REPORT_S"):
+        monkeypatch.setattr(jobs, name, 0.02)
+    await world.source.topics.create("other", partitions=1, queues=True, keyless=True)
+    await world.source.publish("other", b"job")
+    async with world.mirror():
+        await same(world)
+        monkeypatch.setattr(Target, "alter", only_promotions(no_reply))
+        with pytest.raises(CorgiError, match="timeout"):
+            await world.promote("jobs", catch_up_s=PATIENCE_S)
+        monkeypatch.setattr(jobs, "PROMOTION_S", 0)
+        await take(world.source, 1, topic="other")
+        await eventually(is_copied)
+
+
+def only_promotions(replacement):
+    alter = Target.alter
+
+    def choose(target, name, partitions, changes):
+        chosen = replacement if changes.get("mirror") == "promoted" else alter
+        return chosen(target, name, partitions, changes)
+
+    return choose

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from corgi.base.records import Header
+from corgi.base.records import Header, encode_batch, read_batch
 
 DEDUP_ID = "corgi-dedup-id"
 SCHEDULE = "corgi-schedule"  # the schedule's name
@@ -23,6 +23,13 @@ def describe_origin(headers: Iterable[Header]) -> str:
             text = value[:300].decode(errors="replace")
             return f"by the schedule {text!r}" if name == SCHEDULE else f"with the deduplication ID {text!r}"
     return ""
+
+
+def scheduled_batch(name: str, stored: bytes, time_ms: int) -> bytes:
+    """Return the batch to publish for one time of a schedule."""
+    record = read_batch(stored, checked=True)[0]
+    headers = [*record.headers, (SCHEDULE, name.encode()), (SCHEDULED_AT, b"%d" % time_ms)]
+    return encode_batch([(record.key, record.value, headers, time_ms)])
 
 
 def named_timer_id(topic: int, name: bytes) -> bytes:

@@ -6,20 +6,19 @@ With ``cleanup=settled``, a copy can have a gap where the message of a timer, a 
 2. A new mirror copies the end of the timer.
 3. The standby has neither the timer, nor its job, nor the result. No promotion can take that back.
 
-Such items are **doubtful**, and wait for a complete cut. They are those of the readings up to the first one that began
-after the gap was found. The messages of later items are beyond the gap, so those items are written as usual, unless
-they concern a doubtful name.
+Such items are **doubtful**. They are those of the readings up to the first one that began after the gap was found,
+because the messages of later items are beyond the gap. If they cannot wait for a complete cut, the ends of unnamed
+timers and the IDs are dropped, and the others are written after stand-ins (``mirror.stand_ins``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from itertools import filterfalse
 from math import inf
 
 from corgi.base.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Item
 from corgi.mirror.job_feed import Numbered
 from corgi.mirror.source import SourceTopic
+from corgi.mirror.stand_ins import stand_ins
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
@@ -60,6 +59,7 @@ class JobPartition:
         self.is_absent = False
         self.fenced = False
         self.retry_at = 0.0
+        self.fenced_at = 0.0
         self.forget()
 
     def forget(self) -> None:
@@ -76,7 +76,7 @@ class JobPartition:
         self.withheld: set[type] = set()
         self.doubtful: set[Item] = set()
         self.next_runs: dict[str, int] = {}
-        self._has_dropped_doubtful = False
+        self._has_leftovers = False  # stand-ins or ended timers, or it lacks deduplication IDs
         self._checked_at = -inf  # when the last reading began whose items were compared with ``gap_at``
 
     def take_over(self, info: MirrorInfo, now: float) -> None:
@@ -93,12 +93,12 @@ class JobPartition:
     @property
     def needs_cut(self) -> bool:
         """Whether its next write has to wait for a cut."""
-        return bool(self.due or self.is_held_back or self.is_early)
+        return bool(self.due or self.is_held_back or self.is_early or self._has_leftovers)
 
     @property
     def is_held_back(self) -> bool:
         """Whether the copy lacks items that are older than the due ones, or successors."""
-        return bool(self.withheld or self.successors or self._has_dropped_doubtful)
+        return bool(self.withheld or self.successors)
 
     @property
     def lacks_timers(self) -> bool:
@@ -135,13 +135,13 @@ class JobPartition:
         self.due = [item for item in self.due if timer_name(item) not in timers]
         self.new = [item for item in self.new if timer_name(item) not in timers]
 
-    def ordered_successors(self, *, with_doubtful: bool) -> list[Item]:
+    def ordered_successors(self) -> list[Item]:
         """Return the deletions of schedules first, because the others may need their capacity."""
-        items = [item for item in self.successors.values() if with_doubtful or not self._is_doubtful(item)]
-        return sorted(items, key=lambda item: item != deletion_of(item))
+        return sorted(self.successors.values(), key=lambda item: item != deletion_of(item))
 
     def note_copied(self, item: Item) -> None:
-        """Record that the copy has an item."""
+        """Record that the copy has a timer or a schedule."""
+        self.doubtful.discard(_subject(item))
         if isinstance(item, CopiedTimer):
             self.successors.pop(item.id, None)
         elif isinstance(item, CopiedSchedule):
@@ -170,19 +170,27 @@ class JobPartition:
             return self.next_runs.get(item.name, item.next_ms) != item.next_ms
         return isinstance(item, CopiedTimer | DedupRows)
 
-    def _is_doubtful(self, item: Item) -> bool:
-        return _subject(item) in self.doubtful
+    @property
+    def has_doubtful_names(self) -> bool:
+        """Whether a doubtful item ends or replaces a named timer or a schedule."""
+        return any(map(_is_named, self.doubtful))
+
+    def stand_ins_for(self, item: Item) -> list[CopiedTimer]:
+        """Return the stand-ins that an item of the copy needs before the doubtful items are written."""
+        if _subject(item) not in self.doubtful:
+            return []
+        return stand_ins(item, self.successors.get(item.name) if isinstance(item, CopiedSchedule) else None)
 
     def drop_doubtful(self) -> None:
-        """Withhold the due items that are doubtful."""
-        if self.doubtful and self._drop(self._is_doubtful):
-            self._has_dropped_doubtful = True
+        """Withhold the doubtful items that have no name. The others must have their stand-ins."""
+        self.due = [item for item in self.due if _is_named(item) or _subject(item) not in self.doubtful]
+        self.doubtful = set()
+        self._has_leftovers = True
 
     def clear_doubts(self) -> None:
-        """Record that all results are copied. If doubtful items were dropped, start again."""
+        """Record that all results are copied. If doubtful items were dropped or have stand-ins, start again."""
         self.gap_at = None
-        self.doubtful = set()
-        if self._has_dropped_doubtful:
+        if self._has_leftovers:
             self.start_again()
 
     def keep_only(self, kinds: tuple[type, ...]) -> None:
@@ -190,20 +198,17 @@ class JobPartition:
         if any(issubclass(kind, kinds) for kind in self.withheld):
             self.start_again()
             return
-        self.withheld.update(map(type, self._drop(lambda item: not isinstance(item, kinds))))
-
-    def _drop(self, is_dropped: Callable[[Item], bool]) -> list[Item]:
-        """Remove due items, and return them. Only names stay doubtful, because only they can recur."""
-        dropped = list(filter(is_dropped, self.due))
-        if dropped:
-            self.due = list(filterfalse(is_dropped, self.due))
-            self.doubtful.difference_update(_subject(item) for item in dropped if timer_name(item) is None)
-        return dropped
+        self.withheld.update(type(item) for item in self.due if not isinstance(item, kinds))
+        self.due = [item for item in self.due if isinstance(item, kinds)]
 
     def start_again(self) -> None:
         """Copy the whole job state again in the next cycle."""
         self.forget()
         self.retry_at = 0.0
+
+
+def _is_named(item: Item) -> bool:
+    return isinstance(item, CopiedSchedule) or timer_name(item) is not None
 
 
 def _subject(item: Item) -> Item:

@@ -74,15 +74,24 @@ class JobPromotion:
                 changed |= {self._copies[topic].name for topic, _, item in page.changes if self._counts(topic, item)}
         self._problems += [f"the jobs of {name} are still being worked on in the source" for name in sorted(changed)]
 
-    async def copy(self, frozen: Collection[str], uncopied: Sequence[str], once_copied: Results) -> list[str]:
+    async def copy(
+        self, frozen: Collection[str], uncopied: Sequence[str], once_copied: Results, taken_back: Collection[str]
+    ) -> list[str]:
         """Take over from the mirror, and copy until nothing differs. Return what the last cuts lack.
 
         ``frozen`` names the frozen topics, and ``uncopied`` those that may have results and have no copy.
-        ``once_copied`` is as for ``JobCopier``.
+        ``once_copied`` and ``taken_back`` are as for ``JobCopier``.
         """
         lacking: list[str] = []
         for selection, topics in self._by_selection().items():
-            copier = JobCopier(self._source, self._target, selection, self._problems.append, once_copied=once_copied)
+            copier = JobCopier(
+                self._source,
+                self._target,
+                selection,
+                self._problems.append,
+                once_copied=once_copied,
+                taken_back=taken_back,
+            )
             lacking += await _complete(copier, Selected(topics, uncopied))
             if incomplete := [*lacking, *copier.incomplete()]:
                 self._problems.append(f"the job state of {incomplete[0]} could not be copied completely")

@@ -11,18 +11,17 @@ If cuts stay incomplete, the items are written nevertheless, and marked as early
 ``_kinds_allowed_early`` and ``mirror.job_partition``. Whatever is withheld is dropped, and read again.
 
 A mirror takes over a partition with an empty write, which fences any other. It then reads the partition's job state in
-both clusters. The fenced mirror takes it back only if the job state stops being refreshed, and the topic is not frozen
-for a promotion. A promotion takes it back at once. The target ignores the items of consumer groups that have progress
-of their own there.
+both clusters. The fenced mirror takes it back only if the job state stops being refreshed, and a promotion takes it
+back at once. The target ignores the items of consumer groups that have progress of their own there.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from hashlib import blake2b
 from math import inf
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from corgi.base import job_state
 from corgi.base.errors import CorgiError
@@ -31,7 +30,6 @@ from corgi.base.job_state import (
     CopiedTimer,
     GroupControls,
     Item,
-    JobEntry,
     Retries,
 )
 from corgi.base.levels import EARLY_PROGRESS
@@ -40,7 +38,7 @@ from corgi.mirror.cuts import Cut, CutMessages, CutRequests
 from corgi.mirror.job_access import Pair, check_levels, check_own_groups, denied_topics, has_copied_jobs
 from corgi.mirror.job_feed import JobFeed, Numbered, Page
 from corgi.mirror.job_partition import JobPartition, deletion_of
-from corgi.mirror.job_requests import in_requests
+from corgi.mirror.job_writer import JobWriter, grouped, together
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.plan import Selection
 from corgi.mirror.results import lacking_text
@@ -49,14 +47,13 @@ from corgi.mirror.target import Target
 
 REPORT_S = 2.0  # between the entries for a partition without changes
 TAKEOVER_S = 6.0  # after which the job state of another mirror counts as abandoned
+PROMOTION_S = 60.0  # the same in a frozen topic, where a promotion may be reading it
 RETRY_S = 1.0  # after a failure
 REFUSED_S = 5.0  # after one of the REFUSALS
 REFUSALS = ("unsupported-version", "permission-denied")
 KEEP_JOBS = "set its min_compaction_lag_ms above the mirror's lag"
 EVERYTHING = (object,)  # all kinds of items
 META_LANE = 0  # has the list of topics
-
-_Items: TypeAlias = dict[JobPartition, list[Item]]
 
 
 class Selected(NamedTuple):
@@ -76,6 +73,7 @@ class JobCopier:
     """``warn`` receives each problem. ``relist`` returns once the caller follows the topics that the source has now.
 
     ``once_copied`` marks the writes after a complete cut. It is "missing" if the cut omits topics of the mirror.
+    ``taken_back`` then names the topics whose early progress a promotion is going to take back.
 
     Attributes:
         with_timers: The topics in which a timer or schedule was read.
@@ -91,7 +89,9 @@ class JobCopier:
         relist: Callable[[], Awaitable[None]] | None = None,
         *,
         once_copied: Results = "copied",
+        taken_back: Collection[str] = (),
     ) -> None:
+        self._taken_back = taken_back
         self._once_copied = once_copied
         self._source = source
         self._target = target
@@ -99,7 +99,7 @@ class JobCopier:
         self._messages = CutMessages(source, target, warn)
         self._requests = CutRequests()
         self._incomplete_since = inf  # when the first cut ended that no complete one has followed
-        self._writer = target.new_writer()
+        self._writer = JobWriter(target, self._refused)
         self._warn = warn
         self._relist = relist
         self._topics_version = self._listed_version = -1  # as last read, and before the last call of ``relist``
@@ -288,9 +288,9 @@ class JobCopier:
             return
         await check_levels(self._source, self._target)
         if not self._feeds:  # a takeover holds the log start back, so first check that both clusters can be read
-            for lane, some in _by(lambda one: one.lane, wanted).items():
+            for lane, some in grouped(lambda one: one.lane, wanted).items():
                 await self._source.job_feed(lane).check_access([one.source for one in some])
-            for group, some in _by(lambda one: one.group, wanted).items():
+            for group, some in grouped(lambda one: one.group, wanted).items():
                 await self._target.job_feed(group).check_access([one.place for one in some])
         await check_own_groups(self._target, [(one.target, one.number) for one in wanted], self._selection)
         found = await self._target.describe((one.target, one.number) for one in wanted)
@@ -299,12 +299,15 @@ class JobCopier:
             one.retry_at = now + (RETRY_S / 10 if info is None else RETRY_S)
             if info is None:
                 continue
-            has_writer = one.topic.name in frozen or 0 <= info.jobs_behind_ms < TAKEOVER_S * 1000
-            if not (one.fenced and has_writer):
-                one.take_over(info, monotonic())
-        await self._write({one: [] for one in wanted if one.round is not None})
-        taken = _by(lambda one: one.group, [one for one in wanted if one.round is not None])
-        await _together(self._read_target(group, partitions) for group, partitions in taken.items())
+            if one.fenced and 0 <= info.jobs_behind_ms < TAKEOVER_S * 1000:
+                continue
+            if one.fenced and one.topic.name in frozen and now < one.fenced_at + PROMOTION_S:
+                self._warn(f"the job state waits for the promotion of {one.topic.name}, which is frozen")
+                continue
+            one.take_over(info, monotonic())
+        await self._writer.write({one: [] for one in wanted if one.round is not None})
+        taken = grouped(lambda one: one.group, [one for one in wanted if one.round is not None])
+        await together(self._read_target(group, partitions) for group, partitions in taken.items())
 
     async def _read_target(self, group: int, partitions: list[JobPartition]) -> None:
         places = [one.place for one in partitions]
@@ -321,9 +324,9 @@ class JobCopier:
     async def _read_lanes(self, *, confirm: bool) -> dict[JobPartition, int]:
         """Read all lanes, and return the source's end offsets."""
         ends: dict[JobPartition, int] = {}
-        lanes = _by(lambda one: one.lane, self._partitions.values())
+        lanes = grouped(lambda one: one.lane, self._partitions.values())
         lanes.setdefault(META_LANE, [])
-        await _together(self._read_lane(lane, some, ends, confirm=confirm) for lane, some in lanes.items())
+        await together(self._read_lane(lane, some, ends, confirm=confirm) for lane, some in lanes.items())
         return ends
 
     async def _read_lane(
@@ -346,7 +349,7 @@ class JobCopier:
                     one.forget()
                 elif page.restarted and one.round is not None and one.surplus is None:
                     one.start_again()
-            await self._write(self._sort(page, by_source))
+            await self._writer.write(self._sort(page, by_source))
         for one in partitions:
             if one.round is not None:
                 for deletion in one.surplus or ():
@@ -398,28 +401,32 @@ class JobCopier:
         for one in reached:
             if self._source.deletes_settled(one.topic.name):
                 one.find_doubtful()
-        await self._write_successors(reached, with_doubtful=False)
+        await self._writer.write_successors([one for one in reached if not one.doubtful])
         cut.missing += [one.name for one in partitions if one.lacks_timers and not one.successors]
-        if not cut.lacking:
-            await self._write_successors(reached, with_doubtful=True)
-        cut.missing = list(dict.fromkeys([*cut.missing, *[one.name for one in partitions if one.lacks_timers]]))
-        if not cut.lacking:
-            await self._write_complete(writing)
-        else:
+        if cut.lacking:
             self._incomplete_since = min(self._incomplete_since, monotonic())
             if monotonic() < self._incomplete_since + grace_s:
                 return None
+        await self._resolve_doubts([one for one in reached if one.doubtful], cut)
+        if cut.lacking:
+            cut.missing = list(dict.fromkeys([*cut.missing, *[one.name for one in partitions if one.lacks_timers]]))
             await self._write_early(writing, cut)
+        elif any(one.lacks_timers for one in partitions):  # a write has just failed, so the next cut is incomplete
+            return None
+        else:
+            await self._write_complete(writing)
         self._requests.answer(await self._lacking_for_offsets(cut))
         return cut
 
-    async def _write_successors(self, partitions: list[JobPartition], *, with_doubtful: bool) -> None:
-        writable = {one: one.ordered_successors(with_doubtful=with_doubtful) for one in partitions if one.successors}
-        await self._write({one: items for one, items in writable.items() if items})
-        for one, items in writable.items():
+    async def _resolve_doubts(self, partitions: list[JobPartition], cut: Cut) -> None:
+        """Make the doubtful items harmless where results may be missing, and write the successors."""
+        lacks_results = bool(cut.missing) or (bool(cut.gaps) and await self._target.has_level(EARLY_PROGRESS))
+        endangered = [one for one in partitions if lacks_results or one.topic.name in self._taken_back]
+        await self._writer.write_stand_ins([one for one in endangered if one.has_doubtful_names])
+        for one in endangered:
             if one.round is not None:
-                for item in items:
-                    one.note_copied(item)
+                one.drop_doubtful()
+        await self._writer.write_successors(partitions)
 
     async def _lacking_for_offsets(self, cut: Cut) -> list[str]:
         """Leave out what never held back the offsets of a standby that cannot take them back."""
@@ -430,7 +437,8 @@ class JobCopier:
     async def _write_complete(self, writing: list[JobPartition]) -> None:
         self._incomplete_since = inf
         for one in self._partitions.values():
-            one.clear_doubts()
+            if one.topic.name not in self._taken_back:
+                one.clear_doubts()
             one.keep_only(EVERYTHING)
         early = [one for one in self._partitions.values() if one.is_early]
         await self._write_due(list(dict.fromkeys([*writing, *early])), self._once_copied)
@@ -439,8 +447,6 @@ class JobCopier:
         can_rewind = await self._target.has_level(EARLY_PROGRESS)
         for one in writing:
             one.keep_only(self._kinds_allowed_early(one, cut, can_rewind=can_rewind))
-            if can_rewind:
-                one.drop_doubtful()
         await self._write_due(writing, "missing")
 
     def _kinds_allowed_early(self, one: JobPartition, cut: Cut, *, can_rewind: bool) -> tuple[type, ...]:
@@ -455,57 +461,22 @@ class JobCopier:
         partitions = [one for one in partitions if one.round is not None]
         for one in partitions:
             one.is_early |= results == "missing"
-        await self._write({one: one.due for one in partitions}, results, completes=True)
+        await self._writer.write({one: one.due for one in partitions}, results, completes=True)
         for one in partitions:
             if one.round is not None:
                 one.is_early &= results != "copied"
                 one.note_due_copied()
                 one.report_at = monotonic() + REPORT_S
 
-    async def _write(self, items: _Items, results: Results = "", *, completes: bool = False) -> None:
-        """Write the items in order. A partition whose write fails is taken over again later."""
-
-        async def send(group: int, partitions: list[JobPartition]) -> None:
-            for request in in_requests({one: items[one] for one in partitions}):
-                entries = [self._entry(one, some, results, completes=completes and last) for one, some, last in request]
-                errors = await self._target.write_jobs(group, entries)
-                for (one, _, _), error in zip(request, errors, strict=True):
-                    self._written(one, error)
-
-        await _together(send(group, partitions) for group, partitions in _by(lambda one: one.group, items).items())
-
-    def _entry(self, one: JobPartition, items: list[Item], results: Results, *, completes: bool) -> JobEntry:
-        assert one.round is not None
-        age_ms = -1
-        if completes and one.due_at is not None and not one.is_held_back:
-            age_ms = round((monotonic() - one.due_at) * 1000)
-        return JobEntry(*one.place, one.round, self._writer, tuple(items), age_ms, results=results)
-
-    def _written(self, one: JobPartition, error: CorgiError | None) -> None:
-        if error is None:
-            assert one.round is not None
-            one.round += 1
-            return
+    def _refused(self, one: JobPartition, error: CorgiError) -> None:
+        """Take a partition over again later."""
         one.forget()
-        one.retry_at, one.fenced = monotonic() + RETRY_S, error.code == "mirror-conflict"
+        one.retry_at = monotonic() + RETRY_S
+        one.fenced = error.code == "mirror-conflict"
+        one.fenced_at = monotonic()
         if not error.code.startswith("mirror-") and error.code != "unknown-topic":
             self._warn(f"the job state of {one.target.name} is not copied: {error.message}")
 
 
 def _digest(item: Item) -> bytes:
     return blake2b(job_state.encode(item), digest_size=16).digest()
-
-
-def _by(key: Callable[[JobPartition], int], partitions: Iterable[JobPartition]) -> dict[int, list[JobPartition]]:
-    found: dict[int, list[JobPartition]] = {}
-    for one in partitions:
-        found.setdefault(key(one), []).append(one)
-    return found
-
-
-async def _together(calls: Iterable[Awaitable[object]]) -> None:
-    """Run the calls concurrently. Raise the first error only when all have ended, so that none writes later."""
-    results = await asyncio.gather(*calls, return_exceptions=True)
-    for result in results:
-        if isinstance(result, BaseException):
-            raise result

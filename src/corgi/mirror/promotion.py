@@ -138,7 +138,7 @@ async def promote_topics(
         promoters = {
             address: _Promoter(
                 target, topics, wanted, waits, result, None if freeze is False else Freezing(target, say),
-                only_if_lost=force and freeze is None,
+                only_if_lost=force and freeze is None, keeps_progress=lambda name: not force or keeps_progress(name),
             )
             for address, topics in by_address.items()
         }  # fmt: skip
@@ -147,7 +147,7 @@ async def promote_topics(
                 promoters, lambda address: stack.enter_async_context(open_source(address)), result, force=force
             )
             for promoter in promoters.values():
-                await promoter.promote(lambda name: not force or keeps_progress(name))
+                await promoter.promote()
         except BaseException:  # also an interruption
             for promoter in promoters.values():
                 await promoter.abandon()
@@ -199,7 +199,9 @@ class _Promoter:
         freezing: Freezing | None,
         *,
         only_if_lost: bool,
+        keeps_progress: Callable[[str], bool],
     ) -> None:
+        self._keeps_progress = keeps_progress  # accepts the topics whose early progress is not taken back
         self._freezing = freezing
         self._only_if_lost = only_if_lost  # a source that is running is not frozen
         self._matching = Matching()
@@ -223,8 +225,8 @@ class _Promoter:
     def _positions(self) -> list[Position]:
         return self._matching.positions
 
-    async def promote(self, keeps_progress: Callable[[str], bool]) -> None:
-        """Do steps 4 and 5. ``keeps_progress`` selects the topics whose early progress is not taken back."""
+    async def promote(self) -> None:
+        """Do steps 4 and 5."""
         result = self._result
         copies = await self.copies()
         present = await self._target.topics()
@@ -236,11 +238,12 @@ class _Promoter:
             changes = self._last_changes(present.get(info.name, info))
             if is_recorded and handover.source_history(info.config):
                 changes[handover.HANDOVER] = handover.PENDING
-            if info.name in early and keeps_progress(info.name):
+            is_kept = self._keeps_progress(info.name)
+            if info.name in early and is_kept:
                 changes[mirrors.KEPT_PROGRESS] = "true"
             await self._open(info.name, changes)
             if info.name in early.keys() - self._confirmed_before:
-                result.warnings.append(early_warning(info.name, early[info.name], is_kept=keeps_progress(info.name)))
+                result.warnings.append(early_warning(info.name, early[info.name], is_kept=is_kept))
         await self._complete(is_recorded=is_recorded)
         result.warnings += about_others
         promoted_at = await self._target.promoted_ends(self._topics)  # a mirror may have written since ``copies``
@@ -502,11 +505,13 @@ class _Promoter:
             raise failure
         await self._copy_settings(source, topics)
         once_copied: Results = "copied" if jobs is not None or source.jobs is None else ""
+        taken_back: set[str] = set()
         if self._matching.left:
             once_copied = "missing"
+            taken_back = {name for name in infos if not self._keeps_progress(name)}
         lacking = self._matching.uncopied
         if jobs is not None:
-            lacking = await jobs.copy(frozen, lacking, once_copied)
+            lacking = await jobs.copy(frozen, lacking, once_copied, taken_back)
         self._jobs_copied = jobs is not None and not self._result.problems
         offsets = FinalOffsets(source, self._target, self._result.problems, self._result.warnings)
         for selection, its in self._selections.items():

@@ -14,12 +14,13 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import first_time_ms
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
 from corgi.base.records import read_batch
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
-from corgi.broker.delays.scheduler import Owners, scheduled_batch
+from corgi.broker.delays.scheduler import Owners
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.dates import required

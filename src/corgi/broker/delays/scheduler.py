@@ -16,9 +16,8 @@ from corgi.base.cron import next_time_ms
 from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
-from corgi.base.origin_headers import SCHEDULE, SCHEDULED_AT
+from corgi.base.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
-from corgi.base.records import encode_batch, read_batch
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.service.service import Service
@@ -171,13 +170,6 @@ class Scheduler(Service):
         if now - self._noted_at >= SUSPENDED_NOTE_S:
             self._noted_at = now
             self._host.note("schedule-failed", group, text)
-
-
-def scheduled_batch(name: str, stored: bytes, time_ms: int) -> bytes:
-    """Return the batch to publish for one time of a schedule."""
-    record = read_batch(stored, checked=True)[0]
-    headers = [*record.headers, (SCHEDULE, name.encode()), (SCHEDULED_AT, b"%d" % time_ms)]
-    return encode_batch([(record.key, record.value, headers, time_ms)])
 
 
 def _times(schedule: Schedule, now_ms: int) -> tuple[int, int]:

@@ -1,0 +1,54 @@
+"""Stand-in timers, which repeat a message that a copy may have skipped (ADR 61).
+
+A named timer or a schedule has one version in a copy. If the message of the old version may be lost, the copy needs
+both: the old one to repeat that message, and the new one because it may be another job's follow-up. So the old version
+becomes an unnamed timer. The source lacks that timer, so it is removed when the whole job state is next compared.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from hashlib import blake2b
+
+from corgi.base import job_state
+from corgi.base.cron import next_time_ms
+from corgi.base.errors import CorgiError
+from corgi.base.job_state import CopiedSchedule, CopiedTimer, Item
+from corgi.base.origin_headers import scheduled_batch
+
+ID_BYTES = 16
+RUNS_MAX = 1_000  # of one schedule in one gap
+
+
+def stand_ins(old: Item, new: Item | None) -> list[CopiedTimer]:
+    """Return the timers that publish what ``old`` may have published before the source replaced or ended it."""
+    if isinstance(old, CopiedTimer) and old.named:
+        return [_unnamed(old)]
+    if not isinstance(old, CopiedSchedule):
+        return []
+    last_ms = new.last_ms if isinstance(new, CopiedSchedule) else -1
+    return [
+        _unnamed(CopiedTimer(b"run", False, time_ms, scheduled_batch(old.name, old.batch, time_ms)))
+        for time_ms in _missed_runs(old, last_ms)
+    ]
+
+
+def _missed_runs(schedule: CopiedSchedule, last_ms: int) -> list[int]:
+    """Return the times up to ``last_ms`` that the schedule would publish after an outage, or at least its next one."""
+    is_suspended = bool(schedule.owner) and not schedule.owner_version
+    if is_suspended or schedule.missed == "skip" or schedule.next_ms < 0:
+        return []
+    times = [schedule.next_ms]
+    with suppress(CorgiError):  # this machine lacks the time zone
+        while schedule.missed == "all" and len(times) < RUNS_MAX:
+            time_ms = next_time_ms(schedule.cron, schedule.zone, times[-1])
+            if not 0 <= time_ms <= last_ms:
+                break
+            times.append(time_ms)
+    return times
+
+
+def _unnamed(timer: CopiedTimer) -> CopiedTimer:
+    """The ID depends only on the timer, so that a repeated write adds no second stand-in."""
+    id_ = blake2b(job_state.encode(timer), digest_size=ID_BYTES).digest()
+    return CopiedTimer(id_, False, timer.due_ms, timer.batch)
