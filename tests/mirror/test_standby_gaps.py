@@ -13,6 +13,8 @@ from corgi.base.job_state import CopiedSchedule
 from corgi.broker.service.kept_jobs import KeptJobs
 from corgi.mirror import jobs
 from corgi.mirror.corgi_source import CorgiSource
+from corgi.mirror.cuts import CutMessages
+from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
@@ -154,6 +156,7 @@ async def test_forced_promotion_of_one_topic_keeps_the_timer_unless_it_keeps_pro
     await fire_and_finish(world)
     done = await world.promote("jobs", force=True, catch_up_s=PATIENCE_S, keeps_progress=lambda _: keeps_progress)
     assert done.problems == []
+    assert any("keeps the delayed messages" in text for text in done.warnings) != keeps_progress
     assert timer_count(world) == (0 if keeps_progress else 1)
 
 
@@ -193,12 +196,80 @@ async def hold_readings(patch, may_read):
     await is_waiting.wait()
 
 
+def pretend_that_schedules_were_due(monkeypatch):
+    monkeypatch.setattr(Target, "wall_ms", lambda _: 2**50)
+
+
+async def test_schedule_that_moves_to_another_partition_has_a_stand_in(world, monkeypatch):
+    def schedule_partitions():
+        groups = world.target_broker._driver.node.groups
+        return [one.partition for group in groups for one in group.machine.schedules.by_key.values()]
+
+    async def put_in(partition, cron):
+        for key in map(str, range(100)):
+            if (await world.source.schedules.put("s", "wide", b"", cron=cron, key=key)).partition == partition:
+                return
+
+    await world.source.topics.create("wide", partitions=4, queues=True, cleanup="settled", cleanup_groups=["workers"])
+    await put_in(0, NEVER)
+    async with world.mirror():
+        await eventually(schedule_partitions)
+    await put_in(2, YEARLY)  # in the same Paxos group
+    await world.source.publish("next", b"follow-up")
+    pretend_that_schedules_were_due(monkeypatch)
+    stall(monkeypatch, "next")
+    async with world.mirror(stall_s=0.05):
+        await eventually(lambda: schedule_partitions() == [2])
+        assert (await world.target.timers.list("wide")).total == 1
+
+
+async def test_named_timer_fires_once_below_the_level_that_can_rewind(world, monkeypatch):
+    await remind(world, b"first")
+    await copy(world)
+    await fire_and_finish(world)
+    await remind(world, b"second")
+    monkeypatch.setattr(jobs, "EARLY_PROGRESS", levels.NEWEST + 1)
+    stall(monkeypatch, "next")
+    async with world.mirror(stall_s=0.05):
+        await pass_cycles(world)
+    await world.source_broker.stop()
+    await world.promote(force=True)
+    assert await delayed_values(world) == [b"first"]
+
+
+def always_find_gaps(monkeypatch):
+    """Make every cut find that jobs were deleted, provided that the topic has had one."""
+    wait = CutMessages.wait
+
+    async def everything(_source, partitions):
+        return {one.place: 10**9 for one in partitions}
+
+    def from_the_start(messages, ends, *arguments):
+        for partition in ends:
+            partition.copied_end = 0
+        return wait(messages, ends, *arguments)
+
+    monkeypatch.setattr(CorgiSource, "cleaned_ends", everything)
+    monkeypatch.setattr(CutMessages, "wait", from_the_start)
+
+
+async def test_timer_stays_while_every_cut_has_a_gap(world, monkeypatch):
+    await world.source.publish("jobs", b"first", key="k", delay="1h")
+    await copy(world)
+    await fire_and_finish(world)
+    always_find_gaps(monkeypatch)
+    async with world.mirror(stall_s=0.05):
+        await pass_cycles(world)
+        assert timer_count(world) == 1
+
+
 async def test_schedules_are_followed_and_a_run_in_the_gap_is_repeated(world, monkeypatch):
     put = world.source.schedules.put
     for name in ("changed", "deleted", "moved"):
         await put(name, "jobs", name.encode(), cron=NEVER)
     await copy(world)
-    await put("moved", "jobs", b"", cron=YEARLY)  # to a mirror, this looks like a run
+    await put("moved", "jobs", b"", cron=YEARLY)
+    pretend_that_schedules_were_due(monkeypatch)
     await put("new", "jobs", b"", cron=NEVER)
     await world.source.publish("next", b"follow-up")
     stall(monkeypatch, "next")
@@ -222,15 +293,12 @@ async def test_schedule_is_replaced_at_the_limit_after_a_restart(world, monkeypa
 
 
 async def test_gaps_alone_hold_nothing_back_below_the_level_that_can_rewind(world, monkeypatch):
-    async def always_deleted(_source, partitions):
-        await world.source.publish("jobs", b"job")
-        return {one.place: 10**9 for one in partitions}
-
+    await world.source.publish("jobs", b"job")
     await world.source.schedules.put("tick", "jobs", b"", cron=NEVER)
     await world.source.publish("next", b"job")
     await copy(world)
     monkeypatch.setattr(jobs, "EARLY_PROGRESS", levels.NEWEST + 1)
-    monkeypatch.setattr(CorgiSource, "cleaned_ends", always_deleted)
+    always_find_gaps(monkeypatch)
     await world.source.schedules.put("tick", "jobs", b"", cron=YEARLY)
     await take(world.source, 1, topic="next")
     async with world.mirror(stall_s=0.05):
@@ -256,16 +324,18 @@ async def test_follow_up_in_the_gap_is_not_taken_for_a_duplicate(world, monkeypa
     assert not (await publish(world.target, "lost")).duplicate
 
 
-async def test_timer_in_the_gap_stays_while_the_schedule_that_it_created_is_refused(world, monkeypatch):
-    await world.source.publish("jobs", b"first", key="k", delay="1h", timer_id="reminder")
+@pytest.mark.parametrize("topic", ["next", "jobs"])
+async def test_timer_in_the_gap_stays_while_the_schedule_that_it_created_is_refused(world, monkeypatch, topic):
+    await remind(world, b"first")
     await copy(world)
-    before = job_state_of(world.target_broker)[2]
     await fire_and_finish(world)
-    await world.source.schedules.put("result", "next", b"", cron=NEVER)
-    await world.source.publish("jobs", b"second", key="k", delay="2h", timer_id="reminder")
+    await world.source.schedules.put("result", topic, b"", cron=NEVER)
+    await remind(world, b"second")
+    await world.commit("g", 0, "next")
+    refuse_items(monkeypatch, CopiedSchedule)
     async with world.mirror(stall_s=0.05):
-        with monkeypatch.context() as patch:
-            refuse_items(patch, CopiedSchedule)
-            await pass_cycles(world)
-            assert before[0][1] in [due_ms for _, due_ms in job_state_of(world.target_broker)[2]]
-        await same(world)
+        await world.heard("is not copied: ")
+        await world.has_offsets("g", {0: 0})
+    await world.source_broker.stop()
+    await world.promote(force=True)
+    assert b"first" in await delayed_values(world)

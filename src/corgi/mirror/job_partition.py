@@ -39,6 +39,7 @@ class JobPartition:
         successors: By name, the timers and schedule changes that may end one whose message is not copied yet.
         withheld: The kinds of items that were dropped. To get them, its whole job state has to be copied again.
         doubtful: The doubtful items. A timer or a schedule is represented by its deletion.
+        has_leftovers: The copy has stand-ins or ended timers, or lacks deduplication IDs.
         next_runs: The next run of each schedule in the copy.
         due_at: When the source had the state that the target has after ``due``.
     """
@@ -76,7 +77,7 @@ class JobPartition:
         self.withheld: set[type] = set()
         self.doubtful: set[Item] = set()
         self.next_runs: dict[str, int] = {}
-        self._has_leftovers = False  # stand-ins or ended timers, or it lacks deduplication IDs
+        self.has_leftovers = False
         self._checked_at = -inf  # when the last reading began whose items were compared with ``gap_at``
 
     def take_over(self, info: MirrorInfo, now: float) -> None:
@@ -93,7 +94,7 @@ class JobPartition:
     @property
     def needs_cut(self) -> bool:
         """Whether its next write has to wait for a cut."""
-        return bool(self.due or self.is_held_back or self.is_early or self._has_leftovers)
+        return bool(self.due or self.is_held_back or self.is_early or self.has_leftovers)
 
     @property
     def is_held_back(self) -> bool:
@@ -139,6 +140,10 @@ class JobPartition:
         """Return the deletions of schedules first, because the others may need their capacity."""
         return sorted(self.successors.values(), key=lambda item: item != deletion_of(item))
 
+    def is_urgent(self, successor: Item) -> bool:
+        """Return whether a successor goes before the doubtful ones: it is not doubtful, or it frees capacity."""
+        return successor == deletion_of(successor) or _subject(successor) not in self.doubtful
+
     def note_copied(self, item: Item) -> None:
         """Record that the copy has a timer or a schedule."""
         self.doubtful.discard(_subject(item))
@@ -175,22 +180,25 @@ class JobPartition:
         """Whether a doubtful item ends or replaces a named timer or a schedule."""
         return any(map(_is_named, self.doubtful))
 
-    def stand_ins_for(self, item: Item) -> list[CopiedTimer]:
+    def stand_ins_for(self, item: Item, now_ms: int) -> list[CopiedTimer]:
         """Return the stand-ins that an item of the copy needs before the doubtful items are written."""
         if _subject(item) not in self.doubtful:
             return []
-        return stand_ins(item, self.successors.get(item.name) if isinstance(item, CopiedSchedule) else None)
+        successor = self.successors.get(item.name) if isinstance(item, CopiedSchedule) else None
+        return stand_ins(item, successor, now_ms)
 
     def drop_doubtful(self) -> None:
         """Withhold the doubtful items that have no name. The others must have their stand-ins."""
+        if not self.doubtful:
+            return
         self.due = [item for item in self.due if _is_named(item) or _subject(item) not in self.doubtful]
         self.doubtful = set()
-        self._has_leftovers = True
+        self.has_leftovers = True
 
     def clear_doubts(self) -> None:
         """Record that all results are copied. If doubtful items were dropped or have stand-ins, start again."""
         self.gap_at = None
-        if self._has_leftovers:
+        if self.has_leftovers:
             self.start_again()
 
     def keep_only(self, kinds: tuple[type, ...]) -> None:

@@ -25,6 +25,10 @@ CYCLES_MAX = 5  # after each takeover
 TAKEOVERS_MAX = 20  # a running mirror can write between the reading of a round and its use
 PATIENCE_S = 2.0  # for messages, which the promotion has waited for already
 PACE = Pace(stall_s=PATIENCE_S / 4)
+LEFTOVERS = (
+    "keeps the delayed messages that have just fired or were just cancelled, and lacks the latest deduplication IDs, "
+    "because their jobs may have results in topics that are not promoted"
+)
 WHAT = "settlements, retries, pauses, delayed messages, schedules and deduplication IDs"
 
 
@@ -99,6 +103,7 @@ class JobPromotion:
                 f"the schedules and delayed messages of {name} also fire in the source, until it is stopped"
                 for name in sorted(copier.with_timers.difference(frozen))
             ]
+            self._warnings += [f"{name} {LEFTOVERS}" for name in copier.with_leftovers()]
             await self._warn_of_own_groups(copier, [copy for _, copy in topics])
         return lacking
 

@@ -37,9 +37,14 @@ class JobWriter:
 
         await together(send(group, partitions) for group, partitions in grouped(attrgetter("group"), items).items())
 
-    async def write_successors(self, partitions: list[JobPartition]) -> None:
+    async def write_successors(
+        self, partitions: list[JobPartition], is_wanted: Callable[[JobPartition, Item], bool] = lambda *_: True
+    ) -> None:
         """Write the named timers and schedule changes that have waited for a cut."""
-        successors = {one: one.ordered_successors() for one in partitions if one.successors}
+        successors: dict[JobPartition, list[Item]] = {}
+        for one in partitions:
+            if items := [item for item in one.ordered_successors() if is_wanted(one, item)]:
+                successors[one] = items
         await self.write(successors)
         for one, items in successors.items():
             if one.round is not None:
@@ -57,9 +62,12 @@ class JobWriter:
             timers: dict[JobPartition, list[Item]] = {}
             for topic, number, item in page.changes:
                 one = by_place[topic, number]
-                if stand_ins := one.stand_ins_for(item):
+                stand_ins = one.stand_ins_for(item, self._target.wall_ms())
+                if len(stand_ins) > 1:  # the runs of all schedules of a page would take too much memory
+                    await self.write({one: list(stand_ins)})
+                elif stand_ins:
                     timers.setdefault(one, []).extend(stand_ins)
-            await self.write(timers)
+            await self.write({one: items for one, items in timers.items() if one.round is not None})
 
     def _entry(self, one: JobPartition, items: list[Item], results: Results, *, completes: bool) -> JobEntry:
         assert one.round is not None

@@ -145,6 +145,10 @@ class JobCopier:
         partitions = self._partitions.values()
         return [one.name for one in partitions if not one.is_complete]
 
+    def with_leftovers(self) -> list[str]:
+        """Return the topics that keep doubtful timers, or lack doubtful deduplication IDs."""
+        return sorted({one.target.name for one in self._partitions.values() if one.has_leftovers})
+
     @property
     def is_fenced(self) -> bool:
         """Whether another writer has taken over one of the partitions."""
@@ -401,13 +405,18 @@ class JobCopier:
         for one in reached:
             if self._source.deletes_settled(one.topic.name):
                 one.find_doubtful()
-        await self._writer.write_successors([one for one in reached if not one.doubtful])
-        cut.missing += [one.name for one in partitions if one.lacks_timers and not one.successors]
+        doubted_topics = {one.topic.name for one in reached if one.doubtful}  # a schedule can change its partition
+        doubted = [one for one in reached if one.topic.name in doubted_topics]
+        await self._writer.write_successors([one for one in reached if one.topic.name not in doubted_topics])
+        if not (cut.lacking or self._unread()):  # the standby may refuse one that is the result of a doubtful timer
+            trusted = [one for one in doubted if one.topic.name not in self._taken_back]
+            await self._writer.write_successors(trusted, JobPartition.is_urgent)
+        cut.missing += self._unread()
         if cut.lacking:
             self._incomplete_since = min(self._incomplete_since, monotonic())
             if monotonic() < self._incomplete_since + grace_s:
                 return None
-        await self._resolve_doubts([one for one in reached if one.doubtful], cut)
+        await self._resolve_doubts(doubted, cut)
         if cut.lacking:
             cut.missing = list(dict.fromkeys([*cut.missing, *[one.name for one in partitions if one.lacks_timers]]))
             await self._write_early(writing, cut)
@@ -418,14 +427,21 @@ class JobCopier:
         self._requests.answer(await self._lacking_for_offsets(cut))
         return cut
 
+    def _unread(self) -> list[str]:
+        """Return the partitions that have to be read again, for example after a refused write."""
+        return [one.name for one in self._partitions.values() if one.lacks_timers and not one.successors]
+
     async def _resolve_doubts(self, partitions: list[JobPartition], cut: Cut) -> None:
         """Make the doubtful items harmless where results may be missing, and write the successors."""
-        lacks_results = bool(cut.missing) or (bool(cut.gaps) and await self._target.has_level(EARLY_PROGRESS))
-        endangered = [one for one in partitions if lacks_results or one.topic.name in self._taken_back]
-        await self._writer.write_stand_ins([one for one in endangered if one.has_doubtful_names])
-        for one in endangered:
-            if one.round is not None:
+        if not partitions:
+            return
+        if await self._target.has_level(EARLY_PROGRESS):
+            endangered = [one for one in partitions if cut.lacking or one.topic.name in self._taken_back]
+            await self._writer.write_stand_ins([one for one in endangered if one.has_doubtful_names])
+            for one in endangered:
                 one.drop_doubtful()
+        elif cut.missing:  # they wait, like all progress
+            return
         await self._writer.write_successors(partitions)
 
     async def _lacking_for_offsets(self, cut: Cut) -> list[str]:

@@ -18,15 +18,21 @@ from corgi.base.origin_headers import scheduled_batch
 
 ID_BYTES = 16
 RUNS_MAX = 1_000  # of one schedule in one gap
+CLOCK_ERROR_MS = 3_600_000  # by which the mirror's date may be behind the source's
 
 
-def stand_ins(old: Item, new: Item | None) -> list[CopiedTimer]:
+def stand_ins(old: Item, new: Item | None, now_ms: int) -> list[CopiedTimer]:
     """Return the timers that publish what ``old`` may have published before the source replaced or ended it."""
     if isinstance(old, CopiedTimer) and old.named:
         return [_unnamed(old)]
     if not isinstance(old, CopiedSchedule):
         return []
-    last_ms = new.last_ms if isinstance(new, CopiedSchedule) else -1
+    if isinstance(new, CopiedSchedule) and new.last_ms >= old.next_ms:
+        last_ms = new.last_ms
+    elif old.next_ms <= now_ms + CLOCK_ERROR_MS:  # a deletion has erased the record of its runs
+        last_ms = now_ms
+    else:
+        return []
     return [
         _unnamed(CopiedTimer(b"run", False, time_ms, scheduled_batch(old.name, old.batch, time_ms)))
         for time_ms in _missed_runs(old, last_ms)

@@ -126,6 +126,10 @@ class Target:
     def users(self) -> UserDirectory:
         return UserDirectory(self._shell)
 
+    def wall_ms(self) -> int:
+        """Return this machine's date."""
+        return int(self._shell.wall() * 1000)
+
     def new_writer(self) -> int:
         """Return a number that identifies a writer of job state."""
         return int(self._shell.chance() * 2**53)
