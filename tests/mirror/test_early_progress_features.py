@@ -3,7 +3,6 @@
 import asyncio
 import subprocess
 import sys
-import time
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -15,7 +14,7 @@ from standby_support import job_state_of, same, stall, take
 
 import corgi
 from backup.backup_support import RestoredCluster
-from waiting import PATIENCE_S, eventually
+from waiting import PATIENCE_S, eventually, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -128,9 +127,7 @@ def accept_in_share_group(servers):
     consumer = ShareConsumer({"bootstrap.servers": servers, "group.id": "workers"})
     try:
         consumer.subscribe(["jobs"])
-        deadline = time.monotonic() + PATIENCE_S
-        while not (messages := consumer.poll(0.05)):
-            assert time.monotonic() < deadline
+        messages = eventually_sync(partial(consumer.poll, 0.05))
         consumer.commit_sync(PATIENCE_S)
         return [message.value() for message in messages]
     finally:
