@@ -43,6 +43,7 @@ from corgi.log.salvage import SalvagedRange, content_end, salvage_range
 from corgi.log.writer import LogEnd
 
 _MAGIC = re.compile(re.escape(BATCH_MAGIC))
+assert BATCH_MAGIC[-1], "the search for batches ends at the last nonzero byte"
 
 
 class Scan:
@@ -130,6 +131,7 @@ class Scan:
         base = number * self._segment_bytes
         limit = min(len(view), self._segment_bytes)
         short = len(view) < self._segment_bytes
+        used = content_end(view, min(DATA_FROM, limit), limit)  # the zeros after it are not searched
         at = DATA_FROM
         while True:
             batch = self._batch_header(view, at, seed, header)
@@ -137,19 +139,19 @@ class Scan:
             if batch is not None:
                 after = body + batch.records_bytes
             if batch is None or after > limit:
-                later = self._later_batch(view, at + ALIGNMENT, limit, seed, header)
+                later = self._later_batch(view, at + ALIGNMENT, used, seed, header)
                 if later < 0:
-                    self._hold(salvage_range(view, body, limit, seed, number, base, open_end=True))
-                    self._end_of_batches(view, number, at, limit, short=short)
+                    self._hold(salvage_range(view, body, limit, seed, number, base, zeros_from=used))
+                    self._end_of_batches(number, at, used, limit, short=short)
                     break
                 self._hold(salvage_range(view, min(body, later), later, seed, number, base))
                 at = later
                 continue
             salvaged = salvage_range(view, body, after, seed, number, base)
-            later = -1 if salvaged.sound else self._later_batch(view, after, limit, seed, header)
+            later = -1 if salvaged.sound else self._later_batch(view, after, used, seed, header)
             if not salvaged.sound and later < 0:
                 self._hold(salvaged)
-                self._end_of_batches(view, number, at, limit, short=short)
+                self._end_of_batches(number, at, used, limit, short=short)
                 break
             if self._held or self._held_batches or batch.number != self._batch + 1:
                 yield from self._release_held(number, at, batch.number, batch.synced)
@@ -192,7 +194,7 @@ class Scan:
         return batch
 
     def _later_batch(self, view: memoryview, start: int, limit: int, seed: int, header: SegmentHeader) -> int:
-        """Return the offset of the first valid batch at or after ``start``, or -1."""
+        """Return the offset of the first valid batch whose magic bytes are in [start, limit), or -1."""
         for match in _MAGIC.finditer(view, start, limit):
             at = match.start()
             if at % ALIGNMENT:
@@ -210,9 +212,9 @@ class Scan:
         self._held += salvaged.items
         self._held_batches += 1
 
-    def _end_of_batches(self, view: memoryview, number: int, at: int, limit: int, *, short: bool) -> None:
+    def _end_of_batches(self, number: int, at: int, used: int, limit: int, *, short: bool) -> None:
         """Handle the end of a segment's batches at ``at``: a torn tail, unused space, or a truncated file."""
-        end = content_end(view, at, limit)
+        end = max(at, used)
         begun = self._segment == number
         if short:
             self._lose(number, number, f"the file has {limit} bytes instead of {self._segment_bytes}",

@@ -37,16 +37,16 @@ class SalvagedRange(NamedTuple):
 
 
 def salvage_range(
-    view: memoryview, start: int, end: int, seed: int, segment: int, base: int, *, open_end: bool = False
+    view: memoryview, start: int, end: int, seed: int, segment: int, base: int, *, zeros_from: int | None = None
 ) -> SalvagedRange:
-    """Read all records in [start, end) of a segment. With ``open_end``, they may end early, followed by zeros.
+    """Read all records in [start, end) of a segment. They may end early, if only zeros follow ``zeros_from``.
 
     ``base`` is the log position of the segment's first byte. Raises CorgiError "unsupported-version".
     """
     found, place = decode_intact(view, start, end, seed, base)
     items: list[LogRecord | Hole] = [record for record in found if record.kind is not RecordKind.CLOSE]
     records, sound, known = len(found), True, True
-    stop = content_end(view, start, end) if open_end else end
+    stop = end if zeros_from is None else zeros_from
     while place < stop:
         try:
             record, after = decode_record(view, place, end, seed, base)

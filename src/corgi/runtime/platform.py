@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import errno
 import importlib
+import mmap
 import os
 import select
 import signal
@@ -104,6 +105,15 @@ def allocate(fd: int, size: int) -> None:
         if written <= 0:
             raise OSError(errno.EIO, "the write made no progress")
         offset += written
+
+
+def scratch_memory(size: int) -> mmap.mmap:
+    """Return ``size`` bytes of zeros that closing returns to the system. Huge pages make filling them much faster."""
+    memory = mmap.mmap(-1, size, access=mmap.ACCESS_COPY)
+    if hasattr(mmap, "MADV_HUGEPAGE"):
+        with contextlib.suppress(OSError):
+            memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory
 
 
 def advise(fd: int, offset: int, length: int, advice: Literal["WILLNEED", "DONTNEED", "SEQUENTIAL"]) -> None:

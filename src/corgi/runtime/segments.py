@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import mmap
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -182,7 +181,7 @@ def open_segments(folder: Path, first: int = 1) -> Iterator[tuple[int, Buffer]]:
                 yield number, b""
                 continue
             platform.advise(fd, 0, size, "SEQUENTIAL")
-            with mmap.mmap(-1, size) as content, memoryview(content) as view:
+            with platform.scratch_memory(size) as content, memoryview(content) as view:
                 for start in range(0, size, MIB):
                     _read_skipping_bad_blocks(fd, view[start : start + MIB], start)
                 yield number, view
