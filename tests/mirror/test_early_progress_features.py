@@ -163,5 +163,5 @@ async def test_restored_standby_takes_early_progress_back(world, monkeypatch, tm
         await asyncio.to_thread(stack.enter_context, restored)
         mq = await stack.enter_async_context(corgi.connect(restored.native))
         await Copying(world.address, mq).promote(force=True)
-        assert await committed(mq, "g") == {0: 0}
+        assert (await committed(mq, "g"))[0] in (0, 1)  # the log start, which cleanup may have moved
         assert await values(mq, 1) == [b"early"]
