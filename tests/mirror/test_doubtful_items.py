@@ -103,7 +103,7 @@ def test_schedule_is_doubtful_if_it_may_have_run(partition, read, is_doubtful):
 
 @pytest.mark.parametrize(("missed", "minutes"), [("once", [1]), ("all", [1, 2, 3]), ("skip", [])])
 def test_runs_are_repeated_as_after_an_outage(missed, minutes):
-    timers = stand_ins(schedule(missed), schedule(missed, last_ms=3 * MINUTE_MS), NOW_MS)
+    timers = stand_ins("t/0", schedule(missed), schedule(missed, last_ms=3 * MINUTE_MS), NOW_MS)
     assert [timer.due_ms // MINUTE_MS for timer in timers] == minutes
     assert len({timer.id for timer in timers}) == len(minutes)
     for timer in timers:
@@ -113,28 +113,28 @@ def test_runs_are_repeated_as_after_an_outage(missed, minutes):
 
 
 def test_repeated_runs_are_limited():
-    assert len(stand_ins(schedule("all"), schedule("all", last_ms=2**50), NOW_MS)) == RUNS_MAX
+    assert len(stand_ins("t/0", schedule("all"), schedule("all", last_ms=2**50), NOW_MS)) == RUNS_MAX
 
 
 @pytest.mark.parametrize(
     "fields", [{"owner": "removed"}, {"next_ms": -1}, {"next_ms": 2**40}], ids=["suspended", "finished", "not due"]
 )
 def test_schedule_that_cannot_have_run_has_no_stand_in(fields):
-    assert stand_ins(schedule(**fields), CopiedSchedule("tick"), NOW_MS) == []
+    assert stand_ins("t/0", schedule(**fields), CopiedSchedule("tick"), NOW_MS) == []
 
 
 def test_stand_ins_of_equal_timers_with_different_names_differ():
     [one], [other], [again] = [
-        stand_ins(CopiedTimer(name, True, 5, BATCH), None, NOW_MS) for name in (b"a", b"b", b"a")
+        stand_ins("t/0", CopiedTimer(name, True, 5, BATCH), None, NOW_MS) for name in (b"a", b"b", b"a")
     ]
     assert (one.named, one.due_ms, one.batch) == (False, 5, BATCH)
     assert one == again != other
 
 
 def test_deleted_schedule_repeats_all_runs_up_to_now():
-    assert len(stand_ins(schedule("all"), CopiedSchedule("tick"), NOW_MS)) == 5
+    assert len(stand_ins("t/0", schedule("all"), CopiedSchedule("tick"), NOW_MS)) == 5
 
 
 @pytest.mark.parametrize("now_ms", [-(2**40), 0])
 def test_recorded_run_is_repeated_whatever_the_mirrors_clock_says(now_ms):
-    assert len(stand_ins(schedule(), schedule(last_ms=MINUTE_MS), now_ms)) == 1
+    assert len(stand_ins("t/0", schedule(), schedule(last_ms=MINUTE_MS), now_ms)) == 1

@@ -339,3 +339,25 @@ async def test_timer_in_the_gap_stays_while_the_schedule_that_it_created_is_refu
     await world.source_broker.stop()
     await world.promote(force=True)
     assert b"first" in await delayed_values(world)
+
+
+async def test_equal_schedules_of_topics_in_one_paxos_group_each_have_a_stand_in(world, monkeypatch):
+    topics = ("a", "b", "c")  # more than there are Paxos groups
+
+    def has_schedules(cron):
+        groups = world.target_broker._driver.node.groups
+        return [one.cron for group in groups for one in group.machine.schedules.by_key.values()] == [cron] * len(topics)
+
+    for topic in topics:
+        await world.source.topics.create(topic, **QUEUE, cleanup="settled", cleanup_groups=["workers"])
+        await world.source.schedules.put("tick", topic, b"", cron=NEVER)
+    async with world.mirror():
+        await eventually(partial(has_schedules, NEVER))
+    for topic in topics:
+        await world.source.schedules.put("tick", topic, b"", cron=YEARLY)
+    await world.source.publish("next", b"follow-up")
+    pretend_that_schedules_were_due(monkeypatch)
+    stall(monkeypatch, "next")
+    async with world.mirror(stall_s=0.05):
+        await eventually(partial(has_schedules, YEARLY))
+    assert [(await world.target.timers.list(topic)).total for topic in topics] == [1, 1, 1]

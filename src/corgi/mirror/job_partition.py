@@ -185,7 +185,7 @@ class JobPartition:
         if _subject(item) not in self.doubtful:
             return []
         successor = self.successors.get(item.name) if isinstance(item, CopiedSchedule) else None
-        return stand_ins(item, successor, now_ms)
+        return stand_ins(self.name, item, successor, now_ms)
 
     def drop_doubtful(self) -> None:
         """Withhold the doubtful items that have no name. The others must have their stand-ins."""

@@ -21,10 +21,10 @@ RUNS_MAX = 1_000  # of one schedule in one gap
 CLOCK_ERROR_MS = 3_600_000  # by which the mirror's date may be behind the source's
 
 
-def stand_ins(old: Item, new: Item | None, now_ms: int) -> list[CopiedTimer]:
+def stand_ins(partition: str, old: Item, new: Item | None, now_ms: int) -> list[CopiedTimer]:
     """Return the timers that publish what ``old`` may have published before the source replaced or ended it."""
     if isinstance(old, CopiedTimer) and old.named:
-        return [_unnamed(old)]
+        return [_unnamed(partition, old)]
     if not isinstance(old, CopiedSchedule):
         return []
     if isinstance(new, CopiedSchedule) and new.last_ms >= old.next_ms:
@@ -34,7 +34,7 @@ def stand_ins(old: Item, new: Item | None, now_ms: int) -> list[CopiedTimer]:
     else:
         return []
     return [
-        _unnamed(CopiedTimer(b"run", False, time_ms, scheduled_batch(old.name, old.batch, time_ms)))
+        _unnamed(partition, CopiedTimer(b"run", False, time_ms, scheduled_batch(old.name, old.batch, time_ms)))
         for time_ms in _missed_runs(old, last_ms)
     ]
 
@@ -54,7 +54,7 @@ def _missed_runs(schedule: CopiedSchedule, last_ms: int) -> list[int]:
     return times
 
 
-def _unnamed(timer: CopiedTimer) -> CopiedTimer:
-    """The ID depends only on the timer, so that a repeated write adds no second stand-in."""
-    id_ = blake2b(job_state.encode(timer), digest_size=ID_BYTES).digest()
+def _unnamed(partition: str, timer: CopiedTimer) -> CopiedTimer:
+    """Derive the ID, so that a repeated write adds no second stand-in. It must be unique in the Paxos group."""
+    id_ = blake2b(job_state.encode((partition, timer)), digest_size=ID_BYTES).digest()
     return CopiedTimer(id_, False, timer.due_ms, timer.batch)
