@@ -1,7 +1,7 @@
 """The rule by which a standby gets progress: only after a later cut of the source is copied (ADR 45, ADR 61).
 
-A **cut** is one reading of the timers, schedules and end offsets of all selected topics. Nothing tells a mirror where a
-handler publishes, but whatever it published before a settlement or a commit is in every later cut. Without the rule:
+A **cut** is one reading of the timers, schedules and end offsets of all selected topics. A mirror cannot know where a
+handler publishes, but the messages published before a settlement or a commit are in every later cut. Without the rule:
 
 1. A worker handles an old job by publishing a new one, perhaps delayed or to another topic, and acknowledges it.
 2. The acknowledgement is copied, and the primary is lost before the new job is.
@@ -36,7 +36,7 @@ PAUSE_S_MAX = 1.0
 
 @dataclass(slots=True)
 class Cut:
-    """What the standby lacks of a cut.
+    """The parts of a cut that the standby lacks.
 
     Attributes:
         missing: The topics and partitions that lack messages, timers or schedules.

@@ -32,7 +32,7 @@ class FinalOffsets:
     async def copy(
         self, topics: Sequence[TopicInfo], selection: Selection, lacking: Sequence[str], once_copied: Results
     ) -> None:
-        """Copy until a pass finds nothing to change. ``lacking`` names what is already known to lack results."""
+        """Copy until a pass finds nothing to change. ``lacking`` names the topics known to lack results."""
         done = GroupPass(set(), set(), [], {})
         for _ in range(PASSES_MAX):
             done = await self._copy_once(topics, selection, lacking, once_copied)

@@ -29,7 +29,7 @@ LEFTOVERS = (
     "keeps the delayed messages that have just fired or were just cancelled, and lacks the latest deduplication IDs, "
     "because their jobs may have results in topics that are not promoted"
 )
-WHAT = "settlements, retries, pauses, delayed messages, schedules and deduplication IDs"
+JOB_STATE = "settlements, retries, pauses, delayed messages, schedules and deduplication IDs"
 
 
 class JobPromotion:
@@ -64,7 +64,7 @@ class JobPromotion:
             if error.code not in REFUSALS:
                 raise
             findings = self._problems if await has_copied_jobs(self._target, self._topics) else self._warnings
-            findings.append(f"{WHAT} are not copied: {error.message}")
+            findings.append(f"{JOB_STATE} are not copied: {error.message}")
             return False
         return True
 
@@ -81,7 +81,7 @@ class JobPromotion:
     async def copy(
         self, frozen: Collection[str], uncopied: Sequence[str], once_copied: Results, taken_back: Collection[str]
     ) -> list[str]:
-        """Take over from the mirror, and copy until nothing differs. Return what the last cuts lack.
+        """Take over from the mirror, and copy until nothing differs. Return the incomplete topics and partitions.
 
         ``frozen`` names the frozen topics, and ``uncopied`` those that may have results and have no copy.
         ``once_copied`` and ``taken_back`` are as for ``JobCopier``.
@@ -142,9 +142,9 @@ class JobPromotion:
 def unverified_jobs(copies: Sequence[MirrorInfo]) -> str:
     """Return the warning about the job state of partitions that are promoted without their source."""
     if any(copy.jobs_behind_ms < 0 for copy in copies):
-        return f"{WHAT} were not copied for every topic, so finished jobs can run again"
+        return f"{JOB_STATE} were not copied for every topic, so finished jobs can run again"
     behind_s = max(copy.jobs_behind_ms for copy in copies) / 1000
-    return f"{WHAT} are those of {format_duration(behind_s)} ago; work since then can be repeated"
+    return f"{JOB_STATE} are those of {format_duration(behind_s)} ago; work since then can be repeated"
 
 
 async def _complete(copier: JobCopier, topics: Selected) -> list[str]:

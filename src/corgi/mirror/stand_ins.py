@@ -18,11 +18,11 @@ from corgi.base.origin_headers import scheduled_batch
 
 ID_BYTES = 16
 RUNS_MAX = 1_000  # of one schedule in one gap
-CLOCK_ERROR_MS = 3_600_000  # by which the mirror's date may be behind the source's
+CLOCK_ERROR_MS = 3_600_000  # by which the mirror's clock may be slow
 
 
 def stand_ins(partition: str, old: Item, new: Item | None, now_ms: int) -> list[CopiedTimer]:
-    """Return the timers that publish what ``old`` may have published before the source replaced or ended it."""
+    """Return timers for the messages that ``old`` may have published before the source replaced or ended it."""
     if isinstance(old, CopiedTimer) and old.named:
         return [_unnamed(partition, old)]
     if not isinstance(old, CopiedSchedule):
