@@ -18,9 +18,10 @@ NOW_MS = 5 * MINUTE_MS
 
 @pytest.fixture
 def partition():
-    """A partition that was taken over at time 0."""
+    """A partition with unknown gaps that was taken over at time 0."""
     found = JobPartition(SourceTopic("t", "c", "1", ()), (1, 0), 0, SimpleNamespace(topic=1, groups=(0,)))
-    found.take_over(SimpleNamespace(jobs_round=0, early_jobs_ms=-1, end=0), 0.0)
+    found.deletes_settled = True
+    found.take_over(SimpleNamespace(jobs_round=0, early_jobs_ms=-1, end=0, gap_end=-1), 0.0)
     return found
 
 
@@ -34,7 +35,7 @@ def cycle(partition, began, *read):
     if partition.doubtful:
         partition.drop_doubtful()
     written = partition.due
-    partition.note_due_copied()
+    partition.note_due_copied("missing")
     return written
 
 

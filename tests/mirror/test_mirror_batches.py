@@ -68,6 +68,7 @@ def test_only_committed_records_remain(steps: list[tuple[int, str]], data: st.Da
     runs, compacted = prepare(b"".join(log[after:]), [one[:2] for one in aborted if one[2] >= after], after, 0)
     assert [record.offset for record in records_of(runs)] == sorted(offset for offset in visible if offset >= after)
     assert (runs[-1].end, compacted) == (len(log), False)
+    assert all(run.is_whole for run in runs)
 
 
 @pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
@@ -77,6 +78,7 @@ def test_records_pass_through_unchanged(codec: str) -> None:
     assert run.data[HEADER.size :] == batch[HEADER.size :]
     assert records_of([run]) == decode_batch(batch)
     assert (run.after, run.end, run.epoch, run.records, compacted) == (5, 8, 4, 1, True)
+    assert not run.is_whole
 
 
 def test_the_log_append_time_is_kept() -> None:
@@ -95,7 +97,7 @@ def test_many_batches_are_divided_into_consecutive_runs() -> None:
 
 
 def test_filtered_offsets_end_with_an_empty_batch() -> None:
-    assert prepare(b"", [], 3, 2, onward=9).runs == [Run(3, 9, 2, empty_batch(8), 1, 0)]
+    assert prepare(b"", [], 3, 2, onward=9).runs == [Run(3, 9, 2, empty_batch(8), 1, 0, is_whole=False)]
     assert prepare(b"", [], 3, 2).runs == []
 
 

@@ -1,19 +1,25 @@
 """After jobs were deleted without being copied, a standby keeps what published them, and follows everything else."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 from itertools import count
 
 import pytest
 from mirror_fixture import two_clusters
+from msgspec.structs import replace
 from standby_support import NEVER, job_state_of, machine_of, refuse_items, same, stall, take
 
+from corgi import CorgiError
 from corgi.base import levels
-from corgi.base.job_state import CopiedSchedule
+from corgi.base.job_state import CopiedSchedule, CopiedTimer
 from corgi.broker.service.kept_jobs import KeptJobs
 from corgi.mirror import jobs
+from corgi.mirror.batches import prepare
 from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.cuts import CutMessages
+from corgi.mirror.job_partition import JobPartition
+from corgi.mirror.promotion import _Promoter
 from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually
 
@@ -196,7 +202,13 @@ async def hold_readings(patch, may_read):
     await is_waiting.wait()
 
 
-def pretend_that_schedules_were_due(monkeypatch):
+def pretend_that_schedules_ran_in_a_gap(monkeypatch):
+    take_over = JobPartition.take_over
+
+    def with_unknown_gaps(one, info, now):
+        take_over(one, replace(info, gap_end=-1), now)
+
+    monkeypatch.setattr(JobPartition, "take_over", with_unknown_gaps)
     monkeypatch.setattr(Target, "wall_ms", lambda _: 2**50)
 
 
@@ -216,7 +228,7 @@ async def test_schedule_that_moves_to_another_partition_has_a_stand_in(world, mo
         await eventually(schedule_partitions)
     await put_in(2, YEARLY)  # in the same Paxos group
     await world.source.publish("next", b"follow-up")
-    pretend_that_schedules_were_due(monkeypatch)
+    pretend_that_schedules_ran_in_a_gap(monkeypatch)
     stall(monkeypatch, "next")
     async with world.mirror(stall_s=0.05):
         await eventually(lambda: schedule_partitions() == [2])
@@ -269,7 +281,7 @@ async def test_schedules_are_followed_and_a_run_in_the_gap_is_repeated(world, mo
         await put(name, "jobs", name.encode(), cron=NEVER)
     await copy(world)
     await put("moved", "jobs", b"", cron=YEARLY)
-    pretend_that_schedules_were_due(monkeypatch)
+    pretend_that_schedules_ran_in_a_gap(monkeypatch)
     await put("new", "jobs", b"", cron=NEVER)
     await world.source.publish("next", b"follow-up")
     stall(monkeypatch, "next")
@@ -356,8 +368,158 @@ async def test_equal_schedules_of_topics_in_one_paxos_group_each_have_a_stand_in
     for topic in topics:
         await world.source.schedules.put("tick", topic, b"", cron=YEARLY)
     await world.source.publish("next", b"follow-up")
-    pretend_that_schedules_were_due(monkeypatch)
+    pretend_that_schedules_ran_in_a_gap(monkeypatch)
     stall(monkeypatch, "next")
     async with world.mirror(stall_s=0.05):
         await eventually(partial(has_schedules, YEARLY))
     assert [(await world.target.timers.list(topic)).total for topic in topics] == [1, 1, 1]
+
+
+async def gap_end(world):
+    target = Target(world.target._shell)
+    [info] = (await target.describe([((await target.topics())["jobs"], 0)])).values()
+    return info.gap_end
+
+
+async def leave_gap_during_trouble(world, monkeypatch, *, is_copied):
+    await remind(world, b"first")
+    await copy(world)
+    await fire_and_finish(world)
+    stall(monkeypatch, "next")
+    if is_copied:
+        async with world.mirror(stall_s=0.05):
+            await pass_cycles(world)
+
+
+@pytest.mark.parametrize("is_copied", [False, True], ids=["found after the freeze", "known beforehand"])
+async def test_planned_promotion_of_one_topic_leaves_the_timer_in_the_gap(world, monkeypatch, is_copied):
+    await leave_gap_during_trouble(world, monkeypatch, is_copied=is_copied)
+    with pytest.raises(CorgiError, match=r"jobs of jobs were deleted before they were copied.*--keep-progress jobs"):
+        await promote_after_copying(world, monkeypatch)
+    assert has_begun_to_freeze(world) != is_copied
+    await world.source.publish("jobs", b"the source is open")
+    await world.source_broker.stop()
+    await world.promote(force=True)
+    assert await delayed_values(world) == [b"first"]
+
+
+def has_begun_to_freeze(world):
+    return any("freezing the source" in text for text in world.said)
+
+
+async def promote_after_copying(world, monkeypatch, **options):
+    """Promote `jobs` with time to copy its messages, but with none to wait for a mirror."""
+    await_copies = _Promoter._await_copies
+
+    def until_complete(promoter, _is_over):
+        return await_copies(promoter, lambda copies: copies["jobs", 0].end)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(_Promoter, "_await_copies", until_complete)
+        return await world.promote("jobs", catch_up_s=PATIENCE_S, **options)
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+async def test_planned_promotion_of_an_independent_topic_repeats_nothing(world, monkeypatch, is_copied):
+    await leave_gap_during_trouble(world, monkeypatch, is_copied=is_copied)
+    await world.promote("jobs", catch_up_s=PATIENCE_S, keeps_progress=lambda name: name == "jobs")
+    assert timer_count(world) == 0
+
+
+async def test_planned_promotion_of_one_topic_waits_until_a_mirror_has_the_results(world):
+    await remind(world, b"first")
+    await copy(world)
+    await fire_and_finish(world)
+    promotion = asyncio.create_task(world.promote("jobs", catch_up_s=PATIENCE_S))
+    await eventually(partial(has_begun_to_freeze, world))
+    assert await gap_end(world) == 1
+    async with world.mirror():
+        await promotion
+    assert timer_count(world) == 0
+    assert job_state_of(world.target_broker, "next")[0] == 1
+
+
+async def change_timers_and_ids_without_a_gap(world):
+    """Cancel a timer and use a deduplication ID while no mirror runs, in a copy that has had a gap before."""
+
+    async def is_confirmed():
+        return await gap_end(world) == 0
+
+    await world.source.publish("jobs", b"deleted")
+    await finish_job(world)
+    timer = await world.source.publish("jobs", b"cancelled", key="k", delay="1h")
+    async with world.mirror():
+        await same(world)
+        await eventually(is_confirmed)
+    await timer.cancel()
+    await world.source.publish("jobs", b"job", key="k", dedup_id="id", dedup_for="1h")
+    await world.source.publish("next", b"late")
+
+
+async def test_restart_without_a_gap_keeps_nothing_during_trouble(world, monkeypatch):
+    await change_timers_and_ids_without_a_gap(world)
+    stall(monkeypatch, "next")
+    async with world.mirror(stall_s=0.05):
+        await same(world)
+        await world.promote("jobs", catch_up_s=PATIENCE_S)
+
+
+async def test_forced_promotion_of_one_topic_without_a_gap_repeats_nothing(world):
+    await change_timers_and_ids_without_a_gap(world)
+    done = await world.promote("jobs", force=True, catch_up_s=PATIENCE_S)
+    assert not any("keeps the delayed messages" in text for text in done.warnings)
+    assert timer_count(world) == 0
+    assert (await world.target.publish("jobs", b"job", key="k", dedup_id="id", dedup_for="1h")).duplicate
+
+
+async def test_gap_without_a_settlement_is_confirmed(world, monkeypatch):
+    async def is_confirmed():
+        return job_state_of(world.target_broker)[0] == 1 and await gap_end(world) == 0
+
+    def with_gaps(*arguments):
+        prepared = prepare(*arguments)
+        return prepared._replace(runs=[run._replace(is_whole=False) for run in prepared.runs])
+
+    monkeypatch.setattr("corgi.mirror.partition.prepare", with_gaps)
+    await world.source.publish("next", b"job")
+    async with world.mirror():
+        await eventually(lambda: job_state_of(world.source_broker, "next") == job_state_of_copy(world, "next"))
+        await pass_cycles(world)
+        await world.source.publish("jobs", b"job")
+        await eventually(is_confirmed)
+
+
+def job_state_of_copy(world, topic):
+    with suppress(KeyError, StopIteration):
+        return job_state_of(world.target_broker, topic)
+    return None
+
+
+async def test_timer_in_the_gap_stays_if_the_timer_that_it_replaced_is_refused(world, monkeypatch):
+    """Both timers are doubtful, and the cut is complete."""
+    write_jobs = Target.write_jobs
+
+    def is_result(entry):
+        return any(isinstance(item, CopiedTimer) and b"result" in item.batch for item in entry.items)
+
+    async def refusing(target, group, entries):
+        refusal = CorgiError("overloaded")
+        return [refusal if is_result(one) else (await write_jobs(target, group, [one]))[0] for one in entries]
+
+    await world.source.topics.create("other", **QUEUE, cleanup="settled", cleanup_groups=["workers"])
+    old = await world.source.publish("other", b"old", key="k", delay="1h", timer_id="reminder")
+    await remind(world, b"first")
+    async with world.mirror():
+        await same(world)
+        await eventually(lambda: job_state_of(world.source_broker, "other") == job_state_of_copy(world, "other"))
+    await fire_and_finish(world)
+    await old.cancel()
+    await world.source.publish("other", b"result", key="k", delay="1h", timer_id="reminder")
+    await remind(world, b"second")
+    pretend_that_schedules_ran_in_a_gap(monkeypatch)
+    monkeypatch.setattr(Target, "write_jobs", refusing)
+    async with world.mirror(stall_s=0.05):
+        await pass_cycles(world)
+    await world.source_broker.stop()
+    await world.promote(force=True)
+    assert await delayed_values(world) == [b"first", b"second"]

@@ -156,13 +156,13 @@ async def test_operator_keeps_the_progress_of_unrelated_topics(early):
     assert [job.value for job in await take(early.target, 1)] == [b"job 2"]
 
 
-async def test_command_keeps_progress_only_with_force(early):
+async def test_command_keeps_the_progress_of_matching_topics(early):
     async def promote(*options):
         command = [sys.executable, "-m", "corgi", "mirror", "promote", "--cluster", early.target_broker.servers]
         command += ["--keep-progress", "ev.*", "--timeout", "0s", "--quiet-for", "1ms", *options]
         return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=PATIENCE_S)
 
-    assert "add --force" in (await promote()).stderr
+    assert "lags by" in (await promote()).stderr
     assert (await promote("--force")).returncode == 0
     assert await committed(early.target, "g") == {0: 2}
     assert [job.value for job in await take(early.target, 1)] == [b"job 1"]

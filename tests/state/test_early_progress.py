@@ -53,8 +53,13 @@ class Standby(Driver):
         found = self.machine.settled.find(SettledKey("g", TOPIC, 0))
         return {offset for offset in EDGES if found.has(offset)}
 
-    def write(self, results, *items):
-        entry = JobEntry(TOPIC, 0, self.log.mirror.jobs.round, 1, items, results=results)
+    def append(self, *, is_whole):
+        batch = empty_batch(self.log.end)
+        entry = MirrorEntry(TOPIC, 0, self.log.end, len(batch), is_whole=is_whole)
+        assert self.run(CommandKind.MIRRORED, encode_mirrored([entry], batch)).error == errors.OK
+
+    def write(self, results, *items, checked_end=-1):
+        entry = JobEntry(TOPIC, 0, self.log.mirror.jobs.round, 1, items, results=results, checked_end=checked_end)
         assert self.run(CommandKind.COPIED_JOBS, encode_copied_jobs([entry])).error == errors.OK
 
     def settle(self, results, offsets):
@@ -218,7 +223,7 @@ def test_early_progress_survives_a_snapshot():
     standby.commit("copied", at(1, ranges=((5, 7),)))
     standby.commit("missing", at(20))
     standby.write("copied", Progress("g", 9, 10, b"\1"), Progress("g", PIECE, 2 * PIECE, None))
-    standby.write("missing", Progress("g", 1, 2, b"\1"), Reclaimed(0, 0))
+    standby.write("missing", Progress("g", 1, 2, b"\1"), Reclaimed(0, 0), checked_end=END)
     restored = restore(joined(list(Capture(standby.machine).sections())), group=3)
     assert restored.partitions[TOPIC, 0].mirror == standby.log.mirror
     assert fingerprint(restored) == fingerprint(standby.machine)
@@ -230,7 +235,41 @@ def test_earlier_level_stores_nothing_new():
     standby.commit("copied", at(1))
     standby.commit("missing", at(2))
     standby.settle("missing", [0])
+    standby.write("missing", checked_end=END)
+    standby.append(is_whole=False)
     assert len(standby.log.mirror.stored()) == 10
     jobs = encode_copied_jobs([JobEntry(TOPIC, 0, 0, 1, results="missing")], level=level)
     offsets = encode_mirrored([MirrorEntry(TOPIC, 0, results="missing")], b"", level)
     assert [len(msgspec.msgpack.decode(body[4:])[0]) for body in (jobs, offsets)] == [7, 13]
+
+
+@pytest.mark.parametrize(
+    ("results", "checked_end", "gap_end"),
+    [("", END, END), ("missing", END, END), ("copied", END - 1, END), ("copied", END, 0), ("copied", -1, -1)],
+)
+def test_gaps_are_assumed_until_a_mirror_confirms_the_whole_copy(results, checked_end, gap_end):
+    standby = Standby()
+    standby.write(results, checked_end=checked_end)
+    assert standby.log.mirror.gap_end == gap_end
+
+
+def test_gap_stays_until_a_cut_that_includes_it_is_confirmed():
+    standby = Standby()
+    standby.write("copied", checked_end=END)
+    standby.append(is_whole=True)
+    assert standby.log.mirror.gap_end == 0
+    standby.append(is_whole=False)
+    standby.append(is_whole=True)
+    for results, checked_end in [("copied", END + 1), ("missing", END + 3), ("", END + 3)]:
+        standby.write(results, checked_end=checked_end)
+        assert standby.log.mirror.gap_end == END + 2
+    standby.write("copied", checked_end=END + 2)
+    assert standby.log.mirror.gap_end == 0
+
+
+def test_mirror_of_an_earlier_release_makes_gaps_unknown():
+    standby = Standby()
+    standby.write("copied", checked_end=END)
+    standby.write("")
+    standby.append(is_whole=False)
+    assert standby.log.mirror.gap_end == -1

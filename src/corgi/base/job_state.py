@@ -116,6 +116,7 @@ class JobEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         age_ms: With these items, the partition has the job state that its source had this long ago. Otherwise -1.
         length: In the log only, the size of the batch for `__delay` that replaces the entry's timers.
         results: Whether the results of the settlements are copied. It is ignored below feature level 6.
+        checked_end: The offset up to which the mirror has looked for gaps, or -1 if it does not. Likewise ignored.
     """
 
     topic: _Unsigned32
@@ -126,6 +127,7 @@ class JobEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     age_ms: Annotated[int, Meta(ge=-1, le=2**40)] = -1
     length: _Unsigned32 = 0
     results: Results = ""
+    checked_end: Annotated[int, Meta(ge=-1, le=OFFSET_MAX)] = -1
 
 
 encode = msgspec.msgpack.Encoder().encode

@@ -133,6 +133,7 @@ class MirrorEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         open_end: The source's end offset if an open transaction holds ``source_end`` back, or else -1.
         report: Replaces the partition's report. This and ``open_end`` are ignored below feature level 5.
         results: With a round, whether the results of the cursors are copied. It is ignored below feature level 6.
+        is_whole: The source had deleted none of the offsets that the batches cover. It is ignored below level 6.
     """
 
     topic: _Unsigned32
@@ -149,6 +150,7 @@ class MirrorEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     open_end: _OffsetOrNone = -1
     report: MirrorReport | None = None
     results: Results = ""
+    is_whole: bool = False
 
 
 def join_selection(include: str, exclude: str) -> str:

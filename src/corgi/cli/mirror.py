@@ -285,7 +285,7 @@ def promote(
     force
         Promote even if the source is gone or the copy is incomplete, and report what is known to be missing.
     keep_progress
-        A regular expression for topics in which --force does not take back progress that lacks results. Repeatable.
+        A regular expression for topics that keep their progress although its results may not be copied. Repeatable.
     freeze
         Also freeze a source that is running despite --force, or whose topics are already promoted.
     no_freeze
@@ -310,8 +310,6 @@ def promote(
     if freeze and no_freeze:
         raise CorgiError("invalid-argument", "--freeze and --no-freeze contradict each other", hint="give one of them")
     wanted, login = Selection(pattern(topics or (), exclude or ())), (source or SourceOptions()).login()
-    if keep_progress and not force:
-        raise CorgiError("invalid-argument", "--keep-progress applies only to a forced promotion", hint="add --force")
     kept = Selection(pattern(keep_progress)) if keep_progress else None
     quiet_s = seconds_in(quiet_for, "--quiet-for")
     waits = Waits(

@@ -41,7 +41,10 @@ class UncopyableError(Exception):
 
 
 class Run(NamedTuple):
-    """Batches for a partition that ends at ``after``. It then ends at ``end``, with the source's leader ``epoch``."""
+    """Batches for a partition that ends at ``after``. It then ends at ``end``, with the source's leader ``epoch``.
+
+    ``is_whole`` is False if the source may have deleted some of these offsets.
+    """
 
     after: int
     end: int
@@ -49,6 +52,7 @@ class Run(NamedTuple):
     data: bytearray
     batches: int
     records: int
+    is_whole: bool
 
 
 class Prepared(NamedTuple):
@@ -94,7 +98,7 @@ def prepare(records: Buffer, aborted: Sequence[tuple[int, int]], after: int, epo
             aborting.discard(producer)
         elif held and not (attributes & ATTRIBUTE_TRANSACTIONAL and producer in aborting):
             if batches == BATCHES_MAX - 1 or (batches and len(data) + len(batch) > RUN_BYTES):
-                runs.append(Run(after, stored, stored_epoch, data, batches, count))
+                runs.append(Run(after, stored, stored_epoch, data, batches, count, not compacted))
                 after, data, batches, count = stored, bytearray(), 0, 0
             place = len(data)
             data += batch
@@ -106,12 +110,13 @@ def prepare(records: Buffer, aborted: Sequence[tuple[int, int]], after: int, epo
                 crc = crc32c.crc32c(batch[HEADER_BYTES:], crc32c.crc32c(data[place + CRC_FROM : place + HEADER_BYTES]))
                 data[place + CRC_FROM - 4 : place + CRC_FROM] = crc.to_bytes(4, "big")
             stored, stored_epoch, batches, count = reached, epoch, batches + 1, count + held
+    is_whole = not compacted and onward <= reached
     reached = max(reached, onward)
     if reached > stored:
         data += empty_batch(reached - 1)
         batches += 1
     if batches:
-        runs.append(Run(after, reached, max(epoch, -1), data, batches, count))
+        runs.append(Run(after, reached, max(epoch, -1), data, batches, count, is_whole))
     return Prepared(runs, compacted)
 
 

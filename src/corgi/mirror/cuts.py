@@ -67,7 +67,7 @@ class CutMessages:
         """Wait until each copy has reached its end offset or has stalled, up to ``patience_s``. Raises CorgiError."""
         before = {one: one.copied_end for one in ends}
         copied, behind = await self._await_ends(ends, pace, patience_s)
-        grown = [one for one, end in copied.items() if end > before[one] and self._deletes_settled(one)]
+        grown = [one for one, end in copied.items() if end > before[one] and one.deletes_settled]
         cleaned = await self._source.cleaned_ends([Position(one.topic, one.number, 0) for one in grown])
         gaps = [one for one in grown if cleaned[one.topic.name, one.number] > before[one]]
         for one in gaps:
@@ -104,9 +104,6 @@ class CutMessages:
                 self._warn(f"settlements and committed offsets wait for the messages of {lagging[0].name}")
             await asyncio.sleep(min(pace.linger_s / 2 + waited_s / 4, PAUSE_S_MAX))
         return copied, stalled + lagging
-
-    def _deletes_settled(self, one: JobPartition) -> bool:
-        return self._source.deletes_settled(one.topic.name)
 
 
 class CutRequests:

@@ -7,8 +7,8 @@ With ``cleanup=settled``, a copy can have a gap where the message of a timer, a 
 3. The standby has neither the timer, nor its job, nor the result. No promotion can take that back.
 
 Such items are **doubtful**. They are those of the readings up to the first one that began after the gap was found,
-because the messages of later items are beyond the gap. If they cannot wait for a complete cut, the ends of unnamed
-timers and the IDs are dropped, and the others are written after stand-ins (``mirror.stand_ins``).
+because the messages of later items are beyond the gap. Those with a name are written after stand-ins
+(``mirror.stand_ins``). The ends of unnamed timers and the IDs are dropped if they cannot wait for a complete cut.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 from math import inf
 
 from corgi.base.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Item
+from corgi.base.mirrors import Results
 from corgi.mirror.job_feed import Numbered
 from corgi.mirror.source import SourceTopic
 from corgi.mirror.stand_ins import stand_ins
@@ -28,10 +29,14 @@ class JobPartition:
 
     Attributes:
         groups: The consumer groups that have progress in the source.
+        deletes_settled: The source's topic has ``cleanup=settled``, so that the copy can have gaps.
+        records_gaps: The copy records them too, until it is told that all results are copied.
+        source_end: The source's end offset at the latest reading. It is -1 if the source has deleted the partition, or
+            has not opened it yet.
+        confirmed_end: The ``copied_end`` of the last write that said that all results are copied.
         copied_end: The offset up to which the copy was checked for gaps, or -1. The source keeps the messages after it.
         gap_at: When a possible gap was last found, or None if a complete cut has followed.
         is_early: The copy may have settlements that are ahead of their results.
-        is_absent: The source has deleted the partition, or has not opened it yet.
         round: The round of the next write, or None if this mirror has not taken the partition over.
         surplus: Until the source's whole state was read, the deletion of each thing in the target, with its digest.
         new: The items of the current cycle that must wait. ``due`` has the earlier ones.
@@ -54,10 +59,12 @@ class JobPartition:
         self.place = target.topic, self.number
         self.group = target.groups[self.number]
         self.groups: set[str] = set()
+        self.deletes_settled = False
+        self.records_gaps = False
+        self.source_end = 0
         self.copied_end = -1
         self.gap_at: float | None = None
         self.is_early = False
-        self.is_absent = False
         self.fenced = False
         self.retry_at = 0.0
         self.fenced_at = 0.0
@@ -74,6 +81,7 @@ class JobPartition:
         self.read_at: float | None = None
         self.due_at: float | None = None
         self.report_at = 0.0
+        self.confirmed_end = 0
         self.withheld: set[type] = set()
         self.doubtful: set[Item] = set()
         self.next_runs: dict[str, int] = {}
@@ -89,12 +97,21 @@ class JobPartition:
         self.is_early = info.early_jobs_ms >= 0
         if self.copied_end < 0:
             self.copied_end = info.end
-            self.gap_at = now
+            self.gap_at = now if info.gap_end else None
+
+    @property
+    def is_absent(self) -> bool:
+        return self.source_end < 0
+
+    @property
+    def needs_confirmation(self) -> bool:
+        """Whether the copy has to be told that all results are copied, also without an item."""
+        return self.is_early or (self.records_gaps and self.confirmed_end < self.source_end)
 
     @property
     def needs_cut(self) -> bool:
         """Whether its next write has to wait for a cut."""
-        return bool(self.due or self.is_held_back or self.is_early or self.has_leftovers)
+        return bool(self.due or self.is_held_back or self.needs_confirmation or self.has_leftovers)
 
     @property
     def is_held_back(self) -> bool:
@@ -140,10 +157,6 @@ class JobPartition:
         """Return the deletions of schedules first, because the others may need their capacity."""
         return sorted(self.successors.values(), key=lambda item: item != deletion_of(item))
 
-    def is_urgent(self, successor: Item) -> bool:
-        """Return whether a successor goes before the doubtful ones: it is not doubtful, or it frees capacity."""
-        return successor == deletion_of(successor) or _subject(successor) not in self.doubtful
-
     def note_copied(self, item: Item) -> None:
         """Record that the copy has a timer or a schedule."""
         self.doubtful.discard(_subject(item))
@@ -155,7 +168,10 @@ class JobPartition:
             if item.batch:
                 self.next_runs[item.name] = item.next_ms
 
-    def note_due_copied(self) -> None:
+    def note_due_copied(self, results: Results) -> None:
+        if results == "copied":
+            self.is_early = False
+            self.confirmed_end = self.copied_end if self.records_gaps else 0
         self.ending.difference_update(map(timer_name, self.due))
         if self.doubtful:
             self.doubtful.difference_update(map(_subject, self.due))
@@ -163,7 +179,7 @@ class JobPartition:
 
     def find_doubtful(self) -> None:
         """Mark the due items and successors whose messages may be in a gap. The copy must have reached the cut."""
-        if self.gap_at is not None and self._checked_at <= self.gap_at:
+        if self.deletes_settled and self.gap_at is not None and self._checked_at <= self.gap_at:
             items = filter(self._may_follow_message, [*self.due, *self.successors.values()])
             self.doubtful.update(map(_subject, items))
         if self.due_at is not None:
@@ -174,6 +190,11 @@ class JobPartition:
         if isinstance(item, CopiedSchedule):
             return self.next_runs.get(item.name, item.next_ms) != item.next_ms
         return isinstance(item, CopiedTimer | DedupRows)
+
+    @property
+    def has_unread_doubts(self) -> bool:
+        """Whether the copy may have a gap, and its items have yet to be read."""
+        return self.deletes_settled and self.gap_at is not None and self.read_at is None and not self.is_absent
 
     @property
     def has_doubtful_names(self) -> bool:

@@ -37,14 +37,9 @@ class JobWriter:
 
         await together(send(group, partitions) for group, partitions in grouped(attrgetter("group"), items).items())
 
-    async def write_successors(
-        self, partitions: list[JobPartition], is_wanted: Callable[[JobPartition, Item], bool] = lambda *_: True
-    ) -> None:
+    async def write_successors(self, partitions: list[JobPartition]) -> None:
         """Write the named timers and schedule changes that have waited for a cut."""
-        successors: dict[JobPartition, list[Item]] = {}
-        for one in partitions:
-            if items := [item for item in one.ordered_successors() if is_wanted(one, item)]:
-                successors[one] = items
+        successors = {one: one.ordered_successors() for one in partitions if one.successors}
         await self.write(successors)
         for one, items in successors.items():
             if one.round is not None:
@@ -63,6 +58,7 @@ class JobWriter:
             for topic, number, item in page.changes:
                 one = by_place[topic, number]
                 stand_ins = one.stand_ins_for(item, self._target.wall_ms())
+                one.has_leftovers |= bool(stand_ins)
                 if len(stand_ins) > 1:  # the runs of all schedules of a page would take too much memory
                     await self.write({one: list(stand_ins)})
                 elif stand_ins:
@@ -74,7 +70,8 @@ class JobWriter:
         age_ms = -1
         if completes and one.due_at is not None and not one.is_held_back:
             age_ms = round((monotonic() - one.due_at) * 1000)
-        return JobEntry(*one.place, one.round, self._id, tuple(items), age_ms, results=results)
+        checked_end = one.copied_end if one.records_gaps else -1
+        return JobEntry(*one.place, one.round, self._id, tuple(items), age_ms, 0, results, checked_end)
 
     def _written(self, one: JobPartition, error: CorgiError | None) -> None:
         if error is not None:

@@ -237,6 +237,8 @@ class JobCopier:
                 if one is None:
                     one = JobPartition(source, (self._source.topic_id(source), number), leader.lane, target)
                 one.target = target
+                one.deletes_settled = self._source.deletes_settled(source.name)
+                one.records_gaps = one.deletes_settled and self._target.level >= EARLY_PROGRESS
                 self._partitions[one.place] = one
 
     # -- problems -----------------------------------------------------------------------------------------------------
@@ -341,14 +343,14 @@ class JobCopier:
         fresh = [one.source for one in partitions if one.surplus is not None]
         if lane not in self._feeds:
             self._feeds[lane] = self._source.job_feed(lane)
-        cleaned = [one for one in partitions if one.round is not None and self._source.deletes_settled(one.topic.name)]
+        cleaned = [one for one in partitions if one.round is not None and one.deletes_settled]
         keep = [(*one.source, one.copied_end) for one in cleaned]
         async for page in self._feeds[lane].read(list(by_source), fresh, confirm=confirm, keep=keep):
             if lane == META_LANE:
                 self._topics_version = page.topics_version
             for one, end in zip(partitions, page.ends, strict=True):
                 ends[one] = end
-                one.is_absent = end < 0
+                one.source_end = end
                 if one.is_absent:
                     one.forget()
                 elif page.restarted and one.round is not None and one.surplus is None:
@@ -403,14 +405,10 @@ class JobCopier:
         partitions = list(self._partitions.values())
         reached = [one for one in partitions if one not in cut.behind]
         for one in reached:
-            if self._source.deletes_settled(one.topic.name):
-                one.find_doubtful()
+            one.find_doubtful()
         doubted_topics = {one.topic.name for one in reached if one.doubtful}  # a schedule can change its partition
         doubted = [one for one in reached if one.topic.name in doubted_topics]
-        await self._writer.write_successors([one for one in reached if one.topic.name not in doubted_topics])
-        if not (cut.lacking or self._unread()):  # the standby may refuse one that is the result of a doubtful timer
-            trusted = [one for one in doubted if one.topic.name not in self._taken_back]
-            await self._writer.write_successors(trusted, JobPartition.is_urgent)
+        await self._write_successors([one for one in reached if one.topic.name not in doubted_topics])
         cut.missing += self._unread()
         if cut.lacking:
             self._incomplete_since = min(self._incomplete_since, monotonic())
@@ -432,17 +430,25 @@ class JobCopier:
         return [one.name for one in self._partitions.values() if one.lacks_timers and not one.successors]
 
     async def _resolve_doubts(self, partitions: list[JobPartition], cut: Cut) -> None:
-        """Make the doubtful items harmless where results may be missing, and write the successors."""
+        """Make the doubtful items harmless, and write the successors.
+
+        Even after a complete cut, one successor may be the result of another's predecessor, and its write may fail.
+        """
         if not partitions:
             return
         if await self._target.has_level(EARLY_PROGRESS):
-            endangered = [one for one in partitions if cut.lacking or one.topic.name in self._taken_back]
-            await self._writer.write_stand_ins([one for one in endangered if one.has_doubtful_names])
-            for one in endangered:
-                one.drop_doubtful()
+            await self._writer.write_stand_ins([one for one in partitions if one.has_doubtful_names])
+            for one in partitions:
+                if cut.lacking or one.topic.name in self._taken_back:
+                    one.drop_doubtful()
         elif cut.missing:  # they wait, like all progress
             return
-        await self._writer.write_successors(partitions)
+        await self._write_successors(partitions)
+
+    async def _write_successors(self, partitions: list[JobPartition]) -> None:
+        """A schedule can come from another partition of its topic, where it may still need a stand-in."""
+        unknown = {one.topic.name for one in self._partitions.values() if one.has_unread_doubts}
+        await self._writer.write_successors([one for one in partitions if one.topic.name not in unknown])
 
     async def _lacking_for_offsets(self, cut: Cut) -> list[str]:
         """Leave out what never held back the offsets of a standby that cannot take them back."""
@@ -453,11 +459,12 @@ class JobCopier:
     async def _write_complete(self, writing: list[JobPartition]) -> None:
         self._incomplete_since = inf
         for one in self._partitions.values():
+            one.keep_only(EVERYTHING)
+        unconfirmed = [one for one in self._partitions.values() if one.needs_confirmation]
+        await self._write_due(list(dict.fromkeys([*writing, *unconfirmed])), self._once_copied)
+        for one in self._partitions.values():
             if one.topic.name not in self._taken_back:
                 one.clear_doubts()
-            one.keep_only(EVERYTHING)
-        early = [one for one in self._partitions.values() if one.is_early]
-        await self._write_due(list(dict.fromkeys([*writing, *early])), self._once_copied)
 
     async def _write_early(self, writing: list[JobPartition], cut: Cut) -> None:
         can_rewind = await self._target.has_level(EARLY_PROGRESS)
@@ -480,8 +487,7 @@ class JobCopier:
         await self._writer.write({one: one.due for one in partitions}, results, completes=True)
         for one in partitions:
             if one.round is not None:
-                one.is_early &= results != "copied"
-                one.note_due_copied()
+                one.note_due_copied(results)
                 one.report_at = monotonic() + REPORT_S
 
     def _refused(self, one: JobPartition, error: CorgiError) -> None:

@@ -120,21 +120,20 @@ class Partition:
         assert self.end is not None
         start, stable = max(bounds.start, 0), max(bounds.stable, 0)
         is_open = bounds.end > stable
-        entries = [(run.after, run.data, run.batches, run.records, run.epoch) for run in runs]
         if runs:
             self.end, self._epoch, self.served_at = runs[-1].end, runs[-1].epoch, now
         elif now >= self._report_at or self._problem or is_open != self._was_open or min(start, self.end) > self._start:
-            entries = [(self.end, bytearray(), 0, 0, -1)]
+            runs = [Run(self.end, self.end, -1, bytearray(), 0, 0, is_whole=True)]
         if self.end >= stable:
             self._complete_at = began
-        if entries:
+        if runs:
             self._start, self._report_at, self._problem = min(start, self.end), now + REPORT_S, ""
             self._was_open = is_open
         topic, number, group = self.target.topic, self.number, self.target.groups[self.number]
         entry = partial(MirrorEntry, topic, number, open_end=bounds.end if is_open else -1)
         return [
-            Write(group, entry(after, len(data), epoch, start, stable), data, batches, records)
-            for after, data, batches, records, epoch in entries
+            Write(group, entry(after, len(data), epoch, start, stable, is_whole=is_whole), data, batches, records)
+            for after, _, epoch, data, batches, records, is_whole in runs
         ]
 
     def out_of_range(self, bounds: Bounds, began: float, now: float) -> list[Write]:

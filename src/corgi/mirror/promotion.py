@@ -35,7 +35,7 @@ from corgi.base.levels import HANDOVERS
 from corgi.base.mirrors import CopiedCursor, MirrorEntry, Results
 from corgi.mirror.copier import Copier
 from corgi.mirror.deferred_settings import without_deferred
-from corgi.mirror.early_progress import early_topics, early_warning, in_opening_order, others_warning
+from corgi.mirror.early_progress import early_topics, early_warning, gap_problem, in_opening_order, others_warning
 from corgi.mirror.final_offsets import FinalOffsets
 from corgi.mirror.final_settings import OVERRIDDEN, final_settings
 from corgi.mirror.freezing import TO_BE_FROZEN, Freezing, await_promises, freeze_after_promotion
@@ -122,9 +122,10 @@ async def promote_topics(
 
     ``open_source`` receives the address that a mirror has stored. If ``freeze`` is False, the source stays open, also
     later. If it is True, even the sources of topics that are already promoted are frozen. By default, only a running
-    source of a forced promotion stays open. A forced promotion takes back early progress (ADR 61), except in the topics
-    that ``keeps_progress`` accepts. ``say`` receives each change of the source's freeze. Raises CorgiError
-    "promotion-refused" before any topic is promoted, or "unknown-topic" if none is selected.
+    source of a forced promotion stays open. A forced promotion takes back early progress (ADR 61), and a planned one of
+    only some topics refuses gaps, except in the topics that ``keeps_progress`` accepts. ``say`` receives each change of
+    the source's freeze. Raises CorgiError "promotion-refused" before any topic is promoted, or "unknown-topic" if none
+    is selected.
     """
     selected = [info for name, info in sorted((await target.topics()).items()) if wanted.has_topic(name)]
     if not any(info.settings.mirror for info in selected):
@@ -138,7 +139,7 @@ async def promote_topics(
         promoters = {
             address: _Promoter(
                 target, topics, wanted, waits, result, None if freeze is False else Freezing(target, say),
-                only_if_lost=force and freeze is None, keeps_progress=lambda name: not force or keeps_progress(name),
+                force=force, only_if_lost=force and freeze is None, keeps_progress=keeps_progress,
             )
             for address, topics in by_address.items()
         }  # fmt: skip
@@ -170,9 +171,9 @@ async def _verify(
     for address, promoter in promoters.items():
         try:
             source = await connect(address)
-            hint = await promoter.check_beforehand(source, force=force) or hint
+            hint = await promoter.check_beforehand(source) or hint
             if force or not result.problems:
-                await promoter.verify(source, force=force)
+                await promoter.verify(source)
         except CorgiError as error:
             if is_refused_login(error):
                 promoter.source_is_running()
@@ -198,10 +199,12 @@ class _Promoter:
         result: Promotion,
         freezing: Freezing | None,
         *,
+        force: bool,
         only_if_lost: bool,
         keeps_progress: Callable[[str], bool],
     ) -> None:
-        self._keeps_progress = keeps_progress  # accepts the topics whose early progress is not taken back
+        self._force = force
+        self._is_independent = keeps_progress  # accepts the topics that have no results in a topic in trouble
         self._freezing = freezing
         self._only_if_lost = only_if_lost  # a source that is running is not frozen
         self._matching = Matching()
@@ -224,6 +227,9 @@ class _Promoter:
     @property
     def _positions(self) -> list[Position]:
         return self._matching.positions
+
+    def _keeps_progress(self, name: str) -> bool:
+        return not self._force or self._is_independent(name)
 
     async def promote(self) -> None:
         """Do steps 4 and 5."""
@@ -291,15 +297,18 @@ class _Promoter:
         if self._freezing is not None:
             await self._freezing.undo(keep=self._begun)
 
-    async def check_beforehand(self, source: Source, *, force: bool) -> str:
+    async def check_beforehand(self, source: Source) -> str:
         """Find the problems that show without a freeze. Return their remedy, or "". Raises CorgiError."""
         problems = self._result.problems
         matcher = Matcher(self._target, self._is_selected, self._is_wanted, problems)
         self._matching = await matcher.match(source, self._topics, self._result.topics)
         self.source_is_running()
-        if force:
+        if self._force:
             return ""
-        self._confirmed_before = {info.name for info in self._topics} - early_topics(await self.copies()).keys()
+        copies = await self.copies()
+        early = early_topics(copies)
+        self._confirmed_before = {info.name for info in self._topics} - early.keys()
+        problems += [gap_problem(name) for name in self._with_gaps(copies) if name in early]
         await self._check_stopped()
         if problems or self._freezing is None or source.freezer is None:
             return ""
@@ -317,12 +326,13 @@ class _Promoter:
         await self._copy_settings(source, names)
         return "" if problems else await self.check_retention()
 
-    async def verify(self, source: Source, *, force: bool) -> None:
+    async def verify(self, source: Source) -> None:
         """Do steps 1 to 3. Raises CorgiError if a cluster cannot be read."""
+        force = self._force
         problems = self._result.problems
         if not await await_users(source, self._target, 0.0 if force else self._waits.catch_up_s):
             self._result.warnings.append(STALE_USERS)
-        frozen = await self._freeze(source, force=force)
+        frozen = await self._freeze(source)
         jobs = await self._watch_jobs(source)
         is_frozen = all(at.topic.name in frozen for at in self._positions)
         grown = [] if is_frozen else await self._check_quiet(source, jobs)
@@ -333,6 +343,9 @@ class _Promoter:
             return
         copies = await (self._copy_rest(source, bounds) if force or frozen else self._catch_up(bounds))
         await self._check_complete(source, bounds, copies, has_grown=bool(grown))
+        if not problems and self._with_gaps(copies):
+            copies = await self._await_copies(lambda found: not self._with_gaps(found))
+            problems += map(gap_problem, self._with_gaps(copies))
         if force or not problems:
             await self._copy_last_changes(source, jobs, frozen)
 
@@ -354,19 +367,32 @@ class _Promoter:
             elif lag > 0:
                 problems.append(f"{_name(at.place)} lags by {plural(lag, 'offset')}")
 
+    def _with_gaps(self, copies: Mapping[Place, MirrorInfo]) -> list[str]:
+        """Return the topics with gaps that a planned promotion must leave to a mirror.
+
+        It cannot copy results in the topics that it leaves. Without this check:
+        1. It removes the timers that would repeat the jobs in a gap, because those must not run twice.
+        2. It fails before it has opened the topic.
+        3. The source is lost. The standby has neither the jobs nor their results.
+        """
+        if self._force or not self._matching.left:
+            return []
+        names = {name for (name, _), copy in copies.items() if copy.gap_end > 0}
+        return sorted(name for name in names if not self._is_independent(name))
+
     async def _check_stopped(self) -> None:
         """Find the partitions that can never catch up, before the source is frozen in vain."""
         stopped = {place: copy.problem for place, copy in (await self.copies()).items() if copy.stopped}
         self._result.problems += [f"{_name(place)} is stopped: {problem}" for place, problem in stopped.items()]
 
-    async def _freeze(self, source: Source, *, force: bool) -> Collection[str]:
+    async def _freeze(self, source: Source) -> Collection[str]:
         """Freeze as many topics as possible, and return their names."""
         if self._freezing is None:
             return ()
         result, waits = self._result, self._waits
         topics = list({at.topic.name: at.topic for at in self._positions}.values())
         await source.topics()  # for their freezes
-        findings = await self._freezing.freeze(source, topics, waits.drain_s, waits.catch_up_s, force=force)
+        findings = await self._freezing.freeze(source, topics, waits.drain_s, waits.catch_up_s, force=self._force)
         result.problems += findings.problems
         result.warnings += findings.warnings
         if frozen := self._freezing.frozen:
@@ -467,12 +493,18 @@ class _Promoter:
         return {(info.name, p): found[info.topic, p] for info, p in partitions}
 
     async def _catch_up(self, bounds: dict[Place, Bounds], *, despite_stopped: bool = False) -> dict[Place, MirrorInfo]:
+        def is_over(copies: Mapping[Place, MirrorInfo]) -> bool:
+            lagging = any(copies[place].end < one.stable for place, one in bounds.items() if not copies[place].stopped)
+            futile = not despite_stopped and any(copy.stopped for copy in copies.values())
+            return futile or not lagging
+
+        return await self._await_copies(is_over)
+
+    async def _await_copies(self, is_over: Callable[[Mapping[Place, MirrorInfo]], bool]) -> dict[Place, MirrorInfo]:
         deadline = monotonic() + self._waits.catch_up_s
         while True:
             copies = await self.copies()
-            lagging = any(copies[place].end < one.stable for place, one in bounds.items() if not copies[place].stopped)
-            futile = not despite_stopped and any(copy.stopped for copy in copies.values())
-            if not lagging or futile or monotonic() >= deadline:
+            if is_over(copies) or monotonic() >= deadline:
                 return copies
             await asyncio.sleep(CHECK_S)
 

@@ -98,6 +98,8 @@ def _apply_entry(state: GroupState, entry: JobEntry, value: Buffer, at: int) -> 
         _apply_item(state, log, item, is_early=results == "missing")
         if isinstance(item, Reclaimed):
             copy = copy._replace(reclaimed=item.offset)
+    if state.level >= levels.EARLY_PROGRESS:
+        log.mirror = log.mirror.with_checked_gaps(entry.checked_end, results, log.end)
     if entry.age_ms >= 0:
         copy = copy._replace(complete_ms=max(1, state.log_time_ms - entry.age_ms))
     log.mirror = log.mirror._replace(jobs=copy._replace(round=copy.round + 1, writer=entry.writer))

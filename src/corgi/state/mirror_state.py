@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corgi.base.mirrors import CopiedCursor, MirrorReport
+from corgi.base.mirrors import CopiedCursor, MirrorReport, Results
 
 
 class JobCopy(NamedTuple):
@@ -87,6 +87,8 @@ class MirrorState(NamedTuple):
         own: The consumer groups whose settled sets no mirror may change, from feature level 6 on (``own_groups``).
         early_jobs: Set while settlements are ahead of their results, from feature level 6 on.
         early_offsets: Set while committed offsets are.
+        gap_end: The end of the last gap whose jobs may lack results (ADR 61), or 0. It is -1 unless a mirror that
+            looks for gaps writes the job state.
     """
 
     copied: dict[str, int]
@@ -102,6 +104,7 @@ class MirrorState(NamedTuple):
     own: tuple[str, ...] = ()
     early_jobs: EarlyJobs | None = None
     early_offsets: EarlyOffsets | None = None
+    gap_end: int = -1
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields for a snapshot. Earlier releases refuse further ones, so those are omitted while unused."""
@@ -110,6 +113,18 @@ class MirrorState(NamedTuple):
             if fields[count:] == _UNUSED[count:]:
                 return fields[:count]
         return fields
+
+    def with_gap(self, end: int) -> MirrorState:
+        """Return the state after batches up to ``end`` that may lack deleted jobs."""
+        return self if self.gap_end < 0 else self._replace(gap_end=end)
+
+    def with_checked_gaps(self, checked_end: int, results: Results, end: int) -> MirrorState:
+        """Return the state after an entry of job state, in a partition that ends at ``end``."""
+        if checked_end < 0:
+            return self._replace(gap_end=-1)
+        gap_end = end if self.gap_end < 0 else self.gap_end
+        is_confirmed = results == "copied" and gap_end <= checked_end
+        return self._replace(gap_end=0 if is_confirmed else gap_end)
 
     def with_own(self, group: str) -> MirrorState:
         """Return the state after this cluster has changed a consumer group's settled set."""

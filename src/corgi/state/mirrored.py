@@ -124,6 +124,8 @@ def _apply_entry(state: GroupState, entry: MirrorEntry, value: Buffer, at: int) 
         time_ms = state.index_time(newest_ms) if size > HEADER_BYTES else newest_ms
         log.append(state.applied, place, size, span, time_ms, state.epoch)
     state.stored += len(batches)
+    if batches and not entry.is_whole:
+        mirror = mirror.with_gap(log.end)
     if entry.problem or not _start_is_job_state(log, mirror):
         follow_start(state, log, entry.source_start)
     if entry.round >= 0:

@@ -82,6 +82,7 @@ class MirrorInfo(WireMessage, frozen=True, array_like=True, gc=False):
         own_groups: The consumer groups whose jobs have progress of their own in this cluster.
         early_jobs_ms: For how long its settlements have been ahead of their results (ADR 61), or -1.
         early_offsets_ms: The same for its committed offsets.
+        gap_end: The end of its last gap whose jobs may lack results, 0 if it has none, or -1 if that is unknown.
     """
 
     topic: TopicId
@@ -108,6 +109,7 @@ class MirrorInfo(WireMessage, frozen=True, array_like=True, gc=False):
     own_groups: tuple[str, ...] = ()
     early_jobs_ms: int = -1
     early_offsets_ms: int = -1
+    gap_end: int = -1
 
     @property
     def early_ms(self) -> int:

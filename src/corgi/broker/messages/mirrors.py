@@ -186,7 +186,7 @@ def _info(state: GroupState, log: PartitionLog, mirror: MirrorState, groups: set
         log.topic, log.partition, log.start, log.end, mirror.epoch, source_end, silent_ms, behind_ms,
         mirror.problem, mirror.stopped, mirror.round, tuple(cursors), tuple(sorted(local)), mirror.jobs.round,
         jobs_behind_ms, source_end - mirror.source_end, open_ms, seen.skipped, seen.last_skipped, None, report_ms,
-        (), _early_ms(mirror.early_jobs, now_ms), _early_ms(mirror.early_offsets, now_ms),
+        (), _early_ms(mirror.early_jobs, now_ms), _early_ms(mirror.early_offsets, now_ms), mirror.gap_end,
     )  # fmt: skip
 
 
