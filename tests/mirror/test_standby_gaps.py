@@ -18,8 +18,8 @@ from corgi.mirror import jobs
 from corgi.mirror.batches import prepare
 from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.cuts import CutMessages
+from corgi.mirror.final_messages import FinalMessages
 from corgi.mirror.job_partition import JobPartition
-from corgi.mirror.promotion import _Promoter
 from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually
 
@@ -409,13 +409,13 @@ def has_begun_to_freeze(world):
 
 async def promote_after_copying(world, monkeypatch, **options):
     """Promote `jobs` with time to copy its messages, but with none to wait for a mirror."""
-    await_copies = _Promoter._await_copies
+    wait_until = FinalMessages.wait_until
 
-    def until_complete(promoter, _is_over):
-        return await_copies(promoter, lambda copies: copies["jobs", 0].end)
+    def until_complete(messages, _is_over):
+        return wait_until(messages, lambda copies: copies["jobs", 0].end)
 
     with monkeypatch.context() as patch:
-        patch.setattr(_Promoter, "_await_copies", until_complete)
+        patch.setattr(FinalMessages, "wait_until", until_complete)
         return await world.promote("jobs", catch_up_s=PATIENCE_S, **options)
 
 

@@ -19,7 +19,6 @@ it is frozen only on request.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass, field
@@ -29,21 +28,19 @@ from msgspec.structs import replace
 
 from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import format_duration, plural
+from corgi.base.formatting import format_duration
 from corgi.base.ids import Offset
 from corgi.base.levels import HANDOVERS
 from corgi.base.mirrors import CopiedCursor, MirrorEntry, Results
-from corgi.mirror.copier import Copier
 from corgi.mirror.deferred_settings import without_deferred
 from corgi.mirror.early_progress import early_topics, early_warning, gap_problem, in_opening_order, others_warning
+from corgi.mirror.final_messages import FinalMessages, place_name
 from corgi.mirror.final_offsets import FinalOffsets
 from corgi.mirror.final_settings import OVERRIDDEN, final_settings
 from corgi.mirror.freezing import TO_BE_FROZEN, Freezing, await_promises, freeze_after_promotion
 from corgi.mirror.groups import read_offsets
 from corgi.mirror.job_promotion import JobPromotion, unverified_jobs
 from corgi.mirror.matching import DELETED, Matcher, Matching
-from corgi.mirror.pace import Pace, monotonic
-from corgi.mirror.partition import Partition
 from corgi.mirror.plan import Selection
 from corgi.mirror.remedies import NOT_READY, is_refused_login, remedy
 from corgi.mirror.source import Bounds, Place, Position, Settings, Source
@@ -53,7 +50,6 @@ from corgi.mirror.users import await_users
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
-CHECK_S = 0.1
 SHOWN_MAX = 5
 PARTIAL_TRANSACTIONS = (
     "a transaction that wrote both to missing offsets and to other partitions is visible only in part"
@@ -178,7 +174,7 @@ async def _verify(
             if is_refused_login(error):
                 promoter.source_is_running()
             result.problems.append(f"the copy could not be verified: {error.message}")
-            hint = remedy(error, (await promoter.copies()).values())
+            hint = remedy(error, (await promoter.messages.copies()).values())
         if force or not result.problems:
             hint = await promoter.check_retention() or hint
     if result.problems and not force:
@@ -207,6 +203,7 @@ class _Promoter:
         self._is_independent = keeps_progress  # accepts the topics that have no results in a topic in trouble
         self._freezing = freezing
         self._only_if_lost = only_if_lost  # a source that is running is not frozen
+        self.messages = FinalMessages(target, topics, waits.catch_up_s, result.problems)
         self._matching = Matching()
         self._begun: set[str] = set()  # the topics that may have been promoted
         self._confirmed_before: set[str] = set()  # the topics without early progress before a planned promotion
@@ -234,7 +231,7 @@ class _Promoter:
     async def promote(self) -> None:
         """Do steps 4 and 5."""
         result = self._result
-        copies = await self.copies()
+        copies = await self.messages.copies()
         present = await self._target.topics()
         is_recorded = self._freezing is not None and await self._target.has_level(HANDOVERS)
         early = early_topics(copies)
@@ -270,7 +267,8 @@ class _Promoter:
         if len(copies) > 1 and (silent or any((one.topic, one.partition) in copies for one in result.missing)):
             result.warnings.append(PARTIAL_TRANSACTIONS)
         result.warnings += [
-            f"{_name(place)} keeps the offsets {copies[place].start} to {bounds.start - 1} that the source has deleted"
+            f"{place_name(place)} keeps the offsets {copies[place].start} to {bounds.start - 1} "
+            "that the source has deleted"
             for place, bounds in self._bounds.items()
             if copies[place].start < bounds.start <= copies[place].end
         ]
@@ -305,18 +303,19 @@ class _Promoter:
         self.source_is_running()
         if self._force:
             return ""
-        copies = await self.copies()
+        copies = await self.messages.copies()
         early = early_topics(copies)
         self._confirmed_before = {info.name for info in self._topics} - early.keys()
         problems += [gap_problem(name) for name in self._with_gaps(copies) if name in early]
-        await self._check_stopped()
+        await self.messages.check_stopped()
         if problems or self._freezing is None or source.freezer is None:
             return ""
         await self._watch_jobs(source)
         problems += await await_promises(source, self._positions, self._waits.catch_up_s)
         if not problems:
             bounds = await source.bounds(self._positions)
-            await self._check_complete(source, bounds, await self._copy_rest(source, bounds), has_grown=True)
+            copies = await self.messages.copy_rest(source, self._positions, bounds)
+            await self.messages.check_complete(source, self._positions, bounds, copies, has_grown=True)
         if problems:
             return ""
         names = {at.topic.name for at in self._positions}
@@ -338,34 +337,21 @@ class _Promoter:
         grown = [] if is_frozen else await self._check_quiet(source, jobs)
         self._bounds = bounds = await source.bounds(self._positions)
         self._source = source
-        problems += [f"{_name(place)} has an open transaction" for place, one in bounds.items() if one.stable < one.end]
+        problems += [
+            f"{place_name(place)} has an open transaction" for place, one in bounds.items() if one.stable < one.end
+        ]
         if problems and not force:
             return
-        copies = await (self._copy_rest(source, bounds) if force or frozen else self._catch_up(bounds))
-        await self._check_complete(source, bounds, copies, has_grown=bool(grown))
+        if force or frozen:
+            copies = await self.messages.copy_rest(source, self._positions, bounds)
+        else:
+            copies = await self.messages.catch_up(bounds)
+        await self.messages.check_complete(source, self._positions, bounds, copies, has_grown=bool(grown))
         if not problems and self._with_gaps(copies):
-            copies = await self._await_copies(lambda found: not self._with_gaps(found))
+            copies = await self.messages.wait_until(lambda found: not self._with_gaps(found))
             problems += map(gap_problem, self._with_gaps(copies))
         if force or not problems:
             await self._copy_last_changes(source, jobs, frozen)
-
-    async def _check_complete(
-        self, source: Source, bounds: Mapping[Place, Bounds], copies: Mapping[Place, MirrorInfo], *, has_grown: bool
-    ) -> None:
-        """Find the copies that lack messages up to ``bounds``, or have some that the source has lost."""
-        problems = self._result.problems
-        at_ends = [at._replace(offset=copies[at.place].end, epoch=copies[at.place].epoch) for at in self._positions]
-        truncated = await source.truncated(at_ends)
-        for at in at_ends:
-            lag = bounds[at.place].stable - at.offset
-            if copies[at.place].stopped:
-                problems.append(f"{_name(at.place)} is stopped: {copies[at.place].problem}")
-            elif at.place not in truncated:
-                problems.append(f"{_name(at.place)} has no leader in the source")
-            elif truncated[at.place] or (at.offset > bounds[at.place].end and not has_grown):
-                problems.append(f"{_name(at.place)} was truncated in the source")
-            elif lag > 0:
-                problems.append(f"{_name(at.place)} lags by {plural(lag, 'offset')}")
 
     def _with_gaps(self, copies: Mapping[Place, MirrorInfo]) -> list[str]:
         """Return the topics with gaps that a planned promotion must leave to a mirror.
@@ -379,11 +365,6 @@ class _Promoter:
             return []
         names = {name for (name, _), copy in copies.items() if copy.gap_end > 0}
         return sorted(name for name in names if not self._is_independent(name))
-
-    async def _check_stopped(self) -> None:
-        """Find the partitions that can never catch up, before the source is frozen in vain."""
-        stopped = {place: copy.problem for place, copy in (await self.copies()).items() if copy.stopped}
-        self._result.problems += [f"{_name(place)} is stopped: {problem}" for place, problem in stopped.items()]
 
     async def _freeze(self, source: Source) -> Collection[str]:
         """Freeze as many topics as possible, and return their names."""
@@ -484,48 +465,6 @@ class _Promoter:
         found, topics = (await read_offsets(source, names))[0], set(self._result.topics)
         return {(place, cursor) for place, cursors in found.items() if place[0] in topics for cursor in cursors}
 
-    async def copies(self) -> dict[Place, MirrorInfo]:
-        """Return the state of all partitions. Raises CorgiError."""
-        partitions = [(info, p) for info in self._topics for p in range(len(info.groups))]
-        found = await self._target.describe(partitions)
-        if len(found) < len(partitions):
-            raise CorgiError("promotion-refused", "a topic is being created, promoted or deleted", hint="try again")
-        return {(info.name, p): found[info.topic, p] for info, p in partitions}
-
-    async def _catch_up(self, bounds: dict[Place, Bounds], *, despite_stopped: bool = False) -> dict[Place, MirrorInfo]:
-        def is_over(copies: Mapping[Place, MirrorInfo]) -> bool:
-            lagging = any(copies[place].end < one.stable for place, one in bounds.items() if not copies[place].stopped)
-            futile = not despite_stopped and any(copy.stopped for copy in copies.values())
-            return futile or not lagging
-
-        return await self._await_copies(is_over)
-
-    async def _await_copies(self, is_over: Callable[[Mapping[Place, MirrorInfo]], bool]) -> dict[Place, MirrorInfo]:
-        deadline = monotonic() + self._waits.catch_up_s
-        while True:
-            copies = await self.copies()
-            if is_over(copies) or monotonic() >= deadline:
-                return copies
-            await asyncio.sleep(CHECK_S)
-
-    async def _copy_rest(self, source: Source, bounds: dict[Place, Bounds]) -> dict[Place, MirrorInfo]:
-        """Like ``_catch_up``, but copy the messages here, because no mirror may be running."""
-        if not self._waits.catch_up_s:
-            return await self.copies()
-        copies, infos = await self.copies(), {info.name: info for info in self._topics}
-        copier = Copier(source, self._target, Pace(), lambda _: None)
-        for at in self._positions:
-            if copies[at.place].end < bounds[at.place].stable:
-                partition = Partition(at.topic, infos[at.topic.name], at.partition)
-                copier.lanes.setdefault(partition.leader.lane, []).append(partition)
-        lanes = [asyncio.create_task(copier.run(lane)) for lane in copier.lanes]
-        try:
-            return await self._catch_up(bounds, despite_stopped=True)
-        finally:
-            for task in lanes:
-                task.cancel()
-            await asyncio.gather(*lanes, return_exceptions=True)
-
     async def _copy_last_changes(self, source: Source, jobs: JobPromotion | None, frozen: Collection[str]) -> None:
         """Copy the log starts, settings, job state and committed offsets, which a mirror follows with a delay."""
         topics, infos = {at.topic.name: at.topic for at in self._positions}, {info.name: info for info in self._topics}
@@ -571,7 +510,3 @@ class _Promoter:
             self._settings[name] = settings
             self._changes[name] = self._changes.get(name, {}) | changes
             self._result.warnings += [warning] if warning else []
-
-
-def _name(place: Place) -> str:
-    return f"{place[0]}/{place[1]}"
