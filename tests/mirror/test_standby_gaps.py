@@ -3,10 +3,20 @@
 import asyncio
 from contextlib import suppress
 from functools import partial
-from itertools import count
 
 import pytest
-from mirror_fixture import two_clusters
+from gap_support import (
+    QUEUE,
+    clusters_with_jobs,
+    copy,
+    delayed_values,
+    finish_job,
+    fire_and_finish,
+    gap_end,
+    pass_cycles,
+    remind,
+    timer_count,
+)
 from msgspec.structs import replace
 from standby_support import NEVER, job_state_of, machine_of, refuse_items, same, stall, take
 
@@ -18,30 +28,20 @@ from corgi.mirror import jobs
 from corgi.mirror.batches import prepare
 from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.cuts import CutMessages
-from corgi.mirror.final_messages import FinalMessages
 from corgi.mirror.job_partition import JobPartition
+from corgi.mirror.partition import Partition
 from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
-QUEUE = {"partitions": 1, "queues": True, "keyless": True}
-LIMITS = count(100)
 YEARLY = "0 0 1 7 *"
 
 
 @pytest.fixture
 async def world(monkeypatch):
-    monkeypatch.setattr(jobs, "RETRY_S", 0.05)
-    monkeypatch.setattr(jobs, "REPORT_S", 0.05)
-    async with two_clusters(native=True) as found:
-        await found.source.topics.create("jobs", **QUEUE, cleanup="settled", cleanup_groups=["workers"])
-        await found.source.topics.create("next", **QUEUE)
+    async with clusters_with_jobs(monkeypatch) as found:
         yield found
-
-
-def timer_count(world):
-    return len(job_state_of(world.target_broker)[2])
 
 
 def schedules(world):
@@ -51,39 +51,6 @@ def schedules(world):
 def id_count(broker):
     machine, _ = machine_of(broker)
     return len(list(filter(None, machine.dedup_ids.freeze().portable(machine.elapsed_ms))))
-
-
-async def copy(world):
-    async with world.mirror():
-        await same(world)
-
-
-async def finish_job(world):
-    """Handle a job by publishing a follow-up, and wait until the primary has deleted it."""
-
-    async def has_deleted():
-        return (await world.source.topics.offsets("jobs", "earliest"))[0] > 0
-
-    await world.source.publish("next", b"follow-up")
-    await take(world.source, 1)
-    await eventually(has_deleted)
-
-
-async def fire_and_finish(world):
-    await world.source.jobs.run_all_now("jobs", group="workers")
-    await finish_job(world)
-
-
-async def pass_cycles(world):
-    """Wait until the mirror has written everything that the primary had before the call, or has withheld it."""
-
-    def has_limit(limit):
-        sets = job_state_of(world.target_broker)[1]
-        return "workers" in sets and sets["workers"][2].concurrency == limit
-
-    for limit in [next(LIMITS) for _ in range(3)]:
-        await world.source.queues.configure("jobs", group="workers", concurrency=limit)
-        await eventually(partial(has_limit, limit))
 
 
 async def test_later_timers_end_while_the_one_in_the_gap_stays(world, monkeypatch):
@@ -101,17 +68,6 @@ async def test_later_timers_end_while_the_one_in_the_gap_stays(world, monkeypatc
     await world.promote(force=True)
     await world.target.jobs.run_all_now("jobs", group="workers")
     assert [job.value for job in await take(world.target, 1)] == [b"first"]
-
-
-async def delayed_values(world):
-    """Return the jobs that the promoted standby runs, once all of its timers have fired."""
-    pending = timer_count(world)
-    await world.target.jobs.run_all_now("jobs", group="workers")
-    return sorted(job.value for job in await take(world.target, pending))
-
-
-async def remind(world, value):
-    return await world.source.publish("jobs", value, key="k", delay="1h", timer_id="reminder")
 
 
 @pytest.mark.parametrize("keeps_progress", [False, True])
@@ -152,18 +108,6 @@ async def test_stand_in_survives_restarts_until_the_trouble_ends(world, monkeypa
         await copy(world)
     await world.promote(catch_up_s=PATIENCE_S)
     assert await delayed_values(world) == [b"second"]
-
-
-@pytest.mark.parametrize("named", [False, True])
-@pytest.mark.parametrize("keeps_progress", [False, True])
-async def test_forced_promotion_of_one_topic_keeps_the_timer_unless_it_keeps_progress(world, named, keeps_progress):
-    await (remind(world, b"first") if named else world.source.publish("jobs", b"first", key="k", delay="1h"))
-    await copy(world)
-    await fire_and_finish(world)
-    done = await world.promote("jobs", force=True, catch_up_s=PATIENCE_S, keeps_progress=lambda _: keeps_progress)
-    assert done.problems == []
-    assert any("keeps the delayed messages" in text for text in done.warnings) != keeps_progress
-    assert timer_count(world) == (0 if keeps_progress else 1)
 
 
 @pytest.mark.parametrize("named", [False, True])
@@ -212,26 +156,35 @@ def pretend_that_schedules_ran_in_a_gap(monkeypatch):
     monkeypatch.setattr(Target, "wall_ms", lambda _: 2**50)
 
 
-async def test_schedule_that_moves_to_another_partition_has_a_stand_in(world, monkeypatch):
-    def schedule_partitions():
-        groups = world.target_broker._driver.node.groups
-        return [one.partition for group in groups for one in group.machine.schedules.by_key.values()]
+def schedule_partitions(world):
+    groups = world.target_broker._driver.node.groups
+    return [one.partition for group in groups for one in group.machine.schedules.by_key.values()]
+
+
+async def move_schedule(world):
+    """Move a copied schedule from partition 0 to 2, in the same Paxos group. Return its earlier key."""
 
     async def put_in(partition, cron):
         for key in map(str, range(100)):
             if (await world.source.schedules.put("s", "wide", b"", cron=cron, key=key)).partition == partition:
-                return
+                return key
+        raise AssertionError(partition)
 
     await world.source.topics.create("wide", partitions=4, queues=True, cleanup="settled", cleanup_groups=["workers"])
-    await put_in(0, NEVER)
+    key = await put_in(0, NEVER)
     async with world.mirror():
-        await eventually(schedule_partitions)
-    await put_in(2, YEARLY)  # in the same Paxos group
+        await eventually(partial(schedule_partitions, world))
+    await put_in(2, YEARLY)
+    return key
+
+
+async def test_schedule_that_moves_to_another_partition_has_a_stand_in(world, monkeypatch):
+    await move_schedule(world)
     await world.source.publish("next", b"follow-up")
     pretend_that_schedules_ran_in_a_gap(monkeypatch)
     stall(monkeypatch, "next")
     async with world.mirror(stall_s=0.05):
-        await eventually(lambda: schedule_partitions() == [2])
+        await eventually(lambda: schedule_partitions(world) == [2])
         assert (await world.target.timers.list("wide")).total == 1
 
 
@@ -375,103 +328,6 @@ async def test_equal_schedules_of_topics_in_one_paxos_group_each_have_a_stand_in
     assert [(await world.target.timers.list(topic)).total for topic in topics] == [1, 1, 1]
 
 
-async def gap_end(world):
-    target = Target(world.target._shell)
-    [info] = (await target.describe([((await target.topics())["jobs"], 0)])).values()
-    return info.gap_end
-
-
-async def leave_gap_during_trouble(world, monkeypatch, *, is_copied):
-    await remind(world, b"first")
-    await copy(world)
-    await fire_and_finish(world)
-    stall(monkeypatch, "next")
-    if is_copied:
-        async with world.mirror(stall_s=0.05):
-            await pass_cycles(world)
-
-
-@pytest.mark.parametrize("is_copied", [False, True], ids=["found after the freeze", "known beforehand"])
-async def test_planned_promotion_of_one_topic_leaves_the_timer_in_the_gap(world, monkeypatch, is_copied):
-    await leave_gap_during_trouble(world, monkeypatch, is_copied=is_copied)
-    with pytest.raises(CorgiError, match=r"jobs of jobs were deleted before they were copied.*--keep-progress jobs"):
-        await promote_after_copying(world, monkeypatch)
-    assert has_begun_to_freeze(world) != is_copied
-    await world.source.publish("jobs", b"the source is open")
-    await world.source_broker.stop()
-    await world.promote(force=True)
-    assert await delayed_values(world) == [b"first"]
-
-
-def has_begun_to_freeze(world):
-    return any("freezing the source" in text for text in world.said)
-
-
-async def promote_after_copying(world, monkeypatch, **options):
-    """Promote `jobs` with time to copy its messages, but with none to wait for a mirror."""
-    wait_until = FinalMessages.wait_until
-
-    def until_complete(messages, _is_over):
-        return wait_until(messages, lambda copies: copies["jobs", 0].end)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(FinalMessages, "wait_until", until_complete)
-        return await world.promote("jobs", catch_up_s=PATIENCE_S, **options)
-
-
-@pytest.mark.parametrize("is_copied", [False, True])
-async def test_planned_promotion_of_an_independent_topic_repeats_nothing(world, monkeypatch, is_copied):
-    await leave_gap_during_trouble(world, monkeypatch, is_copied=is_copied)
-    await world.promote("jobs", catch_up_s=PATIENCE_S, keeps_progress=lambda name: name == "jobs")
-    assert timer_count(world) == 0
-
-
-async def test_planned_promotion_of_one_topic_waits_until_a_mirror_has_the_results(world):
-    await remind(world, b"first")
-    await copy(world)
-    await fire_and_finish(world)
-    promotion = asyncio.create_task(world.promote("jobs", catch_up_s=PATIENCE_S))
-    await eventually(partial(has_begun_to_freeze, world))
-    assert await gap_end(world) == 1
-    async with world.mirror():
-        await promotion
-    assert timer_count(world) == 0
-    assert job_state_of(world.target_broker, "next")[0] == 1
-
-
-async def change_timers_and_ids_without_a_gap(world):
-    """Cancel a timer and use a deduplication ID while no mirror runs, in a copy that has had a gap before."""
-
-    async def is_confirmed():
-        return await gap_end(world) == 0
-
-    await world.source.publish("jobs", b"deleted")
-    await finish_job(world)
-    timer = await world.source.publish("jobs", b"cancelled", key="k", delay="1h")
-    async with world.mirror():
-        await same(world)
-        await eventually(is_confirmed)
-    await timer.cancel()
-    await world.source.publish("jobs", b"job", key="k", dedup_id="id", dedup_for="1h")
-    await world.source.publish("next", b"late")
-
-
-async def test_restart_without_a_gap_keeps_nothing_during_trouble(world, monkeypatch):
-    await change_timers_and_ids_without_a_gap(world)
-    stall(monkeypatch, "next")
-    async with world.mirror(stall_s=0.05):
-        await same(world)
-        await world.promote("jobs", catch_up_s=PATIENCE_S)
-
-
-async def test_forced_promotion_of_one_topic_without_a_gap_repeats_nothing(world):
-    await change_timers_and_ids_without_a_gap(world)
-    done = await world.promote("jobs", force=True, catch_up_s=PATIENCE_S)
-    assert not any("keeps the delayed messages" in text for text in done.warnings)
-    assert timer_count(world) == 0
-    assert (await world.target.publish("jobs", b"job", key="k", dedup_id="id", dedup_for="1h")).duplicate
-
-
 async def test_gap_without_a_settlement_is_confirmed(world, monkeypatch):
     async def is_confirmed():
         return job_state_of(world.target_broker)[0] == 1 and await gap_end(world) == 0
@@ -523,3 +379,47 @@ async def test_timer_in_the_gap_stays_if_the_timer_that_it_replaced_is_refused(w
     await world.source_broker.stop()
     await world.promote(force=True)
     assert await delayed_values(world) == [b"first", b"second"]
+
+
+async def test_timers_and_their_stand_ins_may_exceed_the_limit(world, monkeypatch):
+    monkeypatch.setattr("corgi.state.timers.TIMERS_MAX", 1)
+    await remind(world, b"first")
+    await copy(world)
+    await fire_and_finish(world)
+    await remind(world, b"second")
+    await world.promote(catch_up_s=PATIENCE_S)
+    assert await delayed_values(world) == [b"second"]
+
+
+async def test_denied_topic_holds_back_no_successor_below_the_level_that_can_rewind(world, monkeypatch):
+    async def deny_next(copier, _topics):
+        copier._denied = {"next": "permission-denied"}
+
+    monkeypatch.setattr(jobs, "EARLY_PROGRESS", levels.NEWEST + 1)
+    await remind(world, b"first")
+    await copy(world)
+    await fire_and_finish(world)
+    await remind(world, b"second")
+    await world.source.schedules.put("new", "jobs", b"", cron=NEVER)
+    await world.commit("g", 0, "jobs")
+    monkeypatch.setattr(jobs.JobCopier, "_check_access", deny_next)
+    async with world.mirror(stall_s=0.05):
+        await eventually(lambda: schedules(world))
+        await world.has_offsets("g", {0: 0})
+
+
+@pytest.mark.parametrize("trouble", ["messages", "stand-in"])
+async def test_schedule_does_not_leave_a_partition_in_trouble(world, monkeypatch, trouble):
+    fetched = Partition.fetched
+    key = await move_schedule(world)
+    if trouble == "messages":
+        await world.source.publish("wide", b"like a run", key=key)
+        monkeypatch.setattr(Partition, "fetched", lambda one, *its: fetched(one, *its) if one.number else [])
+    else:
+        pretend_that_schedules_ran_in_a_gap(monkeypatch)
+        refuse_items(monkeypatch, CopiedTimer)
+    async with world.mirror(stall_s=0.05):
+        await pass_cycles(world)
+        assert schedule_partitions(world) == [0]
+        monkeypatch.undo()
+        await eventually(lambda: schedule_partitions(world) == [2])

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-import shlex
 from collections.abc import Mapping, Sequence
 
 from corgi.base.formatting import format_duration
@@ -29,14 +27,6 @@ def early_warning(name: str, age_ms: int, *, is_kept: bool) -> str:
     """Return the warning about a promoted topic's early progress."""
     progress = f"the progress of {name} in the last {format_duration(age_ms / 1000)}"
     return f"{progress} may have results that were not copied; {KEPT if is_kept else TAKEN_BACK}"
-
-
-def gap_problem(name: str) -> str:
-    """Return why a planned promotion of only some topics cannot include this one."""
-    return (
-        f"jobs of {name} were deleted before they were copied, and their results may be missing from the other topics; "
-        f"let the mirror copy those, or add --keep-progress {shlex.quote(re.escape(name))} if it has no results there"
-    )
 
 
 def in_opening_order(topics: Sequence[TopicInfo], copies: Mapping[Place, MirrorInfo]) -> list[TopicInfo]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from corgi.base.errors import CorgiError
 from corgi.base.formatting import plural
@@ -16,6 +16,7 @@ from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
 CHECK_S = 0.1
+MAY_HAVE_GAPS = "may lack jobs that the source has deleted, and no mirror has confirmed that their results are copied"
 
 Copies = dict[Place, MirrorInfo]
 
@@ -79,6 +80,16 @@ class FinalMessages:
         """Find the partitions that can never catch up, before the source is frozen in vain."""
         stopped = {place: copy.problem for place, copy in (await self.copies()).items() if copy.stopped}
         self._problems += [f"{place_name(place)} is stopped: {problem}" for place, problem in stopped.items()]
+
+    async def check_gaps(self, topics: Collection[str]) -> bool:
+        """Return whether a mirror has confirmed the gaps of these topics in time. Unknown gaps count too."""
+
+        def unconfirmed(copies: Copies) -> set[str]:
+            return {name for (name, _), copy in copies.items() if name in topics and copy.jobs_round and copy.gap_end}
+
+        names = unconfirmed(await self.wait_until(lambda copies: not unconfirmed(copies)))
+        self._problems += [f"{name} {MAY_HAVE_GAPS}" for name in sorted(names)]
+        return not names
 
     async def check_complete(
         self,

@@ -13,6 +13,7 @@ because the messages of later items are beyond the gap. Those with a name are wr
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import inf
 
 from corgi.base.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Item
@@ -157,6 +158,12 @@ class JobPartition:
         """Return the deletions of schedules first, because the others may need their capacity."""
         return sorted(self.successors.values(), key=lambda item: item != deletion_of(item))
 
+    def may_take_schedule_from(self, others: Sequence[JobPartition]) -> bool:
+        """Return whether a schedule that is new here may still be in the copy of one of these partitions."""
+        new = {name for name in self.successors if isinstance(name, str) and name not in self.next_runs}
+        siblings = [one for one in others if one.topic.name == self.topic.name] if new else []
+        return any(one.read_at is None or not new.isdisjoint(one.successors) for one in siblings)
+
     def note_copied(self, item: Item) -> None:
         """Record that the copy has a timer or a schedule."""
         self.doubtful.discard(_subject(item))
@@ -190,11 +197,6 @@ class JobPartition:
         if isinstance(item, CopiedSchedule):
             return self.next_runs.get(item.name, item.next_ms) != item.next_ms
         return isinstance(item, CopiedTimer | DedupRows)
-
-    @property
-    def has_unread_doubts(self) -> bool:
-        """Whether the copy may have a gap, and its items have yet to be read."""
-        return self.deletes_settled and self.gap_at is not None and self.read_at is None and not self.is_absent
 
     @property
     def has_doubtful_names(self) -> bool:

@@ -27,7 +27,7 @@ PATIENCE_S = 2.0  # for messages, which the promotion has waited for already
 PACE = Pace(stall_s=PATIENCE_S / 4)
 LEFTOVERS = (
     "keeps the delayed messages that have just fired or were just cancelled, and lacks the latest deduplication IDs, "
-    "because their jobs may have results in topics that are not promoted"
+    "because their jobs may have results that were not copied"
 )
 JOB_STATE = "settlements, retries, pauses, delayed messages, schedules and deduplication IDs"
 

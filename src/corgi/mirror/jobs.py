@@ -406,15 +406,13 @@ class JobCopier:
         reached = [one for one in partitions if one not in cut.behind]
         for one in reached:
             one.find_doubtful()
-        doubted_topics = {one.topic.name for one in reached if one.doubtful}  # a schedule can change its partition
-        doubted = [one for one in reached if one.topic.name in doubted_topics]
-        await self._write_successors([one for one in reached if one.topic.name not in doubted_topics])
+        await self._write_successors([one for one in reached if not one.doubtful])
         cut.missing += self._unread()
         if cut.lacking:
             self._incomplete_since = min(self._incomplete_since, monotonic())
             if monotonic() < self._incomplete_since + grace_s:
                 return None
-        await self._resolve_doubts(doubted, cut)
+        await self._resolve_doubts(reached, cut)
         if cut.lacking:
             cut.missing = list(dict.fromkeys([*cut.missing, *[one.name for one in partitions if one.lacks_timers]]))
             await self._write_early(writing, cut)
@@ -429,26 +427,28 @@ class JobCopier:
         """Return the partitions that have to be read again, for example after a refused write."""
         return [one.name for one in self._partitions.values() if one.lacks_timers and not one.successors]
 
-    async def _resolve_doubts(self, partitions: list[JobPartition], cut: Cut) -> None:
+    async def _resolve_doubts(self, reached: list[JobPartition], cut: Cut) -> None:
         """Make the doubtful items harmless, and write the successors.
 
         Even after a complete cut, one successor may be the result of another's predecessor, and its write may fail.
         """
-        if not partitions:
+        doubted = [one for one in reached if one.doubtful]
+        if not doubted:
             return
         if await self._target.has_level(EARLY_PROGRESS):
-            await self._writer.write_stand_ins([one for one in partitions if one.has_doubtful_names])
-            for one in partitions:
+            await self._writer.write_stand_ins([one for one in doubted if one.has_doubtful_names])
+            for one in doubted:
                 if cut.lacking or one.topic.name in self._taken_back:
                     one.drop_doubtful()
-        elif cut.missing:  # they wait, like all progress
+        elif await self._lacking_for_offsets(cut):  # they wait, like all progress
             return
-        await self._write_successors(partitions)
+        await self._write_successors(reached)
 
     async def _write_successors(self, partitions: list[JobPartition]) -> None:
-        """A schedule can come from another partition of its topic, where it may still need a stand-in."""
-        unknown = {one.topic.name for one in self._partitions.values() if one.has_unread_doubts}
-        await self._writer.write_successors([one for one in partitions if one.topic.name not in unknown])
+        """A schedule that comes from another partition would replace the version there, so it waits for that one."""
+        ready = {one for one in partitions if one.read_at is not None}
+        others = [one for one in self._partitions.values() if one not in ready and one.lacks_timers]
+        await self._writer.write_successors([one for one in partitions if not one.may_take_schedule_from(others)])
 
     async def _lacking_for_offsets(self, cut: Cut) -> list[str]:
         """Leave out what never held back the offsets of a standby that cannot take them back."""

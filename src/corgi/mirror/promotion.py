@@ -30,10 +30,10 @@ from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.formatting import format_duration
 from corgi.base.ids import Offset
-from corgi.base.levels import HANDOVERS
+from corgi.base.levels import EARLY_PROGRESS, HANDOVERS
 from corgi.base.mirrors import CopiedCursor, MirrorEntry, Results
 from corgi.mirror.deferred_settings import without_deferred
-from corgi.mirror.early_progress import early_topics, early_warning, gap_problem, in_opening_order, others_warning
+from corgi.mirror.early_progress import early_topics, early_warning, in_opening_order, others_warning
 from corgi.mirror.final_messages import FinalMessages, place_name
 from corgi.mirror.final_offsets import FinalOffsets
 from corgi.mirror.final_settings import OVERRIDDEN, final_settings
@@ -48,7 +48,6 @@ from corgi.mirror.target import Target, Write
 from corgi.mirror.unread import retention_problems
 from corgi.mirror.users import await_users
 from corgi.wire.messages import TopicInfo
-from corgi.wire.mirror_messages import MirrorInfo
 
 SHOWN_MAX = 5
 PARTIAL_TRANSACTIONS = (
@@ -60,6 +59,10 @@ NEVER_FROZEN = (
     f"the source is not frozen, and below feature level {HANDOVERS} no mirror freezes it; keep clients off it"
 )
 STALE_USERS = "the latest changes of the source's users were not copied; repeat them here"
+UNCONFIRMED = (
+    "run a mirror of release 0.6.0 or later, and repair or exclude any topic in trouble; "
+    "if the jobs of a topic publish nothing to the other topics, name it with --keep-progress"
+)
 UNREAD = (
     "let the consumer group read them, delete it in both clusters, or raise the retention in the source or with the "
     "mirror's --set; to give up those messages, use --force"
@@ -169,7 +172,7 @@ async def _verify(
             source = await connect(address)
             hint = await promoter.check_beforehand(source) or hint
             if force or not result.problems:
-                await promoter.verify(source)
+                hint = await promoter.verify(source) or hint
         except CorgiError as error:
             if is_refused_login(error):
                 promoter.source_is_running()
@@ -303,10 +306,8 @@ class _Promoter:
         self.source_is_running()
         if self._force:
             return ""
-        copies = await self.messages.copies()
-        early = early_topics(copies)
+        early = early_topics(await self.messages.copies())
         self._confirmed_before = {info.name for info in self._topics} - early.keys()
-        problems += [gap_problem(name) for name in self._with_gaps(copies) if name in early]
         await self.messages.check_stopped()
         if problems or self._freezing is None or source.freezer is None:
             return ""
@@ -316,8 +317,9 @@ class _Promoter:
             bounds = await source.bounds(self._positions)
             copies = await self.messages.copy_rest(source, self._positions, bounds)
             await self.messages.check_complete(source, self._positions, bounds, copies, has_grown=True)
+        hint = await self._check_gaps()
         if problems:
-            return ""
+            return hint
         names = {at.topic.name for at in self._positions}
         offsets = FinalOffsets(source, self._target, problems, self._result.warnings)
         for selection, topics in self._selections.items():
@@ -325,8 +327,8 @@ class _Promoter:
         await self._copy_settings(source, names)
         return "" if problems else await self.check_retention()
 
-    async def verify(self, source: Source) -> None:
-        """Do steps 1 to 3. Raises CorgiError if a cluster cannot be read."""
+    async def verify(self, source: Source) -> str:
+        """Do steps 1 to 3. Return a remedy for the problems, or "". Raises CorgiError if a cluster cannot be read."""
         force = self._force
         problems = self._result.problems
         if not await await_users(source, self._target, 0.0 if force else self._waits.catch_up_s):
@@ -341,30 +343,30 @@ class _Promoter:
             f"{place_name(place)} has an open transaction" for place, one in bounds.items() if one.stable < one.end
         ]
         if problems and not force:
-            return
+            return ""
         if force or frozen:
             copies = await self.messages.copy_rest(source, self._positions, bounds)
         else:
             copies = await self.messages.catch_up(bounds)
         await self.messages.check_complete(source, self._positions, bounds, copies, has_grown=bool(grown))
-        if not problems and self._with_gaps(copies):
-            copies = await self.messages.wait_until(lambda found: not self._with_gaps(found))
-            problems += map(gap_problem, self._with_gaps(copies))
+        hint = await self._check_gaps()
         if force or not problems:
             await self._copy_last_changes(source, jobs, frozen)
+        return hint
 
-    def _with_gaps(self, copies: Mapping[Place, MirrorInfo]) -> list[str]:
-        """Return the topics with gaps that a planned promotion must leave to a mirror.
+    async def _check_gaps(self) -> str:
+        """Wait until a mirror has confirmed the gaps that this promotion cannot. Return the remedy, or "".
 
         It cannot copy results in the topics that it leaves. Without this check:
         1. It removes the timers that would repeat the jobs in a gap, because those must not run twice.
         2. It fails before it has opened the topic.
         3. The source is lost. The standby has neither the jobs nor their results.
         """
-        if self._force or not self._matching.left:
-            return []
-        names = {name for (name, _), copy in copies.items() if copy.gap_end > 0}
-        return sorted(name for name in names if not self._is_independent(name))
+        if self._force or self._result.problems or not self._matching.left or self._target.level < EARLY_PROGRESS:
+            return ""
+        names = {info.name for info in self._topics if info.settings.settling_groups}
+        is_confirmed = await self.messages.check_gaps({name for name in names if not self._is_independent(name)})
+        return "" if is_confirmed else UNCONFIRMED
 
     async def _freeze(self, source: Source) -> Collection[str]:
         """Freeze as many topics as possible, and return their names."""

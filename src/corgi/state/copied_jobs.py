@@ -38,6 +38,7 @@ from corgi.state.timer_table import Timer
 _LENGTH = struct.Struct(">I")
 _NOWHERE = Offset(-1)
 _NUMBER_MAX = 2**62
+_TIMER_VERSIONS = 2  # a copy gets the source's new timers before it may end the old ones
 _LEVEL_5_FIELDS = 7  # of an entry
 
 
@@ -209,7 +210,9 @@ def _copy_timers(state: GroupState, log: PartitionLog, value: Buffer, at: int, l
         changes.append((id_, timer))
     if not changes:
         raise CorgiError("invalid-argument")
-    if len(pending) + sum(timer is not None and id_ not in pending for id_, timer in changes) > timers.TIMERS_MAX:
+    versions = _TIMER_VERSIONS if state.level >= levels.EARLY_PROGRESS else 1
+    added = sum(timer is not None and id_ not in pending for id_, timer in changes)
+    if len(pending) + added > versions * timers.TIMERS_MAX:
         raise CorgiError("overloaded")
     if state.level >= levels.HANDOVERS:
         _check_not_ended(state, [id_ for id_, timer in changes if timer is not None])

@@ -17,7 +17,8 @@ predecessor. It is refused unless the predecessor was stored first and is not du
 
 From feature level 6, a record can end a timer and start one for each of its messages (``timer_parts``).
 
-Invariant: pending and remembered ids together never exceed TIMERS_MAX in a Paxos group.
+Invariant: pending and remembered ids together never exceed TIMERS_MAX in a Paxos group, except in a standby
+(``state.copied_jobs``).
 """
 
 from __future__ import annotations
