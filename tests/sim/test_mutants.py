@@ -56,6 +56,7 @@ SLOW = {
     "standby-drops-waits",
     "standby-keeps-fired-timers",
     "standby-settles-early",
+    "standby-trusts-gaps",
     "results-without-checkpoint",
     "retention-breaks-dispatcher",
     "retention-silent",

@@ -2,7 +2,8 @@
 
 The handler of each job publishes a follow-up job, sometimes with a delay, whose handler publishes a last one. An
 operator keeps backoffs, leases, pauses and schedules in a fourth topic. In the middle of this work, and of the faults,
-the primary either hands over as planned, or is lost and later returns. One topic may have stalled before that.
+the primary either hands over as planned, or is lost and later returns. One topic may have stalled before that,
+and the mirrors may have missed jobs that the primary has deleted.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ ADDRESS = "corgi://primary:1"
 PARTITIONS = 2
 MARK = "keyless"  # a setting that identifies the copy of JOBS in a Paxos group
 PACE = Pace(poll_s=0.1, linger_s=0.01, retry_s=0.1, topics_s=1.0, groups_s=2.0, jobs_s=0.1)
+DELAYS_S = (0.02, 0.3, 1.5, 4.0)  # of follow-ups
+OUTAGE_S = 5.0  # of the mirrors
 LONG_S = 3_600.0  # a delay or backoff that outlasts the run
 
 
@@ -129,6 +132,8 @@ class Standby(Scenario):
             stalled = self.chance.choice((FOLLOW_UPS, LAST_STEPS))
             primary.pop(CHAIN.index(LAST_STEPS)).kill(silently=False)
             self._stalled.add(STANDBY + stalled)
+            if stalled == LAST_STEPS:
+                mirrors = await self._leave_gaps(mirrors)
             await asyncio.sleep(self.chance.choice((1.5, 4.5)))
         for process in () if self._planned else (*primary, *mirrors):
             process.kill(silently=False)
@@ -212,7 +217,7 @@ class Standby(Scenario):
         elif self.chance.random() < 0.5:
             await mq.publish(side + FOLLOW_UPS, job.value, key=job.value)
         else:
-            due_s = self.world.now + self.chance.choice((0.02, 0.3, 1.5))  # by the true time, as the date may be wrong
+            due_s = self.world.now + self.chance.choice(DELAYS_S)  # by the true time, as the date may be wrong
             due_ms = WALL_AT_ZERO_MS + int(due_s * 1000)
             await mq.publish(side + FOLLOW_UPS, job.value, key=job.value, deliver_at=due_ms)
         await job.ack()
@@ -230,6 +235,13 @@ class Standby(Scenario):
                 async with asyncio.timeout(self.chance.choice((1.0, 3.0, 20.0))):
                     return await mirror.run()
             await asyncio.sleep(RETRY_S)
+
+    async def _leave_gaps(self, mirrors: Sequence[Machine]) -> list[Machine]:
+        """Replace the mirrors after delayed follow-ups have fired, and the primary has deleted them."""
+        for mirror in mirrors:
+            mirror.kill(silently=False)
+        await asyncio.sleep(OUTAGE_S)
+        return [self.spawn("later mirror", self._mirror)]
 
     async def _promote(self, machine: Machine) -> None:
         """Repeat the promotion until it succeeds. Some attempts are interrupted."""
@@ -268,7 +280,7 @@ class Standby(Scenario):
                 self._promoted[place] = job_state(machine, place)
 
     async def _check_frozen(self, mq: Corgi) -> None:
-        """The primary must refuse a message, and keep its state for longer than the delays of follow-ups."""
+        """The primary must refuse a message, and keep its state for longer than most delays of follow-ups."""
         await until_done(partial(_read_all_groups, mq))
         before = [job_state(*where) for topic in TOPICS for where in self._partitions(topic)]
         with suppress(CorgiError):

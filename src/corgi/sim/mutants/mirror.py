@@ -11,6 +11,7 @@ import msgspec
 from corgi.base.job_state import CopiedSchedule, GroupControls, Item
 from corgi.base.mirrors import MirrorEntry
 from corgi.mirror.cuts import Cut, CutMessages
+from corgi.mirror.job_partition import JobPartition
 from corgi.mirror.jobs import JobCopier
 from corgi.mirror.promotion import _Promoter
 from corgi.mirror.runner import Mirror
@@ -39,6 +40,10 @@ def skip_the_wait_for_messages() -> tuple[object, str, Callable[..., Any]]:
 
 def keep_early_progress() -> tuple[object, str, Callable[..., Any]]:
     return early_progress, "rewind", lambda *_: None
+
+
+def doubt_nothing() -> tuple[object, str, Callable[..., Any]]:
+    return JobPartition, "find_doubtful", lambda _: None
 
 
 def keep_surplus_job_state() -> tuple[object, str, Callable[..., Any]]:
@@ -107,6 +112,13 @@ MIRROR_MUTANTS = {
         (keep_early_progress,),
         ("standby-lost",),
         rate=0.1,
+        options=Options(focus="standby"),
+    ),
+    "standby-trusts-gaps": Mutant(
+        "a standby keeps the timers whose jobs it may have skipped",
+        (doubt_nothing,),
+        ("standby-lost",),
+        rate=0.06,
         options=Options(focus="standby"),
     ),
     "standby-keeps-fired-timers": Mutant(
