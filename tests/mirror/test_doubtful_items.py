@@ -20,7 +20,7 @@ NOW_MS = 5 * MINUTE_MS
 def partition():
     """A partition with unknown gaps that was taken over at time 0."""
     found = JobPartition(SourceTopic("t", "c", "1", ()), (1, 0), 0, SimpleNamespace(topic=1, groups=(0,)))
-    found.deletes_settled = True
+    found.can_have_gaps = True
     found.take_over(SimpleNamespace(jobs_round=0, early_jobs_ms=-1, end=0, gap_end=-1), 0.0)
     return found
 

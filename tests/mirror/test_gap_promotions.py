@@ -20,6 +20,7 @@ from corgi import CorgiError
 from corgi.base import levels
 from corgi.mirror import jobs, promotion
 from corgi.mirror.final_messages import FinalMessages
+from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
@@ -65,13 +66,13 @@ async def assert_refused(world, monkeypatch):
     """Promote `jobs` with time to copy its messages, but with none to wait for a mirror."""
     check_gaps = FinalMessages.check_gaps
 
-    async def at_once(messages, topics):
+    async def at_once(messages, *arguments):
         with monkeypatch.context() as patch:
             patch.setattr(messages, "_patience_s", 0)
-            return await check_gaps(messages, topics)
+            return await check_gaps(messages, *arguments)
 
     monkeypatch.setattr(FinalMessages, "check_gaps", at_once)
-    with pytest.raises(CorgiError, match="jobs may lack jobs that the source has deleted") as refusal:
+    with pytest.raises(CorgiError, match="the copy of jobs may lack jobs that the source has deleted") as refusal:
         await world.promote("jobs", catch_up_s=PATIENCE_S)
     assert "--keep-progress" in refusal.value.hint
 
@@ -178,3 +179,47 @@ async def test_forced_promotion_of_one_topic_without_a_gap_repeats_nothing(world
     assert not any("keeps the delayed messages" in text for text in done.warnings)
     assert timer_count(world) == 0
     assert (await world.target.publish("jobs", b"job", key="k", dedup_id="id", dedup_for="1h")).duplicate
+
+
+async def set_cleanup(world, policy):
+    await world.source.topics.alter("jobs", cleanup=policy, cleanup_groups=["workers"] if policy == "settled" else None)
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+async def test_gap_outlasts_the_cleanup_policy(world, monkeypatch, is_copied):
+    await leave_gap_during_trouble(world, monkeypatch, is_copied=is_copied)
+    await set_cleanup(world, "delete")
+    for _ in range(2):
+        async with world.mirror(stall_s=0.05):
+            await pass_cycles(world)
+    await assert_refused(world, monkeypatch)
+    await assert_job_runs_after_a_failover(world)
+
+
+async def test_gap_of_a_cleanup_policy_that_no_mirror_has_seen_is_refused(world, monkeypatch):
+    await set_cleanup(world, "delete")
+    await remind(world, b"first")
+    await copy(world)
+    await set_cleanup(world, "settled")
+    await fire_and_finish(world)
+    await assert_refused(world, monkeypatch)
+    await assert_job_runs_after_a_failover(world)
+
+
+async def test_gap_before_a_remaining_job_is_recorded(world, monkeypatch):
+    await leave_gap_during_trouble(world, monkeypatch, is_copied=False)
+    await world.source.publish("jobs", b"remaining")
+    await assert_refused(world, monkeypatch)
+    assert await gap_end(world) == 2
+
+
+async def test_copy_without_job_state_has_no_gaps(world, monkeypatch):
+    async def denied(_target, _group, entries):
+        return [CorgiError("permission-denied")] * len(entries)
+
+    await world.source.publish("jobs", b"job")
+    with monkeypatch.context() as patch:
+        patch.setattr(Target, "write_jobs", denied)
+        async with world.mirror():
+            await same(world)
+    assert (await world.promote("jobs")).topics == ["jobs"]

@@ -29,7 +29,6 @@ from corgi.mirror.batches import prepare
 from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.cuts import CutMessages
 from corgi.mirror.job_partition import JobPartition
-from corgi.mirror.partition import Partition
 from corgi.mirror.target import Target
 from waiting import PATIENCE_S, eventually
 
@@ -162,7 +161,7 @@ def schedule_partitions(world):
 
 
 async def move_schedule(world):
-    """Move a copied schedule from partition 0 to 2, in the same Paxos group. Return its earlier key."""
+    """Move a copied schedule from partition 0 to 2, in the same Paxos group. Return the key for each."""
 
     async def put_in(partition, cron):
         for key in map(str, range(100)):
@@ -174,8 +173,7 @@ async def move_schedule(world):
     key = await put_in(0, NEVER)
     async with world.mirror():
         await eventually(partial(schedule_partitions, world))
-    await put_in(2, YEARLY)
-    return key
+    return {0: key, 2: await put_in(2, YEARLY)}
 
 
 async def test_schedule_that_moves_to_another_partition_has_a_stand_in(world, monkeypatch):
@@ -408,13 +406,12 @@ async def test_denied_topic_holds_back_no_successor_below_the_level_that_can_rew
         await world.has_offsets("g", {0: 0})
 
 
-@pytest.mark.parametrize("trouble", ["messages", "stand-in"])
-async def test_schedule_does_not_leave_a_partition_in_trouble(world, monkeypatch, trouble):
-    fetched = Partition.fetched
-    key = await move_schedule(world)
-    if trouble == "messages":
-        await world.source.publish("wide", b"like a run", key=key)
-        monkeypatch.setattr(Partition, "fetched", lambda one, *its: fetched(one, *its) if one.number else [])
+@pytest.mark.parametrize("trouble", ["old partition", "new partition", "stand-in"])
+async def test_schedule_moves_only_when_both_partitions_are_ready(world, monkeypatch, trouble):
+    keys = await move_schedule(world)
+    if trouble != "stand-in":
+        await world.source.publish("wide", b"like a run", key=keys[0 if trouble == "old partition" else 2])
+        stall(monkeypatch, "wide")
     else:
         pretend_that_schedules_ran_in_a_gap(monkeypatch)
         refuse_items(monkeypatch, CopiedTimer)

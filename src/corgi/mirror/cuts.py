@@ -67,7 +67,7 @@ class CutMessages:
         """Wait until each copy has reached its end offset or has stalled, up to ``patience_s``. Raises CorgiError."""
         before = {one: one.copied_end for one in ends}
         copied, behind = await self._await_ends(ends, pace, patience_s)
-        grown = [one for one, end in copied.items() if end > before[one] and one.deletes_settled]
+        grown = [one for one, end in copied.items() if end > before[one] and one.can_have_gaps]
         cleaned = await self._source.cleaned_ends([Position(one.topic, one.number, 0) for one in grown])
         gaps = [one for one in grown if cleaned[one.topic.name, one.number] > before[one]]
         for one in gaps:

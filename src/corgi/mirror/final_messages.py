@@ -81,14 +81,21 @@ class FinalMessages:
         stopped = {place: copy.problem for place, copy in (await self.copies()).items() if copy.stopped}
         self._problems += [f"{place_name(place)} is stopped: {problem}" for place, problem in stopped.items()]
 
-    async def check_gaps(self, topics: Collection[str]) -> bool:
-        """Return whether a mirror has confirmed the gaps of these topics in time. Unknown gaps count too."""
+    async def check_gaps(self, topics: Collection[str], cleaned: Collection[str]) -> bool:
+        """Return whether a mirror has confirmed the gaps of ``topics`` in time.
+
+        Those that are ``cleaned`` have ``cleanup=settled``. If a mirror has copied their jobs, unknown gaps count too.
+        """
+
+        def has_gap(name: str, copy: MirrorInfo) -> bool:
+            is_unknown = copy.gap_end < 0 and copy.jobs_round > 0
+            return copy.gap_end > 0 or (is_unknown and name in cleaned)
 
         def unconfirmed(copies: Copies) -> set[str]:
-            return {name for (name, _), copy in copies.items() if name in topics and copy.jobs_round and copy.gap_end}
+            return {name for (name, _), copy in copies.items() if name in topics and has_gap(name, copy)}
 
         names = unconfirmed(await self.wait_until(lambda copies: not unconfirmed(copies)))
-        self._problems += [f"{name} {MAY_HAVE_GAPS}" for name in sorted(names)]
+        self._problems += [f"the copy of {name} {MAY_HAVE_GAPS}" for name in sorted(names)]
         return not names
 
     async def check_complete(

@@ -13,7 +13,6 @@ because the messages of later items are beyond the gap. Those with a name are wr
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from math import inf
 
 from corgi.base.job_state import CopiedSchedule, CopiedTimer, DedupRows, GroupControls, Item
@@ -30,8 +29,8 @@ class JobPartition:
 
     Attributes:
         groups: The consumer groups that have progress in the source.
-        deletes_settled: The source's topic has ``cleanup=settled``, so that the copy can have gaps.
-        records_gaps: The copy records them too, until it is told that all results are copied.
+        can_have_gaps: The source's topic has ``cleanup=settled``, or has had it.
+        can_record_gaps: The standby has the feature level for that.
         source_end: The source's end offset at the latest reading. It is -1 if the source has deleted the partition, or
             has not opened it yet.
         confirmed_end: The ``copied_end`` of the last write that said that all results are copied.
@@ -60,8 +59,8 @@ class JobPartition:
         self.place = target.topic, self.number
         self.group = target.groups[self.number]
         self.groups: set[str] = set()
-        self.deletes_settled = False
-        self.records_gaps = False
+        self.can_have_gaps = False
+        self.can_record_gaps = False
         self.source_end = 0
         self.copied_end = -1
         self.gap_at: float | None = None
@@ -96,6 +95,7 @@ class JobPartition:
         self.surplus = {}
         self.groups = set()
         self.is_early = info.early_jobs_ms >= 0
+        self.can_have_gaps |= info.gap_end >= 0
         if self.copied_end < 0:
             self.copied_end = info.end
             self.gap_at = now if info.gap_end else None
@@ -103,6 +103,11 @@ class JobPartition:
     @property
     def is_absent(self) -> bool:
         return self.source_end < 0
+
+    @property
+    def records_gaps(self) -> bool:
+        """Whether the copy records its gaps, until it is told that all results are copied."""
+        return self.can_have_gaps and self.can_record_gaps
 
     @property
     def needs_confirmation(self) -> bool:
@@ -158,11 +163,11 @@ class JobPartition:
         """Return the deletions of schedules first, because the others may need their capacity."""
         return sorted(self.successors.values(), key=lambda item: item != deletion_of(item))
 
-    def may_take_schedule_from(self, others: Sequence[JobPartition]) -> bool:
-        """Return whether a schedule that is new here may still be in the copy of one of these partitions."""
-        new = {name for name in self.successors if isinstance(name, str) and name not in self.next_runs}
-        siblings = [one for one in others if one.topic.name == self.topic.name] if new else []
-        return any(one.read_at is None or not new.isdisjoint(one.successors) for one in siblings)
+    @property
+    def may_move_schedule(self) -> bool:
+        """Whether a schedule may have to be added or deleted, which is all that a partition sees of a move."""
+        changes = [item for item in self.successors.values() if isinstance(item, CopiedSchedule)]
+        return self.read_at is None or any(not one.batch or one.name not in self.next_runs for one in changes)
 
     def note_copied(self, item: Item) -> None:
         """Record that the copy has a timer or a schedule."""
@@ -186,7 +191,7 @@ class JobPartition:
 
     def find_doubtful(self) -> None:
         """Mark the due items and successors whose messages may be in a gap. The copy must have reached the cut."""
-        if self.deletes_settled and self.gap_at is not None and self._checked_at <= self.gap_at:
+        if self.can_have_gaps and self.gap_at is not None and self._checked_at <= self.gap_at:
             items = filter(self._may_follow_message, [*self.due, *self.successors.values()])
             self.doubtful.update(map(_subject, items))
         if self.due_at is not None:

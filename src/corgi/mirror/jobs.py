@@ -237,8 +237,8 @@ class JobCopier:
                 if one is None:
                     one = JobPartition(source, (self._source.topic_id(source), number), leader.lane, target)
                 one.target = target
-                one.deletes_settled = self._source.deletes_settled(source.name)
-                one.records_gaps = one.deletes_settled and self._target.level >= EARLY_PROGRESS
+                one.can_have_gaps |= self._source.deletes_settled(source.name)
+                one.can_record_gaps = self._target.level >= EARLY_PROGRESS
                 self._partitions[one.place] = one
 
     # -- problems -----------------------------------------------------------------------------------------------------
@@ -343,7 +343,7 @@ class JobCopier:
         fresh = [one.source for one in partitions if one.surplus is not None]
         if lane not in self._feeds:
             self._feeds[lane] = self._source.job_feed(lane)
-        cleaned = [one for one in partitions if one.round is not None and one.deletes_settled]
+        cleaned = [one for one in partitions if one.round is not None and one.can_have_gaps]
         keep = [(*one.source, one.copied_end) for one in cleaned]
         async for page in self._feeds[lane].read(list(by_source), fresh, confirm=confirm, keep=keep):
             if lane == META_LANE:
@@ -445,10 +445,13 @@ class JobCopier:
         await self._write_successors(reached)
 
     async def _write_successors(self, partitions: list[JobPartition]) -> None:
-        """A schedule that comes from another partition would replace the version there, so it waits for that one."""
+        """A schedule that moves is deleted in one partition and added in another, so neither goes without the other."""
         ready = {one for one in partitions if one.read_at is not None}
         others = [one for one in self._partitions.values() if one not in ready and one.lacks_timers]
-        await self._writer.write_successors([one for one in partitions if not one.may_take_schedule_from(others)])
+        waiting = {one.topic.name for one in others if one.may_move_schedule}
+        await self._writer.write_successors(
+            [one for one in partitions if not (one.topic.name in waiting and one.may_move_schedule)]
+        )
 
     async def _lacking_for_offsets(self, cut: Cut) -> list[str]:
         """Leave out what never held back the offsets of a standby that cannot take them back."""

@@ -317,7 +317,7 @@ class _Promoter:
             bounds = await source.bounds(self._positions)
             copies = await self.messages.copy_rest(source, self._positions, bounds)
             await self.messages.check_complete(source, self._positions, bounds, copies, has_grown=True)
-        hint = await self._check_gaps()
+        hint = await self._check_gaps(source)
         if problems:
             return hint
         names = {at.topic.name for at in self._positions}
@@ -349,12 +349,12 @@ class _Promoter:
         else:
             copies = await self.messages.catch_up(bounds)
         await self.messages.check_complete(source, self._positions, bounds, copies, has_grown=bool(grown))
-        hint = await self._check_gaps()
+        hint = await self._check_gaps(source)
         if force or not problems:
             await self._copy_last_changes(source, jobs, frozen)
         return hint
 
-    async def _check_gaps(self) -> str:
+    async def _check_gaps(self, source: Source) -> str:
         """Wait until a mirror has confirmed the gaps that this promotion cannot. Return the remedy, or "".
 
         It cannot copy results in the topics that it leaves. Without this check:
@@ -362,11 +362,13 @@ class _Promoter:
         2. It fails before it has opened the topic.
         3. The source is lost. The standby has neither the jobs nor their results.
         """
-        if self._force or self._result.problems or not self._matching.left or self._target.level < EARLY_PROGRESS:
+        is_partial = not self._force and self._matching.left
+        if not is_partial or self._result.problems or source.jobs is None or self._target.level < EARLY_PROGRESS:
             return ""
-        names = {info.name for info in self._topics if info.settings.settling_groups}
-        is_confirmed = await self.messages.check_gaps({name for name in names if not self._is_independent(name)})
-        return "" if is_confirmed else UNCONFIRMED
+        names = {info.name for info in self._topics if not self._is_independent(info.name)}
+        cleaned = {info.name for info in self._topics if info.settings.settling_groups}
+        cleaned.update(filter(source.jobs.deletes_settled, names))
+        return "" if await self.messages.check_gaps(names, cleaned) else UNCONFIRMED
 
     async def _freeze(self, source: Source) -> Collection[str]:
         """Freeze as many topics as possible, and return their names."""
