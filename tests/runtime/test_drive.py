@@ -516,7 +516,8 @@ async def test_disk_failure_is_recorded_after_links_close(
     driver = noted.driver(tmp_path)
     await driver.start()
     with socket.create_connection((HOST, driver.port)) as sock:
-        await eventually(lambda: driver.statistics().clients.connections == 1)
+        # A connection is counted one event loop iteration before it has a transport that can be closed.
+        await eventually(lambda: any(one._transport for one in driver.listener.connections))
         sock.settimeout(PATIENCE_S)
         driver.disk._fail(CorgiError("disk-failed", "the sync said no"))
         with pytest.raises(CorgiError, match="the sync said no"):
