@@ -76,16 +76,16 @@ def find_cycles(imports: dict[str, set[str]]) -> list[list[str]]:
 
 
 def _chains_out(graph: ImportGraph, package: str, forbidden: list[str]) -> list[tuple[str, ...]]:
-    targets = [
+    targets = {
         module
         for module in graph.modules
         if any(_is_within(module, root) for root in forbidden) and not _is_within(module, package)
-    ]
+    }
     sources = [module for module in graph.modules if _is_within(module, package)]
     found = [
         graph.find_shortest_chain(importer=source, imported=target)
         for source in sorted(sources)
-        for target in sorted(targets)
+        for target in sorted(targets & graph.find_upstream_modules(source))
     ]
     return [chain for chain in found if chain]
 
