@@ -27,20 +27,24 @@ help: ## List the targets
 
 venv: $(READY) ## Create .venv, or bring it up to date
 
-# The checks run beside the tests. One process first compiles the modules, or every worker would do it.
+# The checks run beside the tests.
+AWAIT_LINT = wait $$linting || { echo "make lint has failed; its messages are above the tests" >&2; exit 1; }; exit $$tested
+
+# One process first compiles the modules, or every worker would do it.
 test: WORKERS = 4
 test: $(READY) ## Run every check, and the tests that need only Python
 	@$(MAKE) --no-print-directory lint & linting=$$!; \
 	$(BIN)/python -m pytest --collect-only --quiet > /dev/null 2>&1; \
 	$(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not integration and not extended"; tested=$$?; \
-	wait $$linting || { echo "make lint has failed; its messages are above the tests" >&2; exit 1; }; \
-	exit $$tested
+	$(AWAIT_LINT)
 
 integration: $(READY) ## Run the extended tests and those that need other programs, and list what to install
 	$(BIN)/python -m pytest $(PYTEST_FLAGS) -m "integration or extended" $(ARGS)
 
-check: lint ## Run every check and the fast tests, in two minutes: for each commit
-	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long and not integration and not extended"
+check: $(READY) ## Run every check and the fast tests, in two minutes: for each commit
+	@$(MAKE) --no-print-directory lint & linting=$$!; \
+	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long and not integration and not extended"; tested=$$?; \
+	$(AWAIT_LINT)
 
 pythons: ## Run make test on the oldest and the newest of PYTHONS, and make check on those between
 	@for python in $(PYTHONS); do "$$python" --version || exit; done

@@ -34,6 +34,9 @@ from corgi.wire.transaction_messages import Atomic
 from memory_cluster import Cluster
 from one_node import a_batch
 
+pytestmark = pytest.mark.long
+
+
 MANY = 200
 LINKS = 6  # between three nodes, in both directions
 REST_S = 7.0  # until a cluster has finished the work that follows its last write

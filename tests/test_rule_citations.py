@@ -5,8 +5,13 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from corgi.broker.recovery.identity import NEXT
 from corgi.broker.transactions.record_format import NEXT as NEXT_PHASE
+
+pytestmark = pytest.mark.long
+
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = (ROOT / "docs/internals/consensus.md").read_text(encoding="utf-8")

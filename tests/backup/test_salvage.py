@@ -19,6 +19,9 @@ from corgi.runtime.folder import SPOOL, WAL, Folder, read_identity
 from corgi.runtime.segments import segment_path
 from corgi.state.nodes import NodeRecord
 
+pytestmark = pytest.mark.long
+
+
 CLUSTER, SEGMENT_BYTES, MEMBERS = b"c" * 16, 64 * 1024, (1, 2, 3, 4, 5)
 LOW, HIGH = make_ballot(1, 1), make_ballot(2, 2)
 

@@ -14,6 +14,8 @@ from corgi.backup.stores import FolderStore, open_store
 from corgi.base.errors import CorgiError
 from corgi.base.objects import Span
 
+pytestmark = pytest.mark.long
+
 
 def check_contract(store):
     assert not store.exists()

@@ -16,6 +16,9 @@ from corgi.base import compiled_codec, python_codec
 from corgi.base.batch import ATTRIBUTE_LOG_APPEND_TIME, ATTRIBUTES_AT, HEADER_BYTES, MAGIC
 from corgi.base.records import TIMESTAMP_MAX, encode_batch
 
+pytestmark = pytest.mark.long
+
+
 FIELDS = st.none() | st.binary(max_size=200)
 HEADERS = st.lists(st.tuples(st.text(max_size=5), FIELDS), max_size=3)
 RECORDS = st.lists(st.tuples(st.integers(0, TIMESTAMP_MAX - 1), FIELDS, FIELDS, HEADERS), min_size=1, max_size=6)

@@ -10,6 +10,9 @@ import pytest
 from corgi.chaos.links import HELD_BYTES_MAX, IN, LOOPBACK, OUT, Link
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
+
 CALM = {"held": [False, False], "delay_s": [0.0, 0.0], "refused": False}
 
 

@@ -12,6 +12,9 @@ import pytest
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 
+pytestmark = pytest.mark.long
+
+
 DOCUMENT = (Path(__file__).resolve().parents[2] / "docs/internals/histories.md").read_text(encoding="utf-8")
 GOOD = re.findall(r"```jsonl\n(.*?)```", DOCUMENT, re.DOTALL)[0]
 

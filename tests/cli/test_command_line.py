@@ -104,6 +104,7 @@ def test_missing_command_is_not_a_failure() -> None:
 
 
 @pytest.mark.parametrize("words", [("errors",), ("errors", "-o", "json"), ("--help",), ("completion", "bash")])
+@pytest.mark.long
 def test_full_output_device_is_not_an_internal_error(words: tuple[str, ...]) -> None:
     with open("/dev/full", "w", encoding="utf-8") as full:
         done = subprocess.run(
@@ -255,6 +256,7 @@ def test_broken_pipe_is_not_an_internal_error() -> None:
     assert not done.stderr
 
 
+@pytest.mark.long
 def test_completion_knows_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["completion", "bash"]) == 0
     script = capsys.readouterr().out

@@ -235,6 +235,7 @@ def test_lines_are_published_as_they_come(corgi: Shell, corgi_embedded: RunningB
     assert corgi("sub", "t", "--start", "1", "--count", "1")[1] == "two\n"
 
 
+@pytest.mark.long
 def test_interrupted_pub_reports_what_was_stored(corgi: Shell) -> None:
     """This also holds while the command is waiting for input."""
     corgi("topic", "create", "t", "--partitions", "2")
@@ -375,6 +376,7 @@ def test_job_commands_take_a_task_id(corgi: Shell) -> None:
     assert "no unfinished task id-1" in corgi("job", "list", "tasks", "-g", "g", "--task-id", "id-1")[2]
 
 
+@pytest.mark.long
 def test_queue_top_shows_the_busiest_queues(corgi: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.queues.top.WINDOW_S", 3600.0)
     corgi("topic", "create", "inbox", "--queues")

@@ -13,6 +13,9 @@ from corgi.client.transport.requests import ask
 from corgi.wire.trace_messages import FindTogether
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
+
 CHUNK_BYTES = 3_000
 MESSAGES = 150
 

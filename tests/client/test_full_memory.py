@@ -11,6 +11,9 @@ from corgi.broker.node.memory_use import estimate, no_sizes
 from corgi.client.admin.health import check_health
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
+
 three_nodes = pytest.mark.virtual_cluster(nodes=3)
 
 

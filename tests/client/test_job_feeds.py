@@ -14,6 +14,9 @@ from corgi.client.transport.requests import info_of
 from corgi.mirror.job_feed import JobFeed
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
+
 NEVER = "0 0 29 2 *"
 
 

@@ -32,7 +32,7 @@ from corgi.sim.object_store import Bucket
 from corgi.wire.messages import Fetch, FetchReply
 from waiting import eventually
 
-pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=2, object_bytes=OBJECT_BYTES)
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3, groups=2, object_bytes=OBJECT_BYTES)]
 
 
 async def test_reads_seeks_searches_and_traces_stay_the_same_through_failovers(mq, virtual_cluster):

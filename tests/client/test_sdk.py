@@ -227,6 +227,7 @@ async def test_back_pressure_refuses_nowait_and_blocks_other_publishes(servers: 
 
 
 @pytest.mark.parametrize("kind", ["values", "pairs", "messages", "mixed"])
+@pytest.mark.long
 async def test_bulk_load_larger_than_the_buffer_completes_beside_other_publishers(
     servers: str, name: str, kind: str
 ) -> None:
@@ -642,6 +643,7 @@ def test_client_runs_on_asyncio_and_uvloop(servers: str, name: str, factory: Any
 # Compaction by key
 
 
+@pytest.mark.long
 async def test_a_compacted_topic_is_read_in_order_though_offsets_have_holes(mq: corgi.Corgi, name: str) -> None:
     made = await mq.topics.create(name, cleanup="compact", min_cleanable_dirty_ratio=0.1)
     assert made.config == {"cleanup": "compact", "min_cleanable_dirty_ratio": "0.1"}

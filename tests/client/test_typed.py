@@ -15,6 +15,8 @@ import pytest
 import corgi
 from corgi import Codec, CorgiError, Message
 
+pytestmark = pytest.mark.long
+
 
 class Parcel(pydantic.BaseModel):
     model_config = pydantic.ConfigDict(strict=True)

@@ -8,8 +8,9 @@ import corgi
 from virtual_cluster import VirtualCluster
 from waiting import PATIENCE_S, eventually
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 @pytest.mark.virtual_cluster(groups=1)
 async def test_sleep_advances_the_clocks_of_clients_and_nodes(virtual_cluster):
     began = virtual_cluster.wall()

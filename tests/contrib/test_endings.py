@@ -18,6 +18,9 @@ from corgi.client.admin.topics import Topics
 from corgi.contrib.jobs import GROUP, endings, ensure_queue, ensure_task_queue, lifecycle
 from corgi.contrib.jobs.names import ended_topic
 
+pytestmark = pytest.mark.long
+
+
 QUEUE = "app.default"
 TASK = {"id": b"t1", "task": b"mail"}
 

@@ -8,6 +8,9 @@ import pytest
 import corgi
 from corgi import _internal, integration
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).parents[2]
 DEPRECATED = integration._DEPRECATED
 USE = re.compile(r"from corgi\.integration import (\([^)]*\)|.*)|\bintegration\.(\w+)")

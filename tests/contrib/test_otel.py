@@ -20,6 +20,8 @@ from corgi.contrib.otel import trace_headers, traced
 from corgi.testing.plugin import RunningBroker
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:

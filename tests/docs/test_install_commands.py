@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).resolve().parents[2]
 PATTERNS = ("*.md", "docs/**/*.md", "packaging/**/*.md", "examples/**/*.py", "src/**/*.py", "deploy/Containerfile")
 COMMAND = re.compile(r"""pip3?\s+install\s+(?:-[-\w]+\s+)*(?:"([^"]+)"|'([^']+)'|([^\s`'"]+))""")

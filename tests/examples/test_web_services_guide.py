@@ -13,6 +13,9 @@ import pytest
 from corgi.testing.plugin import RunningBroker
 from waiting import PATIENCE_S, eventually
 
+pytestmark = pytest.mark.long
+
+
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs/guides/web-services.md"
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")

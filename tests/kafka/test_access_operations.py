@@ -39,6 +39,9 @@ from corgi.kafka.apis import (
 from corgi.kafka.codec import NO_UUID
 from corgi.kafka.transactional import TopicPartitions
 
+pytestmark = pytest.mark.long
+
+
 READ, WRITE, CREATE, DESCRIBE = Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DESCRIBE
 Look = Callable[[KafkaNode], object]
 

@@ -17,6 +17,9 @@ from corgi.kafka.errors import Code
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
+
 Call = Callable[[Any, Any], Awaitable[Any]]
 BOB = (describe.Entity("user", "bob"),)
 

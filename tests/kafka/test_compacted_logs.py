@@ -6,6 +6,7 @@ from datetime import timedelta
 from random import Random
 from typing import Any
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from kafka_world import KafkaClient, KafkaNode, decoded, encoded, fields_of, nested, request
@@ -14,6 +15,9 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, LENGTH_
 from corgi.base.records import decode_batch
 from corgi.wire import messages as m
 from transacted_partition import Partition
+
+pytestmark = pytest.mark.long
+
 
 FETCH, LIST_OFFSETS = 1, 2
 MAX_TIMESTAMP = -3

@@ -141,6 +141,7 @@ class History:
 @pytest.mark.parametrize("sessions", [False, True])
 @pytest.mark.parametrize("version", [11, 16])
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.long
 def test_kept_state_answers_like_a_new_connection(seed: int, version: int, sessions: bool) -> None:
     history = History(seed, version, sessions=sessions)
     for _ in range(STEPS):

@@ -18,7 +18,7 @@ from corgi.kafka.read_replicas import LAG_MAX_S, REDIRECT_APART_S, ROUTE_VALID_S
 from corgi.kafka.table import APIS
 from corgi.sim.limping import Limp
 
-pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=1)
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3, groups=1)]
 
 LARGE = bytes(3000)
 NO_LEADER = (Code.OFFSET_NOT_AVAILABLE, -1)

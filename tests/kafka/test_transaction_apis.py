@@ -22,6 +22,9 @@ from corgi.state.commands import Owner, encode_owner
 from corgi.wire.node_messages import ConfigureCluster
 from one_node import START_MS
 
+pytestmark = pytest.mark.long
+
+
 PRODUCERS, DESCRIBE, LIST = 61, 65, 66
 
 

@@ -13,6 +13,9 @@ from corgi.log.record import RECORD_HEADER_BYTES
 from corgi.log.writer import WriteBatch
 from effort import cases
 
+pytestmark = pytest.mark.long
+
+
 SECTOR = 512
 SIZES = st.one_of(st.integers(0, 64), st.integers(0, 1500), st.sampled_from([4096, 8000]))
 

@@ -23,6 +23,9 @@ from corgi.mirror.target import Target, Write
 from corgi.testing.embedded import Broker
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
+
 PASSWORD = "correct horse battery"
 
 
@@ -182,7 +185,6 @@ async def is_healthy(world) -> bool:
     return (await world.state("t")).healthy
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("lacking", ["Alter in the source", "Read in the target"])
 async def test_standby_without_rights_to_job_state_is_promoted(standby, lacking):
     world, target = standby
@@ -203,7 +205,6 @@ async def test_standby_without_rights_to_job_state_is_promoted(standby, lacking)
     assert labels == ["label.mirror_handover"]
 
 
-@pytest.mark.long
 async def test_copied_job_state_is_not_promoted_unverified(standby, monkeypatch):
     async def is_protected():
         return (await world.state("t")).protected
@@ -221,7 +222,6 @@ async def test_copied_job_state_is_not_promoted_unverified(standby, monkeypatch)
         await world.promote()
 
 
-@pytest.mark.long
 async def test_topic_without_alter_makes_the_progress_of_others_early(standby, monkeypatch):
     async def is_protected():
         return (await world.state("t")).protected
@@ -254,7 +254,6 @@ async def test_topic_without_alter_makes_the_progress_of_others_early(standby, m
         await eventually(is_protected)
 
 
-@pytest.mark.long
 async def test_retention_that_may_not_be_checked_is_a_warning(standby, monkeypatch):
     monkeypatch.setattr(unread, "EXPIRING_MS", -7_200_000)  # every message looks old enough to be fetched
     world, _ = standby

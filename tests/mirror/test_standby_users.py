@@ -28,6 +28,9 @@ from corgi.testing.embedded import Broker
 from corgi.wire.user_messages import ReadUsersReply
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
+
 EAST, WEST = "the password of east", "the password of west"
 
 

@@ -24,6 +24,9 @@ from corgi.runtime.segments import write_fully
 from corgi.runtime.syncer import Done, Written
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
+
 MARK = b"the record to be found on disks"
 
 

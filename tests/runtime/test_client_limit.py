@@ -33,6 +33,8 @@ from corgi.wire.frame import encode_frame
 from corgi.wire.receiver import Scratch
 from waiting import PATIENCE_S, eventually
 
+pytestmark = pytest.mark.long
+
 
 class Abortable:
     def __init__(self) -> None:

@@ -260,6 +260,7 @@ async def test_a_freed_segment_is_not_kept_open_by_the_loop(reads: Reads, memory
     assert memory.asked == [0]
 
 
+@pytest.mark.long
 async def test_idle_threads_do_not_keep_a_freed_segment_open(reads: Reads, tmp_path: Path) -> None:
     await read(reads, 0)
     reads.freed([1])

@@ -13,6 +13,8 @@ import pytest
 from corgi.runtime import collector
 from corgi.runtime.collector import Collector
 
+pytestmark = pytest.mark.long
+
 
 class Cycle:
     def __init__(self) -> None:

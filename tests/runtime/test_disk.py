@@ -464,6 +464,7 @@ async def test_several_values_are_read_at_once_and_come_back_in_their_order(tmp_
         assert world.log.statistics().read_bytes == (len(records) + 1) * 3000
 
 
+@pytest.mark.long
 async def test_zeros_ahead_of_the_writer_never_touch_what_was_written(tmp_path: Path, options: DiskOptions) -> None:
     hasty = FillOptions(
         ahead_bytes=3 * SEGMENT_BYTES,
@@ -553,6 +554,7 @@ RELEASING = """
 """
 
 
+@pytest.mark.long
 async def test_a_process_killed_in_the_middle_lost_nothing_that_it_released(tmp_path: Path) -> None:
     released = await told_by_killed(tmp_path, RELEASING, 60)
     world = DiskLogFixture(tmp_path)

@@ -15,6 +15,9 @@ from corgi.runtime.disk import DiskOptions
 from corgi.runtime.syncer import Syncer, ThreadSyncer, UringSyncer
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
+
 BOTH = [
     pytest.param(UringSyncer, marks=pytest.mark.integration("io-uring")),
     ThreadSyncer,

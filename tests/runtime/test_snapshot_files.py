@@ -180,6 +180,7 @@ async def test_full_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyP
     files.close()
 
 
+@pytest.mark.long
 async def test_many_small_values_are_not_left_to_the_next_start(tmp_path: Path) -> None:
     """The values do not fill a segment, but a snapshot is still taken."""
     async with node(tmp_path / "node", new=True, restart_work_max=300) as driver:

@@ -13,6 +13,8 @@ from corgi.schemas.decoder import Decoder
 from corgi.schemas.registry import RETRY_S, Registry
 from schema_support import CHAIN, NULLS, SCHEMAS, FakeRegistry, avro, fake_registry, framed, order
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def server() -> Iterator[FakeRegistry]:

@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 import corgi
 from corgi.server.samples import samples
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S
+
+pytestmark = pytest.mark.long
 
 
 def consumers(broker: Broker) -> dict[tuple[str, str, str], float]:

@@ -20,6 +20,9 @@ from corgi.base.records import decode_batch, encode_batch, restamped
 from corgi.state.commands import encode_log_start
 from corgi.state.compaction import Compacted, NewestOffsets, encode_compacted, horizon_due, outcomes, survivors
 
+pytestmark = pytest.mark.long
+
+
 STEPS = 50
 DAY_MS = 86_400_000
 RETENTION_MS = 20

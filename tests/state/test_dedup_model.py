@@ -20,6 +20,9 @@ from corgi.state.commands import encode_log_time
 from corgi.state.data_records import data_record
 from corgi.state.dedup import Claim, Published
 
+pytestmark = pytest.mark.long
+
+
 STEPS = 70
 IDS = 12
 IDS_MAX = 8

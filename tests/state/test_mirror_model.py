@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from random import Random
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from restarting_driver import RestartingDriver
@@ -18,6 +19,9 @@ from corgi.base.mirrors import CopiedCursor, MirrorEntry
 from corgi.state.commands import encode_partition_open
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.mirrored import encode_mirrored
+
+pytestmark = pytest.mark.long
+
 
 STEPS = 70
 GROUPS = ("a", "b")

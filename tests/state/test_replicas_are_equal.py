@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from random_commands import random_values
@@ -16,6 +17,9 @@ from corgi.base.command import encode_command, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_origin
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine, Outcome
+
+pytestmark = pytest.mark.long
+
 
 HERE = Path(__file__).parent
 

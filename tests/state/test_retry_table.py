@@ -10,6 +10,8 @@ from corgi.state import retry_table
 from corgi.state.retry_table import NO_RETRIES, Try
 from effort import cases
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("seed", range(cases(20)))
 def test_table_matches_a_dict_and_old_versions_are_immutable(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,6 +29,9 @@ from corgi.state.settled import (
 )
 from corgi.state.snapshot import Capture, Restorer
 
+pytestmark = pytest.mark.long
+
+
 INBOX = TopicId(20)
 KEY = SettledKey("app", INBOX, 0)
 

@@ -21,6 +21,8 @@ from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
 from corgi.state.snapshot import Capture, SectionKind
 
+pytestmark = pytest.mark.long
+
 
 def capture_at(values: list[bytes], at: int, random: Random) -> tuple[Machine, str, list[tuple[int, bytes]]]:
     """Apply all values. Start a snapshot at slot ``at``, and capture its pieces between the later values."""

@@ -15,6 +15,9 @@ from corgi.base.ids import Offset, TopicId
 from corgi.state import packed_table, timer_order, timer_table
 from corgi.state.timer_table import Timer, TimerTable, firing_key
 
+pytestmark = pytest.mark.long
+
+
 RARE, COMMON = TopicId(20), TopicId(21)
 IDS = st.sampled_from([bytes([number]) * (1 + number % 2) for number in range(40)])
 TIMERS = st.builds(

@@ -26,6 +26,9 @@ from corgi.state.timer_table import Timer
 from corgi.state.timers import encode_ended, encode_timer, message_of
 from whole_node import lines
 
+pytestmark = pytest.mark.long
+
+
 ORDERS = TopicId(20)
 DAY_MS = 86_400_000
 WHOLE = [guard_producer_at(0, 0)]

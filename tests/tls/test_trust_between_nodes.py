@@ -23,6 +23,9 @@ from corgi.tls.verification import handshake
 from corgi.wire.messages import StatusReply
 from corgi.wire.tls_messages import DescribeTlsReply
 
+pytestmark = pytest.mark.long
+
+
 OLD, TWIN = Authority.create("CA"), Authority.create("CA")
 
 

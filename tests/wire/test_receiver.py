@@ -175,6 +175,7 @@ def test_announced_size_allocates_little_until_data_arrives() -> None:
     assert traced(1, claim + b"x" * 100_000, hello=True) < 4 * 100_000 + EAGER_BYTES
 
 
+@pytest.mark.long
 def test_a_connection_without_an_incomplete_frame_holds_no_buffer() -> None:
     assert traced(20, frame(b"x" * 10_000) * 3, hello=True) < 2 * KIB
 

@@ -9,6 +9,8 @@ from corgi.state.cursors import Cursors
 from corgi.wire import group_messages as g
 from fake_connection import Connection
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def world() -> ConsumerFixture:

@@ -12,6 +12,8 @@ from corgi.broker.consumers.terms import Term
 from corgi.wire import group_messages as g
 from fake_connection import Connection
 
+pytestmark = pytest.mark.long
+
 
 def late_claims(world: ConsumerFixture, one: Member) -> None:
     """Deliver claims for a member that has left, after the next coordinator has returned their units to ``one``."""

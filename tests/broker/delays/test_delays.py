@@ -19,6 +19,9 @@ from corgi.wire.messages import AlterTopic, Metadata, Produce
 from fake_connection import Connection
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 TOPIC = TopicId(16)
 GROUP = GroupId(0)
 ONE = NodeId(1)

@@ -12,6 +12,9 @@ from corgi.wire.delay_messages import PublishLater
 from corgi.wire.messages import Produce
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules
 
+pytestmark = pytest.mark.long
+
+
 BATCH = encode_batch([(b"k", b"v", (), 0)])
 HOUR_MS = 3_600_000
 YEAR_MS = 365 * 24 * HOUR_MS

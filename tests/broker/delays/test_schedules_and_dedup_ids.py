@@ -18,6 +18,9 @@ from corgi.wire.queue_messages import ControlQueues
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules
 from memory_snapshots import node_with_snapshots
 
+pytestmark = pytest.mark.long
+
+
 BATCH = encode_batch([(b"k", b"v", (), 0)])
 HOUR_MS = 3_600_000
 

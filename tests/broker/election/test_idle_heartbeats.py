@@ -10,6 +10,9 @@ from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, IDLE_AFTER_S, IDLE_PAUS
 from corgi.paxos.messages import Heartbeat
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 IDLE_S = HEARTBEAT_S + IDLE_PAUSE_S
 STEP_S = 0.005

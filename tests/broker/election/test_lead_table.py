@@ -11,6 +11,9 @@ from corgi.paxos.messages import Heartbeat
 from memory_cluster import Cluster
 from one_node import a_batch
 
+pytestmark = pytest.mark.long
+
+
 ONE, TWO, THREE = map(NodeId, (1, 2, 3))
 GROUPS = 6
 

@@ -12,6 +12,9 @@ from corgi.broker.peers.progress import PATIENCE
 from corgi.paxos.messages import Accept, Handover, Heartbeat
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 
 

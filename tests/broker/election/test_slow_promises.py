@@ -7,6 +7,9 @@ import pytest
 from corgi.paxos.messages import Promise
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 PROMISE_S = 1.5
 
 

@@ -57,6 +57,7 @@ def worst(places: Placement, figures, nodes: int, carriers: int) -> float:
 
 @pytest.mark.parametrize("seed", range(cases(3)))
 @pytest.mark.parametrize(("nodes", "groups"), [(3, 12), (9, 32), (30, 120)])
+@pytest.mark.long
 def test_skewed_groups_are_spread(nodes: int, groups: int, seed: int) -> None:
     chance = random.Random(seed)
     traffic = skewed(groups, chance)

@@ -15,6 +15,8 @@ from corgi.state.nodes import GroupPlacement
 from corgi.wire.messages import GroupStatus, StatusReply
 from corgi.wire.node_messages import GroupPlace, ListNodesReply, ReplicaMove
 
+pytestmark = pytest.mark.long
+
 
 def ids(*nodes: int) -> frozenset[NodeId]:
     return frozenset(map(NodeId, nodes))

@@ -14,6 +14,9 @@ from corgi.broker.messages import producer_expiry as forgetting
 from corgi.state.commands import encode_feature_level
 from one_node import Client, OneNode, a_batch, produce_of
 
+pytestmark = pytest.mark.long
+
+
 DAY_S = 86_400.0
 OLD = 7  # a producer id
 

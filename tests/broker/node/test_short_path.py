@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -10,6 +11,9 @@ from corgi.base.ids import Ballot, NodeId, Slot, ballot_round, make_ballot
 from corgi.paxos.messages import Accept, Commit, Prepare
 from effort import cases
 from memory_cluster import Cluster
+
+pytestmark = pytest.mark.long
+
 
 GROUP = 1
 STEPS = st.lists(

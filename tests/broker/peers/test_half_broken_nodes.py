@@ -19,7 +19,7 @@ from corgi.sim.limping import Limp
 from corgi.sim.network import Defect, Trouble
 from waiting import eventually
 
-pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=1)
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3, groups=1)]
 
 LARGE = bytes(3000)
 DROPS_LARGE_PACKETS = Defect(packet_bytes_max=1400)

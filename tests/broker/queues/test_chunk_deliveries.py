@@ -11,6 +11,9 @@ from corgi.base.records import encode_batch
 from corgi.broker.queues.shares.sessions import ACCEPT, RELEASE
 from corgi.wire.queue_messages import SettleMessages
 
+pytestmark = pytest.mark.long
+
+
 JOBS = 80
 BATCH_BYTES = len(encode_batch([(None, b"v", (), 0)]))
 

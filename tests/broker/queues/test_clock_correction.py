@@ -12,6 +12,9 @@ from corgi.base import levels
 from corgi.broker.queues.shares.sessions import RENEW
 from corgi.wire.queue_messages import SettleMessages, StopWork, Work
 
+pytestmark = pytest.mark.long
+
+
 HOUR_MS = 3_600_000
 YEAR_MS = 365 * 24 * HOUR_MS
 

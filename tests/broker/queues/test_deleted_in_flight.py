@@ -11,6 +11,8 @@ from corgi.base.records import encode_batch
 from corgi.wire.messages import DeleteRecords, Produce
 from corgi.wire.queue_messages import SettleMessages, StopWork, Taken, Work, WorkEnded
 
+pytestmark = pytest.mark.long
+
 
 def restart_without_the_first_message(world: QueueCluster) -> None:
     """A worker holds offset 0, which is deleted. All nodes then restart, and index only what is left."""

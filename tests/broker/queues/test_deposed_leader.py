@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from queue_cluster import GROUP, TOPIC, Client, QueueCluster
 
 from corgi.base.errors import NOT_LEADER
@@ -14,6 +15,9 @@ from corgi.wire.queue_messages import (
     StillWorking,
     StillWorkingReply,
 )
+
+pytestmark = pytest.mark.long
+
 
 HOUR_MS = 3_600_000
 

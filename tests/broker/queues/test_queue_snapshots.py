@@ -11,6 +11,8 @@ from corgi.state.fingerprint import fingerprint
 from corgi.wire.queue_messages import ControlQueues
 from memory_snapshots import node_with_snapshots
 
+pytestmark = pytest.mark.long
+
 
 def test_a_replica_that_installed_a_snapshot_delivers_what_cleanup_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)

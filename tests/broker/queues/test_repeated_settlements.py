@@ -10,6 +10,9 @@ from corgi.base.ids import Offset
 from corgi.state import dedup
 from corgi.wire.queue_messages import SettleMessages, Taken, WorkEnded
 
+pytestmark = pytest.mark.long
+
+
 HOUR_MS = 3_600_000
 
 

@@ -11,6 +11,9 @@ from corgi.broker.queues.revocations import ANSWER_S
 from corgi.wire.poll_messages import Poll
 from corgi.wire.queue_messages import ControlQueues, PurgeQueues, SettleMessages, StillWorking, Work, WorkEnded
 
+pytestmark = pytest.mark.long
+
+
 PAUSE = ControlQueues(TOPIC, 0, "app", ControlChange(paused=True))
 
 

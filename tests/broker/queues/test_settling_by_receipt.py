@@ -6,6 +6,9 @@ from queue_cluster import TOPIC, Client, QueueCluster
 from corgi.broker.queues.sessions import RECONFIRM_S
 from corgi.wire.queue_messages import SettleMessages, StillWorking, Taken, Work
 
+pytestmark = pytest.mark.long
+
+
 FAULTS = ("a failover, then the settlement", "the settlement, then a failover", "a lost connection")
 
 

@@ -14,6 +14,8 @@ from corgi.wire.messages import DeleteRecords
 from corgi.wire.queue_messages import PurgeQueues, SettleMessages
 from corgi.wire.steering_messages import CancelJob
 
+pytestmark = pytest.mark.long
+
 
 def holding(**config: str) -> tuple[ShareCluster, Member, Member]:
     """The first member holds offsets 0 and 2, of the keys a and b. Offsets 1 and 3 wait behind them."""

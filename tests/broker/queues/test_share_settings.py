@@ -17,6 +17,8 @@ from corgi.broker.service.group_settings import ATTEMPTS, LOCKS_MAX, RENEW_ENABL
 from corgi.broker.service.waits import error_number_of
 from coroutines import start
 
+pytestmark = pytest.mark.long
+
 
 def world_with(count: int, **settings: str) -> ShareCluster:
     """Return a world whose group has ``count`` messages to consume, each in a queue of its own."""

@@ -26,6 +26,8 @@ from corgi.broker.service.group_settings import LOCK
 from corgi.wire.queue_messages import ControlQueues
 from fake_connection import Connection
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def inbox() -> ShareCluster:

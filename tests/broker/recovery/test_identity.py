@@ -1,9 +1,14 @@
 """Which disks are in doubt, and when a running node rewrites the records that its log has lost."""
 
+import pytest
+
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import LogRecord, RecordKind
 from corgi.paxos.acceptor import Vote
 from memory_cluster import Cluster, MemoryWal, records_of
+
+pytestmark = pytest.mark.long
+
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))
 G = GroupId(0)

@@ -29,6 +29,9 @@ from corgi.state.outcomes import Outcome
 from corgi.state.rules import UNSUPPORTED
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 GROUP, TOPIC = GroupId(0), TopicId(16)
 BATCH = encode_batch([(b"k", b"v", (), 0)])
 APPEND = encode_data([(TOPIC, 0, BATCH)])

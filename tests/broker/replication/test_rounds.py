@@ -12,6 +12,9 @@ from corgi.paxos.messages import Accept, Accepted, Heartbeat, Round
 from memory_cluster import Cluster
 from one_node import a_batch
 
+pytestmark = pytest.mark.long
+
+
 LEADER = NodeId(1)
 GROUPS = (0, 1, 2, 3)
 

@@ -22,6 +22,9 @@ from fake_connection import Connection
 from memory_cluster import Cluster
 from one_node import OneNode, a_batch
 
+pytestmark = pytest.mark.long
+
+
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 ALL = NamesOf(2)
 WITHOUT_QUESTIONS = 3  # a peer protocol version that predates queries

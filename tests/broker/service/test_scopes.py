@@ -13,6 +13,9 @@ from corgi.sim.injected import InjectedError
 from injection import Session, connect, findings, node_of, raise_injected, set_aside, topic_in
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
+
 SUBJECT = Subject(Kind.SERVICE, "Example")
 
 

@@ -10,6 +10,9 @@ from corgi.broker.groups.values import NOWHERE, Faulty
 from corgi.log.slots import NO_CHECKSUM
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 GROUP, TOPIC = 0, 16
 
 

@@ -15,6 +15,9 @@ from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead, Snaps
 from corgi.state.commands import encode_log_start
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 G, S = GroupId(0), Slot(1)  # the value of the first slot holds no batch
 

@@ -21,6 +21,9 @@ from corgi.wire.messages import Produce
 from corgi.wire.queue_messages import FindQueues, SettleMessages, StopWork, Work
 from effort import cases
 
+pytestmark = pytest.mark.long
+
+
 BATCH = encode_batch([(b"other", b"v", (), 0)])
 HOUR_MS = 3_600_000
 YEAR_MS = 365 * 24 * HOUR_MS

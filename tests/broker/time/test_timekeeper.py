@@ -16,6 +16,9 @@ from corgi.client.admin.clock_findings import clock_problems, clock_warnings
 from corgi.paxos.messages import Heartbeat
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 WRONG_MS = [-YEAR_MS, -DAY_MS, -4_000, -700, 700, 4_000, HOUR_MS, YEAR_MS]
 RIGHT = pytest.approx(0, abs=100)
 

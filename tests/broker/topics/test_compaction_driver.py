@@ -22,6 +22,9 @@ from corgi.state.index import Cleaned, PartitionLog
 from corgi.state.outcomes import Outcome
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 TOPIC = TopicId(16)
 GROUP = GroupId(0)
 CONFIG = {"cleanup": "compact", "min_cleanable_dirty_ratio": "0", "delete_retention_ms": "20000"}

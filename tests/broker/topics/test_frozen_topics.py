@@ -17,6 +17,8 @@ from corgi.wire.messages import Produce, ProduceReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
 
 async def freeze(mq, *topics, stage=handover.FROZEN):
     for topic in topics:

@@ -31,6 +31,9 @@ from corgi.wire.messages import AlterTopic
 from effort import cases
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
+
 TOPIC = TopicId(16)
 GROUP = GroupId(0)
 SETTLED = {"queues": "true", "cleanup": "settled", "cleanup_groups": "a"}
@@ -173,7 +176,6 @@ def test_a_batch_is_rewritten_only_when_that_frees_enough() -> None:
     assert world.stored() == [0, 6, 7, 8, 9, 10], "the share counts the records that are left"
 
 
-@pytest.mark.long
 def test_batches_may_cross_the_pieces_of_a_settled_set() -> None:
     world = ReclaimingCluster()
     world.publish(*[20_000] * 7, 1)

@@ -19,6 +19,9 @@ from corgi.state.settled import Settlement, ranges_of
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord
 from corgi.wire.trace_messages import FindMessages, TraceMessages
 
+pytestmark = pytest.mark.long
+
+
 offset_sets = st.frozensets(st.integers(0, 80))
 
 

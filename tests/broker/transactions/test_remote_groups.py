@@ -19,6 +19,9 @@ from corgi.wire.node_messages import DrainNode
 from memory_cluster import Cluster
 from one_node import a_batch, produce_of
 
+pytestmark = pytest.mark.long
+
+
 OUTSIDE = NodeId(4)
 
 

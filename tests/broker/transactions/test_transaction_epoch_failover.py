@@ -9,6 +9,8 @@ from corgi.base.ids import NodeId
 from corgi.broker.transactions.record_checks import LAST_ONE
 from corgi.wire import transaction_messages as t
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("steps", [0, 1, 2, 4, 8])

@@ -15,6 +15,8 @@ from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
 from one_node import a_batch
 
+pytestmark = pytest.mark.long
+
 
 def mute(world: TransactionFixture, *nodes: int) -> None:
     """Stop these nodes from proposing markers until they restart."""

@@ -10,6 +10,9 @@ from steering_support import G, kinds_of, offsets_in, topic_with
 
 import corgi
 
+pytestmark = pytest.mark.long
+
+
 ZEROS = (0, 0.0, "0s", timedelta(0))
 NUMBERS = (-1, 10**400, float("nan"), float("inf"), True)
 OTHERS = (None, "", "\ud800", "x" * 100_000, b"x", [], object())

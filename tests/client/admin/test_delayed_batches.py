@@ -12,7 +12,7 @@ from corgi.base.records import encode_batch
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.wire.messages import Produce, ProduceReply
 
-pytestmark = pytest.mark.virtual_cluster(nodes=3)
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
 
 async def produce(mq, topic, numbers, due_ms, codec="none"):

@@ -12,6 +12,8 @@ from corgi.cli.main import main
 from corgi.client.blocking.corgi import connect as connect_sync
 from group_member import GroupMember
 
+pytestmark = pytest.mark.long
+
 
 async def consuming(mq: corgi.Corgi, name: str, *, messages: int = 10) -> GroupMember:
     """Run a member that owns both partitions of the topic ``name``, in a group of the same name."""

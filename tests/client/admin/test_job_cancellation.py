@@ -16,6 +16,9 @@ from corgi.broker.queues.sessions import WorkerSessions
 from corgi.integration import PollTerms, poll_leases
 from waiting import PATIENCE_S, eventually, eventually_sync
 
+pytestmark = pytest.mark.long
+
+
 NEW, TRIED, RUNNING = Cancellation(False, False), Cancellation(True, False), Cancellation(True, True)
 three_nodes = pytest.mark.virtual_cluster(nodes=3)
 
@@ -251,7 +254,6 @@ async def test_unknown_job_is_refused(mq, job, code):
     assert await mq.groups.list() == []
 
 
-@pytest.mark.long
 def test_thread_sees_the_cancellation_and_keeps_its_key(servers, name):
     log, stop, proceed = [], threading.Event(), threading.Event()
 

@@ -13,6 +13,8 @@ from corgi.base.ids import Offset
 from corgi.broker.queues.steering import job_lists
 from corgi.state.retry_table import NO_RETRIES, Try
 
+pytestmark = pytest.mark.long
+
 
 async def test_each_job_is_listed_in_one_state(mq, name, virtual_cluster):
     await topic_with(mq, name, ("a", b"hang"), ("a", b"prefetched"), ("b", b"fail"), ("c", b"done"))

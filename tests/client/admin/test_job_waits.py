@@ -15,6 +15,9 @@ from corgi.broker.queues.steering import backoffs
 from corgi.broker.service.tasks import NoClient
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
+
 three_nodes = pytest.mark.virtual_cluster(nodes=3)
 
 

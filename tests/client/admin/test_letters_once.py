@@ -15,7 +15,7 @@ from corgi.client.publish.atomic import Atomic
 from corgi.client.transport.requests import route_of
 from waiting import eventually
 
-pytestmark = pytest.mark.virtual_cluster(nodes=3)
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
 
 async def topics_apart(mq, topic, **settings):

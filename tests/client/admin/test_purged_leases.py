@@ -10,7 +10,7 @@ from steering_support import G, fail_over, jobs_in, topic_with
 from corgi import Verdict
 from corgi.integration import PollTerms, poll_leases
 
-pytestmark = pytest.mark.virtual_cluster(nodes=3)
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
 
 async def polled(mq, topic, wait_s):

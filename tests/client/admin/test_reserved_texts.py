@@ -11,6 +11,9 @@ from corgi.base import levels
 from corgi.client.admin.dead_letters import DeadLetter
 from corgi.wire.queue_messages import SettleMessages
 
+pytestmark = pytest.mark.long
+
+
 NAMES = ["purge", "purge:accounts", "retention", "timed lease", "cancelled by an operator:x"]
 
 

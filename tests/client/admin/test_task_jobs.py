@@ -15,6 +15,8 @@ from corgi.client.publish.timers import timer_parts
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.wire.delay_messages import CancelTimer, CancelTimerReply
 
+pytestmark = pytest.mark.long
+
 
 async def queue_with_notices(mq, name, *jobs, **settings):
     await mq.topics.create(f"{name}-ended", queues=True, keyless=True)

@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 from steering_support import G, topic_with
 
+pytestmark = pytest.mark.long
+
+
 ACTIONS = {
     "cancel": lambda mq, topic, group: mq.jobs.cancel(f"{topic}/0@0", group=group),
     "run_now": lambda mq, topic, group: mq.jobs.run_now(f"{topic}/0@0", group=group),

@@ -12,6 +12,8 @@ import corgi
 from corgi import CorgiError, Message
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def mq(servers: str) -> Iterator[corgi.sync.Corgi]:

@@ -14,6 +14,8 @@ from corgi import CorgiError
 from corgi.client.blocking.corgi import Delivered
 from waiting import PATIENCE_S, eventually_sync
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def mq(servers: str) -> Iterator[corgi.sync.Corgi]:

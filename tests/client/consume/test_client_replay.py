@@ -15,6 +15,8 @@ from corgi.client.consume import range_reader
 from corgi.client.core.subscriber import Subscription
 from corgi.client.publish.transactions import Identity, TwoPhases
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(params=["asked for", "streamed", "streamed to a late end"], autouse=True)
 def ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,6 +14,8 @@ from corgi.client.consume.delivered import Delivered, UnitState
 from corgi.client.consume.partitions import streams
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
 
 async def fill(mq: corgi.Corgi, name: str, count: int, partitions: int = 1, **config: Any) -> None:
     await mq.topics.create(name, partitions=partitions, **config)

@@ -13,6 +13,8 @@ import corgi
 from corgi import Message
 from corgi.client.consume.delivered import Delivered
 
+pytestmark = pytest.mark.long
+
 
 async def test_at_most_once_stores_the_checkpoint_before_the_handler_is_called(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 50, partitions=1)

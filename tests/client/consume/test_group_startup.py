@@ -12,6 +12,8 @@ import corgi
 from corgi import Message
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
 
 async def test_latest_is_decided_once_for_a_group(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 5, partitions=1)

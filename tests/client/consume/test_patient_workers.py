@@ -12,6 +12,8 @@ import corgi
 from corgi.client.consume.retry_policy import RetryPolicy
 from waiting import PATIENCE_S, eventually_sync
 
+pytestmark = pytest.mark.long
+
 
 def test_the_named_policy_lasts_about_a_day() -> None:
     policy = RetryPolicy.from_arguments(**corgi.RETRY_FOR_A_DAY)
@@ -74,7 +76,6 @@ async def test_a_waiting_worker_ends_when_its_client_closes(virtual_cluster, nam
     assert raised.value.code == "closed"
 
 
-@pytest.mark.long
 def test_a_synchronous_worker_waits_for_its_topic(servers, name, caplog) -> None:
     stop = threading.Event()
     with corgi.connect_sync(servers) as mq, ThreadPoolExecutor() as pool:

@@ -11,6 +11,8 @@ import pytest
 import corgi
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
 
 async def fill(mq, topic, count, *, partitions=1):
     await mq.topics.create(topic, queues=True, partitions=partitions)
@@ -172,7 +174,6 @@ def test_the_descriptor_is_readable_while_messages_wait(servers, name):
             message.ack().result()
 
 
-@pytest.mark.long
 def test_any_thread_may_receive_and_acknowledge(servers, name):
     with corgi.connect_sync(servers) as mq, ThreadPoolExecutor(8) as pool:
         mq.topics.create(name, queues=True, partitions=2)

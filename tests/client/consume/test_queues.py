@@ -19,6 +19,8 @@ from corgi.cli.main import main
 from corgi.client.admin.health import survey
 from corgi.client.admin.queues import fetch_each
 
+pytestmark = pytest.mark.long
+
 
 async def inbox(mq: corgi.Corgi, name: str, queues: int = 3, messages: int = 4) -> str:
     """A topic with two partitions and messages for each of several users."""
@@ -109,7 +111,6 @@ async def test_memory_topics_dead_letter_too(mq: corgi.Corgi, name: str) -> None
     assert [message.value async for message in mq.replay(f"{name}.dead.app")] == [b"0"]
 
 
-@pytest.mark.long
 async def test_retried_dead_letters_are_handled_in_place(real_mq: corgi.Corgi, name: str, servers: str) -> None:
     await inbox(real_mq, name, queues=2, messages=3)
     mended, seen, stop = False, list[tuple[bytes | None, bytes | None]](), asyncio.Event()
@@ -165,7 +166,6 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-@pytest.mark.long
 async def test_only_the_message_that_kills_its_consumers_is_dead_lettered(
     real_mq: corgi.Corgi, name: str, servers: str, monkeypatch
 ) -> None:
@@ -347,7 +347,6 @@ async def test_a_group_that_worked_on_queues_is_listed_and_deleted(mq: corgi.Cor
     assert (await mq.queues.describe(name, "user-1", group=name)).length == 4
 
 
-@pytest.mark.long
 def test_queues_can_be_listed_and_purged(servers: str, name: str, capsys: pytest.CaptureFixture[str]) -> None:
     def told(*words: str) -> object:
         assert main(["queue", *words, "--group", "app", "--cluster", servers, "-o", "json"]) == 0
@@ -511,7 +510,6 @@ async def test_jobs_are_paused_counted_traced_and_run_by_priority(mq: corgi.Corg
     assert (await mq.trace(name, at=(0, 0)))[0].events[-1].kind == "expired"
 
 
-@pytest.mark.long
 def test_the_commands_control_jobs(servers: str, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     def queue(*words: str) -> object:
         capsys.readouterr()

@@ -19,6 +19,9 @@ from corgi.client.consume.retry_policy import reason_text
 from corgi.client.consume.tracebacks import traceback_in
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
+
 SECRET = "hunter2"
 
 

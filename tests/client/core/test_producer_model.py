@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -17,6 +18,9 @@ from tests.client.model import ModelCluster, Request
 from corgi.base.errors import BY_CODE
 from corgi.client.core.options import ClientOptions
 from corgi.wire.messages import ProduceReply
+
+pytestmark = pytest.mark.long
+
 
 REFUSALS = ("not-leader", "overloaded", "partition-not-open", "recovering", "unsettled", "timeout", "no-quorum")
 TOO_LARGE = BY_CODE["record-too-large"].number

@@ -15,6 +15,8 @@ from corgi.client.publish.transactions import Identity, Part, Stored, TwoPhases
 from corgi.wire.messages import WireMessage
 from corgi.wire.transaction_messages import TransactReply
 
+pytestmark = pytest.mark.long
+
 
 async def read(mq: corgi.Corgi, topic: str, count: int) -> list[tuple[int, bytes]]:
     """Return (partition, value) of the first messages, in order of arrival."""

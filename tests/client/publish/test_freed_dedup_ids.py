@@ -9,7 +9,7 @@ import pytest
 import corgi
 from corgi.client.transport import dedup_ids
 
-pytestmark = pytest.mark.virtual_cluster(nodes=3)
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
 
 @pytest.mark.parametrize("key", ["user", None])

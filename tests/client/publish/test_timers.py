@@ -14,6 +14,8 @@ from corgi.base.errors import CorgiError
 from corgi.cli.main import main
 from corgi.client.publish import timers
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def mq(virtual_cluster, mq: corgi.Corgi, name: str) -> corgi.Corgi:

@@ -13,6 +13,9 @@ import corgi
 from corgi import CorgiError, Message
 from corgi.client.trace import search
 
+pytestmark = pytest.mark.long
+
+
 BASE_MS = 4_000_000_000_000
 COUNT = 60
 
@@ -63,7 +66,7 @@ FILTERS = {
 }
 
 
-@pytest.mark.parametrize(("limit", "step_s"), [pytest.param(1, 0.0, marks=pytest.mark.long), (4, 60.0), (100, 60.0)])
+@pytest.mark.parametrize(("limit", "step_s"), [(1, 0.0), (4, 60.0), (100, 60.0)])
 async def test_search_returns_each_match_once_newest_first(
     virtual_cluster, name: str, monkeypatch: pytest.MonkeyPatch, limit: int, step_s: float
 ) -> None:

@@ -13,6 +13,9 @@ import corgi
 from corgi.client.trace.context import follow_trace, trace_of, with_current_trace
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
+
 TRACE = {"traceparent": b"00-" + b"1" * 32 + b"-" + b"2" * 16 + b"-01", "tracestate": b"ot=th:8"}
 
 

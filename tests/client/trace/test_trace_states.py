@@ -15,6 +15,8 @@ from corgi.wire.codec import Codec
 from corgi.wire.trace_messages import FindMessages, RecordTrace, TraceMessages
 from waiting import eventually
 
+pytestmark = pytest.mark.long
+
 
 def kinds(trace: corgi.MessageTrace) -> list[str]:
     return [event.kind for event in trace.events]

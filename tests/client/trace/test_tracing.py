@@ -17,6 +17,8 @@ from corgi.base.errors import CorgiError
 from corgi.cli.main import main
 from waiting import PATIENCE_S
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 async def mq(servers: str, name: str) -> AsyncIterator[corgi.Corgi]:

@@ -23,6 +23,9 @@ from corgi.wire.catalog import REQUESTS
 from corgi.wire.frame import FRAME, LENGTH_BYTES, encode_frame
 from waiting import PATIENCE_S, eventually
 
+pytestmark = pytest.mark.long
+
+
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any]
 GREETING = m.HelloReply(1, "c" * 32, NodeId(1), 2**26)
 

@@ -16,6 +16,9 @@ import corgi
 from corgi.client.trace.context import current_trace
 from waiting import PATIENCE_S, eventually
 
+pytestmark = pytest.mark.long
+
+
 both_kinds = pytest.mark.parametrize("queues", [True, False], ids=["queues", "plain"])
 
 

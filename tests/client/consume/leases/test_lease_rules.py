@@ -15,6 +15,8 @@ from corgi.client.consume.leases import keeper, queue_partition
 from corgi.client.core import queue_workers
 from waiting import PATIENCE_S, eventually_sync
 
+pytestmark = pytest.mark.long
+
 
 async def fill(mq, topic, count, partitions=1):
     await mq.topics.create(topic, queues=True, partitions=partitions)
@@ -97,7 +99,6 @@ async def test_a_stopping_run_returns_its_prefetched_messages_before_its_handler
     assert len(handled) == 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("loop", [asyncio, uvloop])
 @pytest.mark.parametrize("session_s", [3600, pytest.param(10, marks=pytest.mark.campaign)])
 def test_a_blocked_loop_keeps_started_messages_and_returns_reserved_ones(name, servers, loop, session_s, monkeypatch):

@@ -9,6 +9,8 @@ import pytest
 import corgi
 from corgi.base import levels
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(params=["request", "lender"])
 def either_path(request, monkeypatch):
