@@ -46,12 +46,11 @@ check: $(READY) ## Run every check and the fast tests, in two minutes: for each 
 	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long and not integration and not extended"; tested=$$?; \
 	$(AWAIT_LINT)
 
-pythons: ## Run make test on the oldest and the newest of PYTHONS, and make check on those between
+pythons: ## Run make test on each of PYTHONS
 	@for python in $(PYTHONS); do "$$python" --version || exit; done
 	@for python in $(PYTHONS); do \
-	    case $$python in $(firstword $(PYTHONS)) | $(lastword $(PYTHONS))) goal=test ;; *) goal=check ;; esac; \
 	    version=$$("$$python" -c 'import platform; print(platform.python_version())'); \
-	    $(MAKE) --no-print-directory $$goal PYTHON="$$python" VENV=build/venv-$$version || exit; \
+	    $(MAKE) --no-print-directory test PYTHON="$$python" VENV=build/venv-$$version || exit; \
 	done
 
 lint: $(READY) ## Run every check that runs no code: style, types, imports
