@@ -246,6 +246,12 @@ def test_full_table_refuses_only_new_entries(module, limit, entry, code, monkeyp
     assert [standby.write(*one.pop("items", ()), **one) for one in entries] == ["", code, ""]
 
 
+def test_standby_holds_twice_the_timers_from_level_6(monkeypatch):
+    monkeypatch.setattr(timers, "TIMERS_MAX", 1)
+    standby = Standby(levels.EARLY_PROGRESS)
+    assert [standby.write(records=[timer(name)]) for name in (b"a", b"b", b"c", b"a")] == ["", "", "overloaded", ""]
+
+
 def test_snapshot_has_the_job_state():
     standby = Standby()
     items = (
