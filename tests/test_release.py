@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import re
+import runpy
 import shutil
 from datetime import date
 from pathlib import Path
 
 import pytest
-from tools import release, wheels
+from tools import feature_levels, release, wheels
 from tools.release import CHANGELOG, ROOT, VERSION_LINES, ReleaseError
 
 import corgi
+from corgi.base import levels
+from corgi.base.topic_settings import TABLE
+from corgi.paxos.messages import PEER_VERSION
 from distribution_support import succeed
 
 DAY = date(2030, 1, 2)
@@ -20,14 +25,20 @@ OPENING = "### Highlights\n\n- Fast.\n\n### Required actions\n\nNone.\n\n"
 
 
 @pytest.fixture
-def root(tmp_path: Path) -> Path:
-    """The files with a version, just after the start of 7.10.0."""
-    for name, _ in VERSION_LINES:
+def released(tmp_path: Path) -> Path:
+    """The files with a version or a feature level, just after the release of 7.9.0."""
+    for name in [*dict(VERSION_LINES), *feature_levels.FILES]:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / CHANGELOG).write_text(f"# Changelog\n\n{RELEASED}")
-    release.start(tmp_path, "7.10.0")
     return tmp_path
+
+
+@pytest.fixture
+def root(released: Path) -> Path:
+    """The same just after the start of 7.10.0."""
+    release.start(released, "7.10.0")
+    return released
 
 
 @pytest.fixture
@@ -58,6 +69,36 @@ def test_start_changes_only_the_versions(root: Path) -> None:
     assert release.common_version(root) == "7.10.0"
     for name, _ in VERSION_LINES:
         assert (root / name).read_text().replace("7.10.0", corgi.__version__) == (ROOT / name).read_text()
+
+
+def levels_in(root: Path) -> dict:
+    return runpy.run_path(str(root / feature_levels.LEVELS))
+
+
+def test_start_opens_one_feature_level(root: Path) -> None:
+    release.start(root, "8.0.0")
+    level = levels.NEWEST + 1
+    assert levels_in(root)["NEWEST"] == level
+    assert levels_in(root)["PEER_VERSIONS"] == levels.PEER_VERSIONS | {level: PEER_VERSION + 1}
+    assert f"\n# Level {level}, release 8.0.0\n" in (root / feature_levels.LEVELS).read_text()
+    row = rf"\n\| {level} \| 8\.0\.0 \| \d+ \| {PEER_VERSION + 1} \| \|\n"
+    assert re.search(row, (root / feature_levels.UPGRADE_GUIDE).read_text())
+
+
+def test_start_records_the_settings_of_the_released_level(released: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feature_levels, "TABLE", {"colour": TABLE["queues"]._replace(level=levels.NEWEST)})
+    release.start(released, "7.10.0")
+    recorded = json.loads((released / feature_levels.RELEASED_SETTINGS).read_text())
+    assert recorded[str(levels.NEWEST)] == ["colour"]
+    assert str(levels.NEWEST + 1) not in recorded
+
+
+def test_patch_release_opens_no_level_until_it_is_renamed(released: Path) -> None:
+    release.start(released, "7.9.1")
+    assert levels_in(released)["NEWEST"] == levels.NEWEST
+    assert feature_levels.is_newest_closed(released)
+    release.start(released, "7.10.0")
+    assert levels_in(released)["NEWEST"] == levels.NEWEST + 1
 
 
 def test_start_renames_an_unreleased_section(ready: Path) -> None:

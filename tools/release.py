@@ -1,6 +1,7 @@
 """Start and finish a release (CONTRIBUTING.md, "Make a release"). It neither commits, tags nor uploads.
 
-`start VERSION` sets the version everywhere, and opens its section in the changelog.
+`start VERSION` sets the version everywhere, and opens its section in the changelog. It also closes the released feature
+level, and opens the next one unless VERSION is a patch release.
 `finish` checks the changelog, builds and tests both wheels, and then puts them in dist and dates the section.
 """
 
@@ -14,6 +15,7 @@ import tempfile
 from datetime import UTC, date, datetime
 from pathlib import Path
 
+from tools import feature_levels
 from tools.lock import ROOT
 
 # Each file that states the version, with the text before the number.
@@ -76,11 +78,16 @@ def start(root: Path, version: str) -> None:
     newest = sections[0]
     if newest["date"] == UNRELEASED:
         changelog = _replace(newest, "version", version)
+        feature_levels.rename_release(root, newest["version"], version)
     else:
         headings = "".join(f"### {title}\n\n" for title in OPENING)
         section = f"## {version} ({UNRELEASED})\n\n{headings}"
         changelog = changelog[: newest.start()] + section + changelog[newest.start() :]
+        feature_levels.close_newest(root)
     _write(root, CHANGELOG, changelog)
+    is_patch = _numbers(version)[:2] == _numbers(released)[:2]
+    if not is_patch and feature_levels.is_newest_closed(root):
+        feature_levels.open_next(root, version)
 
 
 def finish(root: Path, day: date) -> str:

@@ -1,6 +1,8 @@
 """The validation of topic settings at each boundary, and their parsed form."""
 
 import dataclasses
+import json
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -159,31 +161,17 @@ def test_setting_needs_exactly_its_feature_level(key, value, level):
     assert codes == ["unsupported-version", ""]
 
 
-RELEASED_KEYS = {
-    1: """
-        cleanup delete_retention_ms durability max_batch_bytes min_cleanable_dirty_ratio min_compaction_lag_ms
-        retention_bytes retention_ms
-    """,
-    2: """
-        availability compression.gzip.level compression.lz4.level compression.type compression.zstd.level delays
-        file.delete.delay.ms flush.messages flush.ms index.interval.bytes local.retention.bytes
-        local.retention.ms preallocate queue_age_ms queue_dead_letters queue_messages_max queues
-        remote.log.copy.disable remote.log.delete.on.disable replicas segment.bytes segment.index.bytes
-        segment.jitter.ms segment.ms
-    """,
-    3: "cleanup_groups keyless priorities",
-    4: """
-        max_compaction_lag_ms mirror mirror_groups mirror_origin mirror_source mirror_topics redrive_attempts
-        redrive_topic timestamp_after_max_ms timestamp_before_max_ms timestamp_type
-    """,
-    5: "local_retention_bytes local_retention_ms remote.storage.enable",
-}
+RELEASED_KEYS = json.loads(Path(__file__).with_name("released_settings.json").read_text(encoding="utf-8"))
 
 
 def test_released_level_gains_no_setting():
     """Nodes of that release would refuse a record that newer nodes apply."""
     for level, keys in RELEASED_KEYS.items():
-        assert {key for key, row in TABLE.items() if row.level == level} == set(keys.split())
+        assert {key for key, row in TABLE.items() if row.level == int(level)} == set(keys)
+
+
+def test_settings_of_every_released_level_are_recorded():
+    assert {int(level) for level in RELEASED_KEYS} >= set(range(levels.FIRST, levels.NEWEST))
 
 
 def test_first_level_allows_its_own_settings_and_the_removal_of_others():

@@ -17,7 +17,7 @@ from corgi.base.limits import LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
-NEWEST = Level(6)  # release 0.6.0
+NEWEST = Level(7)  # tools/release.py raises it
 
 # Level 2, release 0.2.0
 LOG_TIME = Level(2)  # log time can be set back
@@ -97,10 +97,11 @@ SPLIT_TIMERS = Level(6)  # a timer with several messages is split into one timer
 TRANSACTION_EPOCHS = Level(6)  # a Kafka producer may begin a new epoch with each transaction
 EMPTY_CLAIMS = Level(6)  # a claim without records lets an unknown producer begin at any sequence
 
-# The peer protocol version of the first release of each level.
-PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5, Level(4): 6, Level(5): 7, Level(6): 8}
+# Level 7, release 0.7.0
+QUEUE_TRANSACTIONS = Level(7)  # topics with queues take part in two-phase transactions
 
-assert list(PEER_VERSIONS) == list(range(FIRST, NEWEST + 1))
+# The peer protocol version of the first release of each level. From level 2, each level adds one version.
+PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}
 
 
 def of_peer(version: int) -> Level:

@@ -15,7 +15,7 @@ from corgi.base.gossip import Packet
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, NodeId, Offset, Origin, Slot
 from corgi.base.impairments import Impairment
 from corgi.base.incarnation import FoundingState
-from corgi.base.levels import FIRST, Level
+from corgi.base.levels import FIRST, NEWEST, PEER_VERSIONS, Level
 from corgi.base.replica_sets import ReplicaSet
 
 
@@ -663,5 +663,5 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         DirectorySync,
     )
 }  # fmt: skip
-# Versions 2 to 4 added message types; 5 to 8 add feature levels 3 to 6. An unknown type closes the link.
-PEER_VERSION = 8
+# Versions 2 to 4 added message types; each later one adds a feature level. An unknown type closes the link.
+PEER_VERSION = PEER_VERSIONS[NEWEST]
