@@ -269,7 +269,7 @@ def restore(
 
 @app.command(help_epilogue="")
 def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Resume retention, compaction, queue limits, timers and schedules, which are paused after a restore.
+    """Resume retention, compaction, queue limits, timers, schedules and uploads, which a restore pauses.
 
     Messages that are past their retention are then deleted, and overdue timers fire.
 
@@ -287,7 +287,7 @@ def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
     if output == "json":
         print_json({"resumed": True})
     else:
-        say("retention and timers are running")
+        say("retention, timers and uploads are running")
     return Exit.OK
 
 

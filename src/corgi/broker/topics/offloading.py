@@ -143,7 +143,7 @@ class Offloading(Service):
     def _leads(self, group: PaxosGroup) -> bool:
         """Return whether this node leads, and has applied the first command of its term."""
         is_active = group.replica.leading and group.level >= levels.OBJECT_STORAGE
-        return is_active and group.machine.leader_ballot == group.replica.ballot and not group.machine.backups.paused
+        return is_active and group.machine.leader_ballot == group.replica.ballot
 
     def _check(self, now: float) -> Iterator[None]:
         options = self._host.options
@@ -171,7 +171,8 @@ class Offloading(Service):
         self._lowest_backlog = min(size, self._lowest_backlog or size) if size else None
 
     def _plan(self, group: PaxosGroup, log: PartitionLog, now: float) -> None:
-        now_ms = self._host.timekeeper.settled_ms()
+        """An upload deletes no message, so it need not wait like retention until a step of the date is confirmed."""
+        now_ms = self._host.timekeeper.date_ms() or self._host.timekeeper.confirmed_ms()
         size = self._host.options.object_bytes
         due = due_batches(log, now_ms, group.machine.timeline, size) if log.open and log.settings.offloads else None
         if due is None:
@@ -202,6 +203,8 @@ class Offloading(Service):
                     return
 
     def _is_due(self, log: PartitionLog, backlog: _Backlog, now: float) -> bool:
+        if backlog.group.machine.backups.paused:  # after a restore; the backlog is still reported
+            return False
         is_time = now >= max(self._start_at(log, backlog), backlog.retry_at)
         is_time = is_time and not self._host.scopes.is_set_aside(UPLOAD, log)
         return is_time and backlog.group.id not in self._uploads and self._leads(backlog.group)

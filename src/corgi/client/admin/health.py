@@ -405,7 +405,7 @@ def _freeze_warnings(replies: Iterable[StatusReply]) -> list[Finding]:
 
 def _restore_warnings(replies: Iterable[StatusReply]) -> list[Finding]:
     paused = any(reply.counters.get("restore_paused_groups") for reply in replies)
-    text = "retention and timers are paused after a restore: corgi backup resume"
+    text = "retention, timers and uploads are paused after a restore: corgi backup resume"
     return [Finding("paused-after-restore", text)] if paused else []
 
 

@@ -51,7 +51,10 @@ def object_warnings(nodes: Iterable[Mapping[str, Any]]) -> list[tuple[str, str]]
             found.append(("object-store-failing", f"node {node['node']} {text}"))
         elif report.get("lag_s", 0) >= LAG_WARNING_S:
             text = f"is {format_bytes(report['lag_bytes'])} and {report['lag_s']} s behind with uploads"
-            found.append(("uploads-lagging", f"node {node['node']} {text}: check the speed of the object store"))
+            remedy = "check the speed of the object store"
+            if node["counters"].get("restore_paused_groups"):
+                remedy = "they are paused until corgi backup resume"
+            found.append(("uploads-lagging", f"node {node['node']} {text}: {remedy}"))
         if report.get("failing_moves"):
             text = "cannot move objects to their new location: see corgi store status"
             found.append(("object-move-failing", f"node {node['node']} {text}"))
