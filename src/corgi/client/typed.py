@@ -192,6 +192,7 @@ class Topic(Generic[V]):
         group: str,
         batch: int = 500,
         batch_wait: Duration = "10ms",
+        several_per_key: bool = False,
         concurrency: int = 4,
         threads: bool = False,
         stop: asyncio.Event | None = None,
@@ -200,7 +201,7 @@ class Topic(Generic[V]):
         """Like `Corgi.run_batches`, with decoded values. A message with an invalid value is dead-lettered alone."""
         return await self._mq.run_batches(
             handler, self.name, group=group, batch=batch, batch_wait=batch_wait, concurrency=concurrency,
-            threads=threads, stop=stop, decode=self.decoded, **options,
+            several_per_key=several_per_key, threads=threads, stop=stop, decode=self.decoded, **options,
         )  # fmt: skip
 
     def result(self, value: V | None, *, key: Key = None, headers: Headers | None = None) -> Message[bytes]:

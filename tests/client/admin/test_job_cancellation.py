@@ -204,7 +204,7 @@ async def test_batch_continues_without_its_cancelled_job(mq, name, fails):
         if fails and len(batches) == 1:
             jobs[1].retry()
 
-    run = asyncio.create_task(mq.run_batches(handle, name, stop=stop, **G))
+    run = asyncio.create_task(mq.run_batches(handle, name, stop=stop, several_per_key=True, **G))
     await eventually(lambda: batches)
     assert await mq.jobs.cancel(f"{name}/0@1", **G) == RUNNING
     assert [job.cancelled for job in batches[0]] == [False, True, False]
@@ -223,7 +223,7 @@ async def test_batch_is_interrupted_when_all_its_jobs_are_cancelled(mq, name):
         started.extend([job.offset for job in jobs])
         await (stop.wait() if jobs[0].offset == 0 else asyncio.sleep(0))
 
-    run = asyncio.create_task(mq.run_batches(handle, name, stop=stop, **G))
+    run = asyncio.create_task(mq.run_batches(handle, name, stop=stop, several_per_key=True, **G))
     await eventually(lambda: started)
     await mq.publish(name, b"job", key="a")
     for offset in (0, 1):

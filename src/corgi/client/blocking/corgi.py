@@ -124,12 +124,14 @@ class Topic(TopicForwarders[V]):
         group: str,
         batch: int = 500,
         batch_wait: Duration = "10ms",
+        several_per_key: bool = False,
         concurrency: int = 4,
         stop: threading.Event | None = None,
         **options: Unpack[BatchOptions],
     ) -> RunStatistics:
         """Like `Corgi.run_batches` of this module, with decoded values."""
-        merged = {**options, "group": group, "batch": batch, "batch_wait": batch_wait, "concurrency": concurrency}
+        limits = {"batch": batch, "batch_wait": batch_wait, "several_per_key": several_per_key}
+        merged = {**options, **limits, "group": group, "concurrency": concurrency}
         return self._thread.call(lambda: run_in_threads(self._topic.run_batches, handler, stop, merged))
 
     def result(self, value: V | None, *, key: Key = None, headers: Headers | None = None) -> Message[bytes]:
@@ -241,12 +243,14 @@ class Corgi(CorgiForwarders):
         group: str,
         batch: int = 500,
         batch_wait: Duration = "10ms",
+        several_per_key: bool = False,
         concurrency: int = 4,
         stop: threading.Event | None = None,
         **options: Unpack[BatchOptions],
     ) -> RunStatistics:
         """Like `run`, but call a plain function with lists of messages, as `corgi.Corgi.run_batches` does."""
-        merged = {**options, "group": group, "batch": batch, "batch_wait": batch_wait, "concurrency": concurrency}
+        limits = {"batch": batch, "batch_wait": batch_wait, "several_per_key": several_per_key}
+        merged = {**options, **limits, "group": group, "concurrency": concurrency}
         return self._thread.call(lambda: run_in_threads(self._mq.run_batches, handler, stop, merged | {"topic": topic}))
 
     def events(

@@ -428,6 +428,7 @@ class ConsumerApi(Publisher):
         group: str,
         batch: int = 500,
         batch_wait: Duration = "10ms",
+        several_per_key: bool = False,
         concurrency: int = 4,
         threads: Literal[False] = False,
         stop: asyncio.Event | None = None,
@@ -443,6 +444,7 @@ class ConsumerApi(Publisher):
         group: str,
         batch: int = 500,
         batch_wait: Duration = "10ms",
+        several_per_key: bool = False,
         concurrency: int = 4,
         threads: Literal[True],
         stop: asyncio.Event | None = None,
@@ -458,6 +460,7 @@ class ConsumerApi(Publisher):
         group: str,
         batch: int = 500,
         batch_wait: Duration = "10ms",
+        several_per_key: bool = False,
         concurrency: int = 4,
         threads: bool = False,
         stop: asyncio.Event | None = None,
@@ -472,6 +475,7 @@ class ConsumerApi(Publisher):
         group: str,
         batch: int = 500,
         batch_wait: Duration = "10ms",
+        several_per_key: bool = False,
         concurrency: int = 4,
         threads: bool = False,
         stop: asyncio.Event | None = None,
@@ -481,13 +485,15 @@ class ConsumerApi(Publisher):
         """Like `run`, but call `handler(messages)` with lists of messages, each of which is settled individually.
 
         When the handler ends, a message on which it has called `ack()`, `retry()` or `reject()` is settled that way.
-        The others are acknowledged if it returns, and fail if it raises. A list can have several messages of a key,
-        in order. Those that follow a failed one are delivered again, and lose no attempt. A rejection repeats none.
+        The others are acknowledged if it returns, and fail if it raises. By default, a list has one message of each
+        key, or of each partition with `order="partition"`.
 
         Args:
             handler: A coroutine function or a plain function that takes a list of messages.
             batch: The maximum number of messages in a list, at most 10,000.
             batch_wait: How long a message may wait for its list to fill, at most one minute. 0 does not wait.
+            several_per_key: Whether a list can have several messages of a key, in order. Those that follow a retried
+                or postponed one are delivered again, and lose no attempt. A rejection affects no other message.
             concurrency: The maximum number of lists that are handled at once.
             **options: The options of `run`, except `semantics`. `handler_timeout` limits the call for a whole list.
 
@@ -497,8 +503,9 @@ class ConsumerApi(Publisher):
         Raises:
             CorgiError: As for `run`.
         """
+        limits = batch_limits(batch, batch_wait, several_per_key, options)
         return await run_handler(
-            self._shell, handler, topic, group=group, batches=batch_limits(batch, batch_wait, options),
+            self._shell, handler, topic, group=group, batches=limits,
             concurrency=concurrency, threads=threads, stop=stop, decode=decode, **options,
         )  # fmt: skip
 

@@ -100,7 +100,7 @@ async def run_handler(
     return await runner.run(source, handler, stop)
 
 
-def batch_limits(batch: int, batch_wait: Duration, options: BatchOptions) -> BatchLimits:
+def batch_limits(batch: int, batch_wait: Duration, several_per_key: object, options: BatchOptions) -> BatchLimits:
     """Validate the arguments of ``Corgi.run_batches``. Raises "invalid-argument"."""
     if unknown := sorted(options.keys() - BatchOptions.__optional_keys__):
         hint = "batches are always handled at least once" if "semantics" in unknown else ""
@@ -108,7 +108,9 @@ def batch_limits(batch: int, batch_wait: Duration, options: BatchOptions) -> Bat
     wait_s = 0 if batch_wait == 0 else seconds(batch_wait, "batch_wait")
     if wait_s > BATCH_WAIT_S_MAX:
         raise CorgiError("invalid-argument", f"batch_wait must be at most one minute, not {batch_wait!r}")
-    return BatchLimits(between(batch, "batch", 1, BATCH_MAX), wait_s)
+    if not isinstance(several_per_key, bool):
+        raise CorgiError("invalid-argument", f"several_per_key must be True or False, not {several_per_key!r}")
+    return BatchLimits(between(batch, "batch", 1, BATCH_MAX), wait_s, several_per_key)
 
 
 async def run_in_store(

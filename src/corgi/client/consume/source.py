@@ -24,6 +24,20 @@ class SourceStatistics(NamedTuple):
     two_phase: int
 
 
+class Supply(NamedTuple):
+    """The messages from which a batch could be taken now.
+
+    Attributes:
+        ready: The number of messages that are first in their lanes.
+        following: The number of messages that wait behind those.
+        has_every_lane: Whether all possible lanes have a message, so that only followers can arrive.
+    """
+
+    ready: int
+    following: int = 0
+    has_every_lane: bool = False
+
+
 class AttemptWithdrawn(Exception):
     """The source has taken its message back in the middle of an attempt. The attempt does not count."""
 
@@ -97,12 +111,15 @@ class Source(Leases, Protocol):
 class BatchSource(Source, Protocol):
     """A source that can start several messages of a lane at once. A lane is what keeps its order, usually a key."""
 
-    def ready_count(self, limit: int) -> int:
-        """Return about how many messages could start now. Counting may stop at ``limit``."""
+    def supply(self, limit: int, *, followers: bool) -> Supply:
+        """Count the messages for ``take_batch``, roughly. Counting may stop once ``limit`` of them are ready."""
         ...
 
-    def take_batch(self, limit: int) -> list[Delivered[Any]]:
-        """Like ``take``, for up to ``limit`` messages. Those of a lane are in order. See also ``runs_alone``."""
+    def take_batch(self, limit: int, *, followers: bool) -> list[Delivered[Any]]:
+        """Like ``take``, for up to ``limit`` messages. See also ``runs_alone``.
+
+        With ``followers``, a lane can contribute several messages, which are in order. Otherwise it contributes one.
+        """
         ...
 
     def lane_of(self, message: Delivered[Any]) -> Hashable: ...

@@ -101,7 +101,7 @@ async def test_later_messages_of_a_key_follow_its_retry_without_using_an_attempt
                 message.ack()
 
     await fill(mq, name, "aaaab", queues=queues)
-    calls, totals = await calls_of(mq, name, handler, 8)
+    calls, totals = await calls_of(mq, name, handler, 8, several_per_key=True)
     assert calls == [[(0, 1), (1, 1), (2, 1), (3, 1), (4, 1)], [(1, 2)], [(2, 1), (3, 1)]]
     assert (totals.handled, totals.failed, totals.retried) == (5, 1, 1)
     [trace] = await mq.trace(name, at=(0, 1))
@@ -116,7 +116,7 @@ async def test_a_key_continues_after_its_rejected_message(mq, name, queues):
                 message.reject("invalid")
 
     await fill(mq, name, "aaab", queues=queues)
-    calls, _ = await calls_of(mq, name, handler, 4)
+    calls, _ = await calls_of(mq, name, handler, 4, several_per_key=True)
     assert calls == [[(0, 1), (1, 1), (2, 1), (3, 1)]]
     assert await dead_values(mq, name) == [1]
 
@@ -141,51 +141,83 @@ async def test_rejections_repeat_no_later_message_of_their_key(mq, name, queues,
 
     await fill(mq, name, "a" * 9, queues=queues)
     leader = (await mq.topics.describe(name)).partitions[0].leader
-    await mq.run_batches(handler, name, group="g", start="earliest", stop=stop, batch_wait="1s")
+    await mq.run_batches(handler, name, group="g", start="earliest", stop=stop, batch_wait="1s", several_per_key=True)
     assert seen == list(range(9))
     assert await dead_values(mq, name) == [0, 3, 6]
     await mq.publish(name, b"9", key="a")
     assert (await calls_of(mq, name, succeed, 1))[0] == [[(9, 1)]]
 
 
-def skipping_handler(handled):
-    """Return a handler as the manual of release 0.5.0 describes it."""
-
-    def handler(messages):
-        failed_keys = set()
-        for message in messages:
-            if message.key in failed_keys:
-                continue
-            if int(message.value) in (1, 4):
-                message.reject("invalid")
-                failed_keys.add(message.key)
-            else:
-                handled.append(int(message.value))
-
-    return handler
-
-
 @both_kinds
-async def test_messages_skipped_after_a_rejection_are_delivered_again(mq, name, queues):
+async def test_a_list_has_one_message_of_each_key_and_does_not_wait_for_more(mq, name, queues):
+    await fill(mq, name, "aaab", queues=queues)
+    began = asyncio.get_running_loop().time()
+    calls, _ = await calls_of(mq, name, succeed, 4, batch_wait="1m")
+    assert calls == [[(0, 1), (3, 1)], [(1, 1)], [(2, 1)]]
+    assert asyncio.get_running_loop().time() - began < 30
+
+
+async def test_a_list_with_a_message_of_every_partition_does_not_wait(mq, name):
+    await fill(mq, name, "a", queues=False)
+    began = asyncio.get_running_loop().time()
+    await calls_of(mq, name, succeed, 1, batch_wait="1m", order="partition")
+    assert asyncio.get_running_loop().time() - began < 30
+
+
+async def test_lists_are_filled_from_beyond_the_repeats_of_a_key(mq, name):
+    await fill(mq, name, [], queues=False)
+    for key in "abcd":
+        await mq.publish_many(name, [(key, b"0")] * 5)
+    calls, _ = await calls_of(mq, name, succeed, 20, batch=4)
+    assert [len(call) for call in calls] == [4] * 5
+
+
+@pytest.mark.parametrize(("queues", "order"), [(True, "key"), (False, "key"), (False, "partition")])
+async def test_a_handler_that_skips_after_a_rejection_loses_nothing(mq, name, queues, order):
     handled = []
 
     async def handler(messages):
-        skipping_handler(handled)(messages)
+        failed_keys = set()
+        for message in messages:
+            if int(message.value) in (1, 4):
+                message.reject("invalid")
+                failed_keys.add(message.key)
+            elif message.key not in failed_keys:
+                handled.append(int(message.value))
 
-    await fill(mq, name, "aaaaaab", queues=queues)
-    async with running(mq, name, handler, batch_wait="1s"):
-        await eventually(lambda: len(handled) == 5)
-        await asyncio.sleep(5)
-    assert [number for number in handled if number != 6] == [0, 2, 3, 5]
+    await fill(mq, name, "aaaaaa", queues=queues)
+    await calls_of(mq, name, handler, 6, order=order)
+    assert handled == [0, 2, 3, 5]
     assert await dead_values(mq, name) == [1, 4]
 
 
-async def test_messages_skipped_in_a_thread_are_delivered_again(real_mq, name):
-    handled = []
-    await fill(real_mq, name, "aaaaaa")
-    async with running(real_mq, name, skipping_handler(handled)):
-        await eventually(lambda: len(handled) == 4)
-    assert handled == [0, 2, 3, 5]
+@both_kinds
+@pytest.mark.parametrize("several", [False, True])
+async def test_a_handler_that_reads_no_value_repeats_nothing(mq, name, queues, several):
+    seen = []
+
+    async def handler(messages):
+        for message in messages:
+            seen.append(message.offset)
+            if message.offset == 0:
+                message.reject("invalid")
+            elif message.offset == 2:
+                message.ack()
+
+    await fill(mq, name, "aaa", queues=queues)
+    async with running(mq, name, handler, several_per_key=several):
+        await asyncio.sleep(10)
+    assert seen == [0, 1, 2]
+
+
+@both_kinds
+@pytest.mark.parametrize(
+    ("keys", "several", "warnings"), [("a" * 300, False, 1), ("a" * 300, True, 0), ("a" * 20, False, 0)], ids=range(3)
+)
+async def test_a_backlog_of_few_keys_logs_the_remedy_once(mq, name, queues, keys, several, warnings, caplog):
+    await fill(mq, name, keys, queues=queues)
+    await calls_of(mq, name, succeed, len(keys), several_per_key=several)
+    assert caplog.text.count("several_per_key=True") == warnings
 
 
 async def test_a_cancelled_job_after_a_rejection_repeats_nothing(mq, name):
@@ -201,7 +233,7 @@ async def test_a_cancelled_job_after_a_rejection_repeats_nothing(mq, name):
                 handled.append(int(message.value))
 
     await fill(mq, name, "aaa")
-    async with running(mq, name, handler, batch_wait="1s"):
+    async with running(mq, name, handler, batch_wait="1s", several_per_key=True):
         await eventually(lambda: handled)
         await asyncio.sleep(5)
     assert handled == [2]
@@ -209,11 +241,11 @@ async def test_a_cancelled_job_after_a_rejection_repeats_nothing(mq, name):
 
 @both_kinds
 async def test_a_rejection_after_a_bulk_insert_repeats_nothing(mq, name, queues):
-    async def handler(messages):  # calls_of has read every value
+    async def handler(messages):
         messages[0].reject()
 
     await fill(mq, name, "aaa", queues=queues)
-    calls, _ = await calls_of(mq, name, handler, 3)
+    calls, _ = await calls_of(mq, name, handler, 3, several_per_key=True)
     assert len(calls) == 1
 
 
@@ -225,7 +257,7 @@ async def test_a_retry_after_a_rejection_still_holds_back_its_key(mq, name, queu
             messages[2].retry()
 
     await fill(mq, name, "aaaa", queues=queues)
-    calls, _ = await calls_of(mq, name, handler, 6)
+    calls, _ = await calls_of(mq, name, handler, 6, several_per_key=True)
     assert calls[1:] == [[(2, 2)], [(3, 1)]]
 
 
@@ -252,7 +284,7 @@ async def test_an_exception_fails_only_the_unsettled_messages(mq, name, queues):
             raise ValueError
 
     await fill(mq, name, "aaab", queues=queues)
-    calls, _ = await calls_of(mq, name, handler, 7)
+    calls, _ = await calls_of(mq, name, handler, 7, several_per_key=True)
     assert sorted([entry for call in calls[1:] for entry in call]) == [(1, 2), (2, 1), (3, 2)]
 
 
@@ -311,9 +343,9 @@ async def test_an_interrupted_batch_keeps_its_verdicts_and_uses_no_attempt(mq, n
         await asyncio.sleep(3_600)
 
     await fill(mq, name, "aaa", queues=queues)
-    async with running(mq, name, handler, rebalance_timeout="1s"):
+    async with running(mq, name, handler, rebalance_timeout="1s", several_per_key=True):
         await started.wait()
-    assert (await calls_of(mq, name, succeed, 2))[0] == [[(1, 1), (2, 1)]]
+    assert (await calls_of(mq, name, succeed, 2, several_per_key=True))[0] == [[(1, 1), (2, 1)]]
 
 
 async def test_losing_one_topic_restarts_the_rest_of_the_batch(mq, name):
@@ -325,7 +357,7 @@ async def test_losing_one_topic_restarts_the_rest_of_the_batch(mq, name):
 
     for topic in ("kept", "reset"):
         await fill(mq, topic, "aa")
-    async with running(mq, ["kept", "reset"], handler, batch_wait="1s"):
+    async with running(mq, ["kept", "reset"], handler, batch_wait="1s", several_per_key=True):
         await eventually(lambda: calls)
         await mq.groups.reset("g", "reset", "latest")
         await asyncio.sleep(5)
@@ -335,7 +367,7 @@ async def test_losing_one_topic_restarts_the_rest_of_the_batch(mq, name):
 async def test_the_batch_of_a_dead_worker_is_redelivered_in_order(mq, name):
     await fill(mq, name, "aabb")
     dying = await corgi.connect(mq.servers)
-    run = asyncio.create_task(dying.run_batches(lambda _: asyncio.sleep(3_600), name, group="g"))
+    run = asyncio.create_task(dying.run_batches(lambda _: asyncio.sleep(3_600), name, group="g", several_per_key=True))
     await asyncio.sleep(1)
     dying._shell.on_close.clear()
     await dying._shell.close()
@@ -346,7 +378,8 @@ async def test_the_batch_of_a_dead_worker_is_redelivered_in_order(mq, name):
 
 
 @both_kinds
-async def test_an_invalid_value_is_dead_lettered_before_its_key_continues(mq, name, queues):
+@pytest.mark.parametrize("several", [False, True])
+async def test_an_invalid_value_is_dead_lettered_before_its_key_continues(mq, name, queues, several):
     await mq.topics.create(name, queues=queues, partitions=1)
     await mq.publish_many(name, [("a", b'{"number": 0}'), ("a", b"1"), ("a", b'{"number": 2}')])
     calls, stop = [], asyncio.Event()
@@ -356,7 +389,7 @@ async def test_an_invalid_value_is_dead_lettered_before_its_key_continues(mq, na
         if len(calls) == 2:
             stop.set()
 
-    await mq.topic(name, Order).run_batches(handler, group="g", start="earliest", stop=stop)
+    await mq.topic(name, Order).run_batches(handler, group="g", start="earliest", stop=stop, several_per_key=several)
     assert (calls, await dead_values(mq, name)) == ([[Order(0)], [Order(2)]], [1])
 
 
@@ -379,7 +412,7 @@ async def test_a_batch_that_blocks_beyond_its_session_does_not_run_forever(virtu
 
 async def test_a_purge_reaches_a_batch_that_is_filling(mq, name):
     calls = []
-    await fill(mq, name, "aab")
+    await fill(mq, name, "abc")
     async with running(mq, name, calls.append, batch_wait="10s"):
         await asyncio.sleep(5)
         assert await mq.queues.purge_all(name, group="g") == 3
@@ -396,7 +429,7 @@ async def test_a_running_batch_survives_a_failover(virtual_cluster, mq, name):
             next(message for message in messages if message.value == b"1").retry()
 
     await fill(mq, name, "aaab")
-    calls, _ = await calls_of(mq, name, handler, 6)
+    calls, _ = await calls_of(mq, name, handler, 6, several_per_key=True)
     assert calls == [[(0, 1), (1, 1), (2, 1), (3, 1)], [(1, 2)], [(2, 1)]]
 
 
@@ -418,12 +451,12 @@ async def test_partition_order_stops_at_the_first_failure(mq, name):
             messages[1].retry()
 
     await fill(mq, name, "abc", queues=False)
-    calls, _ = await calls_of(mq, name, handler, 5, order="partition")
+    calls, _ = await calls_of(mq, name, handler, 5, order="partition", several_per_key=True)
     assert calls == [[(0, 1), (1, 1), (2, 1)], [(1, 2)], [(2, 1)]]
 
 
 @both_kinds
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(4))
 async def test_keys_stay_in_order_with_random_failures_and_two_workers(mq, name, queues, seed):
     chance = random.Random(seed)
     keys = [chance.choice("abcdefgh") for _ in range(300)]
@@ -445,7 +478,7 @@ async def test_keys_stay_in_order_with_random_failures_and_two_workers(mq, name,
                 done[message.key.decode()].append(int(message.value))
 
     await fill(mq, name, keys, queues=queues, partitions=3)
-    options = {"batch": 16, "attempts": 100, "backoff_max": "200ms"}
+    options = {"batch": 16, "attempts": 100, "backoff_max": "200ms", "several_per_key": seed > 0}
     async with running(mq, name, handler, **options), running(mq, name, handler, **options):
         await eventually(lambda: sum(map(len, done.values())) >= len(keys))
     assert not overlaps
@@ -454,7 +487,14 @@ async def test_keys_stay_in_order_with_random_failures_and_two_workers(mq, name,
 
 @pytest.mark.parametrize(
     "options",
-    [{"batch": 0}, {"batch": 10_001}, {"batch_wait": "2m"}, {"batch_wait": -1}, {"semantics": "exactly_once"}],
+    [
+        {"batch": 0},
+        {"batch": 10_001},
+        {"batch_wait": "2m"},
+        {"batch_wait": -1},
+        {"semantics": "exactly_once"},
+        {"several_per_key": 5},
+    ],
 )
 async def test_invalid_options_are_refused(mq, name, options):
     with pytest.raises(corgi.CorgiError, match=next(iter(options))) as raised:

@@ -3,29 +3,34 @@
 Messages stay in their source while a batch fills, so draining and revocation treat them like any prefetched message.
 A batch in which nothing fails is settled without a function call for each message.
 
+By default a batch has one message of each lane. Its outcomes are then independent, so it does not matter whether a
+handler skips the rest of a key after a failure. ``several_per_key`` adds the *followers* of each lane.
+
 Invariant: no message is acknowledged before the earlier ones of its lane are settled. Those that follow a failed
 message are put back, whatever their own outcome, and lose no attempt. A rejection is final, so those that follow it
-keep their outcomes, which are applied once its dead letter is stored. One that the handler has skipped is put back.
+keep their outcomes, which are applied once its dead letter is stored.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Container, Hashable, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 
-from corgi.client.consume.delivered import BlockingDelivered, Delivered
+from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
-from corgi.client.consume.handlers.skips import BatchDelivered, for_thread
 from corgi.client.consume.retry_policy import Rejected, reason_text
-from corgi.client.consume.source import BatchSource
+from corgi.client.consume.source import BatchSource, Supply
 from corgi.client.trace.context import follow_trace
 from corgi.client.transport.shell import Shell
 
+logger = logging.getLogger("corgi.client")
+SHORT_BATCHES_MAX = 100  # that a backlog of few lanes causes before the remedy is logged
 V = TypeVar("V")
 BatchHandler = Callable[[list[Delivered[V]]], object]
 BlockingBatchHandler = Callable[[list[BlockingDelivered[V]]], object]
@@ -33,10 +38,11 @@ _SKIPPED: Final = "skipped"  # the verdict of a message that was not handled, be
 
 
 class BatchLimits(NamedTuple):
-    """The largest batch, and how long a message waits for its batch to fill."""
+    """The largest batch, how long a message waits for its batch to fill, and whether a batch takes followers."""
 
     size: int
     wait_s: float
+    followers: bool
 
 
 class _Outcome(NamedTuple):
@@ -44,7 +50,6 @@ class _Outcome(NamedTuple):
 
     message: Delivered[Any]
     verdict: Any
-    was_read: bool
 
 
 @dataclass(slots=True)
@@ -68,6 +73,7 @@ class BatchRunner(HandlerRunner):
         self._limits = limits
         self._filling = asyncio.Lock()  # one batch fills at a time, or idle workers would split a short backlog
         self._due_at = inf  # when the messages that are ready stop waiting for more
+        self._short_batches = 0
 
     def revoked(self, holder: object, kept: Container[int] = ()) -> None:
         """Cancel the batches with such messages. A thread continues, because its other messages are still its own."""
@@ -96,26 +102,53 @@ class BatchRunner(HandlerRunner):
             if attempt.checked_at > self._gate.open_until:
                 await self._gate.wait()
             async with self._filling:
-                attempt.batch = await self._next_batch()
+                attempt.batch, left_followers = await self._next_batch()
             if attempt.batch:
                 await self._attempt_batch(attempt)
+            if left_followers:
+                self._due_at = -inf  # they have waited already
             if task.cancelling():
                 await self._absorb_cancellation(task)
 
-    async def _next_batch(self) -> list[Delivered[Any]]:
-        """Wait for a batch that is full or due. Return an empty one when the run ends."""
-        source, size = self._source, self._limits.size
+    async def _next_batch(self) -> tuple[list[Delivered[Any]], bool]:
+        """Wait for a batch that is due or cannot grow. Return an empty one when the run ends.
+
+        The second result is whether a short batch has left followers behind.
+        """
+        source, (size, wait_s, followers) = self._source, self._limits
         while not self._ended.is_set():
-            count, now = source.ready_count(size), self._loop.time()
-            self._due_at = min(self._due_at, now + self._limits.wait_s) if count else inf
-            if count >= size or now >= self._due_at:
-                batch = source.take_batch(size)
-                if len(batch) in (0, size) or not source.ready_count(1):
+            supply, now = source.supply(size, followers=followers), self._loop.time()
+            self._due_at = min(self._due_at, now + wait_s) if supply.ready else inf
+            if now >= self._due_at or self._is_complete(supply):
+                batch = source.take_batch(size, followers=followers)
+                if len(batch) in (0, size) or not source.supply(1, followers=followers).ready:
                     self._due_at = inf
                 if batch:
-                    return batch
+                    left_behind = 0 if followers else supply.following
+                    self._watch_backlog(len(batch), left_behind)
+                    return batch, left_behind > 0
             await self._wait_for_messages()
-        return []
+        return [], False
+
+    def _is_complete(self, supply: Supply) -> bool:
+        """Return whether a batch is full, or could wait for more only by holding up the followers of its lanes."""
+        if self._limits.followers:
+            return supply.ready + supply.following >= self._limits.size
+        return supply.ready >= self._limits.size or supply.following > 0 or supply.has_every_lane
+
+    def _watch_backlog(self, taken: int, left_behind: int) -> None:
+        """Log the remedy once if most batches could be twice as long with their followers."""
+        if self._short_batches == SHORT_BATCHES_MAX:
+            return
+        if taken <= left_behind and 2 * taken <= self._limits.size:
+            self._short_batches += 1
+        elif self._short_batches:
+            self._short_batches -= 1
+        if self._short_batches == SHORT_BATCHES_MAX:
+            logger.warning(
+                "run_batches has a backlog, but its lists are short, because each takes one message of a key "
+                '(of a partition, with order="partition"); pass several_per_key=True if the handler can take more'
+            )
 
     async def _wait_for_messages(self) -> None:
         """Return after a notification from the source, or when the batch is due."""
@@ -137,7 +170,7 @@ class BatchRunner(HandlerRunner):
         lease = attempt.lease = BatchLease(attempt)
         attempt.revoked = False
         copies = [
-            BatchDelivered(
+            Delivered(
                 one.topic, one.partition, one.offset, one.timestamp, one.key, one.value, one.headers, one.attempt, lease
             )
             for one in attempt.batch
@@ -160,16 +193,14 @@ class BatchRunner(HandlerRunner):
         if error is None and not [copy for copy in copies if copy.verdict is not None]:
             self._acknowledge(messages)
         else:
-            outcomes = [
-                _Outcome(message, copy.verdict, copy._was_read) for message, copy in zip(messages, copies, strict=True)
-            ]
+            outcomes = [_Outcome(message, copy.verdict) for message, copy in zip(messages, copies, strict=True)]
             for copy in copies:
                 copy.verdict = SETTLED  # see ``HandlerRunner._attempt``
             interrupted = attempt.revoked or self._is_cancelled()
             self._settle_each(outcomes, None if error is None else _Raised(error, interrupted))
         self.notify()  # successors may be ready
 
-    def _screen(self, messages: Sequence[Delivered[Any]], copies: list[BatchDelivered]) -> list[BatchDelivered]:
+    def _screen(self, messages: Sequence[Delivered[Any]], copies: list[Delivered[Any]]) -> list[Delivered[Any]]:
         """Decode the copies, and return those that the handler receives. The others have their verdict already."""
         jobs = []
         failed: set[Hashable] = set()
@@ -201,11 +232,10 @@ class BatchRunner(HandlerRunner):
         stopped: set[Hashable] = set()
         after_rejection: dict[Hashable, list[_Outcome]] = {}
         for outcome in outcomes:
-            message, verdict, was_read = outcome
+            message, verdict = outcome
             lane = source.lane_of(message)
             if lane in after_rejection:
-                is_skipped = verdict is None and raised is None and not (was_read or message.cancelled)
-                after_rejection[lane].append(outcome._replace(verdict=_SKIPPED) if is_skipped else outcome)
+                after_rejection[lane].append(outcome)
             elif lane in stopped or verdict is _SKIPPED:
                 stopped.add(lane)
                 source.put_back(message)
@@ -224,13 +254,13 @@ class BatchRunner(HandlerRunner):
                 stopped.add(lane)
                 failures.append(outcome)
         self._acknowledge(acknowledged)
-        for message, verdict, _ in failures:
+        for message, verdict in failures:
             if later := after_rejection.get(source.lane_of(message)):
                 self._reject_before(message, verdict, later, raised)
             elif verdict is not None:
                 self._fail(message, verdict)
         if raised is not None:
-            self._fail_together([message for message, verdict, _ in failures if verdict is None], raised)
+            self._fail_together([message for message, verdict in failures if verdict is None], raised)
 
     def _reject_before(
         self, message: Delivered[Any], rejection: Rejected, later: Sequence[_Outcome], raised: _Raised | None
@@ -262,4 +292,4 @@ class BatchRunner(HandlerRunner):
 
     @staticmethod
     def _for_thread(jobs: Any) -> object:
-        return list(map(for_thread, jobs))
+        return list(map(blocking_copy, jobs))

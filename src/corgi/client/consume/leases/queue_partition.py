@@ -138,13 +138,13 @@ class QueuePartition(HeldMessages):
             message.state = before
             return False
 
-    def start_batch(self, limit: int) -> list[QueueMessage]:
-        """Start ready messages with their followers, up to the first that has failed before or is a suspect."""
+    def start_batch(self, limit: int, *, followers: bool) -> list[QueueMessage]:
+        """Start ready messages and optionally their followers, up to the first retry or suspect."""
         batch: list[QueueMessage] = []
         ready, space = self.ready, limit
         while space and ready and ready[0].attempt == 1 and not ready[0]._suspect:
             head = ready.popleft()
-            for message in head.line or (head,):
+            for message in head.line if followers and head.line else (head,):
                 if not space or message.attempt > 1 or message._suspect:
                     break
                 message.state = STARTED

@@ -27,7 +27,7 @@ from corgi.client.consume.leases.queue_partition import QueuePartition, is_passi
 from corgi.client.consume.leases.rejections import Rejections
 from corgi.client.consume.leases.suspects import Suspects
 from corgi.client.consume.retry_policy import Rejected
-from corgi.client.consume.source import SourceListener, SourceStatistics, runs_alone
+from corgi.client.consume.source import SourceListener, SourceStatistics, Supply, runs_alone
 from corgi.client.core.queue_workers import WorkerSpec
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.shell import Shell
@@ -161,16 +161,16 @@ class QueueSource:
             self._prefetch.starved()
         return None
 
-    def ready_count(self, limit: int) -> int:
+    def supply(self, limit: int, *, followers: bool) -> Supply:
         count = sum([len(partition.ready) for partition in self._rotation])
         if count >= limit:
-            return count
+            return Supply(count)
         if self._prefetch is not None and not self._closing:
             self._prefetch.starved()
-        followers = [len(head.line) - 1 for partition in self._rotation for head in partition.ready if head.line]
-        return count + sum(followers)
+        following = [len(head.line) - 1 for partition in self._rotation for head in partition.ready if head.line]
+        return Supply(count, sum(following))
 
-    def take_batch(self, limit: int) -> list[Delivered[Any]]:
+    def take_batch(self, limit: int, *, followers: bool) -> list[Delivered[Any]]:
         batch: list[Delivered[Any]] = []
         rotation, lost = self._rotation, self._lost
         while rotation and len(batch) < limit and not (self._closing or self._draining):
@@ -182,7 +182,8 @@ class QueueSource:
             if alone and batch:
                 break
             rotation.rotate(-1)
-            started = self._start_next(partition, even_credit(limit - len(batch), len(rotation)))
+            share = even_credit(limit - len(batch), len(rotation))
+            started = self._start_next(partition, share, followers=followers)
             if self._prefetch is not None:
                 self._prefetch.started(partition, len(started))
             batch += started
@@ -343,11 +344,11 @@ class QueueSource:
         self.partitions.append(QueuePartition(self._shell, route.name, spec, self, self._settler))
         return self.partitions[-1]
 
-    def _start_next(self, partition: QueuePartition, limit: int) -> list[QueueMessage]:
+    def _start_next(self, partition: QueuePartition, limit: int, *, followers: bool) -> list[QueueMessage]:
         """Take messages for a batch. One that has failed before, or is a suspect, comes without its followers."""
         head = partition.ready[0]
         if head.attempt == 1 and not head._suspect:
-            return partition.start_batch(limit)
+            return partition.start_batch(limit, followers=followers)
         partition.ready.popleft()
         if head._suspect:
             return [head] if self._suspects.admit(head) else []

@@ -23,10 +23,11 @@ from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions import streams
 from corgi.client.consume.partitions.group_member import GroupMember
-from corgi.client.consume.source import SourceListener, SourceStatistics, runs_alone
+from corgi.client.consume.source import SourceListener, SourceStatistics, Supply, runs_alone
 from corgi.client.transport.shell import Shell
 
 READY_LOW = 256  # a unit with fewer ready messages decodes another batch
+LOOKAHEAD = 4_000  # messages that are decoded beyond a batch, in search of further lanes
 RECHECK_ACKS = 32  # while too many messages are unsettled, look for free capacity after this many acknowledgements
 
 
@@ -87,19 +88,23 @@ class PartitionSource:
         unit.running += 1
         return message
 
-    def ready_count(self, limit: int) -> int:
+    def supply(self, limit: int, *, followers: bool) -> Supply:
         rotation = self._rotation
         if self._acks_until_recheck and not rotation:
             self._read()
-        while self._may_have_more and sum([len(unit.ready) + unit.lanes.waiting for unit in rotation]) < limit:
+        decoded_max = limit if followers else limit + LOOKAHEAD
+        while (count := sum([len(unit.ready) for unit in rotation])) < limit:
+            if not self._may_have_more or count + sum([unit.lanes.waiting for unit in rotation]) >= decoded_max:
+                break
             self._read()
-        count = sum([len(unit.ready) for unit in rotation])
         if count >= limit:
-            return count
+            return Supply(count)
         heads = [head for unit in rotation if unit.lanes.waiting for head in unit.ready]
-        return count + sum([len(self._followers(head)) for head in heads])
+        following = sum([len(self._followers(head)) for head in heads])
+        has_every_lane = self._by_partition and all(unit.lanes for unit in self._member.units.values())
+        return Supply(count, following, has_every_lane)
 
-    def take_batch(self, limit: int) -> list[Delivered[Any]]:
+    def take_batch(self, limit: int, *, followers: bool) -> list[Delivered[Any]]:
         batch: list[Delivered[Any]] = []
         while self._rotation and len(batch) < limit:
             head = self._rotation[0].ready[0]
@@ -109,11 +114,11 @@ class PartitionSource:
             batch.append(self._start_next())
             if alone:
                 break
-            if head.attempt == 1 and (waiting := self._followers(head)):
-                followers = list(islice(waiting, limit - len(batch)))
-                head.held.batched.update([message.offset for message in followers])
-                head.held.running += len(followers)
-                batch += followers
+            if followers and head.attempt == 1 and (waiting := self._followers(head)):
+                taken = list(islice(waiting, limit - len(batch)))
+                head.held.batched.update([message.offset for message in taken])
+                head.held.running += len(taken)
+                batch += taken
         return batch
 
     def lane_of(self, message: Delivered[Any]) -> Hashable:
