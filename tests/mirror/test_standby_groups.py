@@ -19,12 +19,30 @@ def standby(groups: str) -> dict[str, str]:
 @pytest.mark.parametrize("group", ["billing", "bill", "analytics", "ab"])
 def test_nodes_agree_with_the_mirror(include: list[str], exclude: list[str], group: str) -> None:
     groups = pattern(include, exclude)
-    assert is_primary_group(group, standby(groups), STANDBY_OWN_GROUPS) == Selection(groups=groups).has_group(group)
+    config = standby(groups) | mirrors.group_labels((), ())
+    assert is_primary_group(group, config, STANDBY_OWN_GROUPS) == Selection(groups=groups).has_group(group)
+
+
+def test_unselected_group_waits_unless_a_mirror_has_listed_the_primarys_groups() -> None:
+    assert is_primary_group("mail", standby("billing"), STANDBY_OWN_GROUPS)
+    assert not is_primary_group("mail", standby("billing"), STANDBY_OWN_GROUPS, own=["mail"])
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        standby("billing") | {mirrors.PRIMARY_GROUPS: "0123abcd"},
+        standby("billing") | {mirrors.OWN_GROUPS: "0123abcd"},
+        standby(pattern(["billing"], ["analytics"])),
+    ],
+)
+def test_unselected_group_runs_in_a_recognisable_copy_of_release_060(config: dict[str, str]) -> None:
+    assert not is_primary_group("mail", config, STANDBY_OWN_GROUPS)
 
 
 @pytest.mark.parametrize(("groups", "group"), [("(?=b)billing", "other"), ("a{,3}", "aa"), ("caf.", "café")])
 def test_group_is_the_primarys_in_case_of_doubt(groups: str, group: str) -> None:
-    assert is_primary_group(group, standby(groups), STANDBY_OWN_GROUPS)
+    assert is_primary_group(group, standby(groups) | mirrors.group_labels((), ()), STANDBY_OWN_GROUPS)
 
 
 def test_own_progress_in_any_partition_opens_a_selected_group() -> None:

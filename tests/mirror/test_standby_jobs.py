@@ -17,6 +17,7 @@ from corgi.mirror import job_access, jobs
 from corgi.mirror.copier import Copier
 from corgi.mirror.job_feed import JobFeed
 from corgi.mirror.opening import open_source
+from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.plan import Selection, pattern
 from corgi.mirror.target import Target
 from corgi.server.job_samples import job_samples
@@ -381,6 +382,25 @@ async def test_unselected_group_of_the_primary_runs_only_if_it_is_excluded(world
     async with world.mirror(groups=pattern(["other"], ["workers"])):
         await world.caught_up("events")
         assert b"first" in await settle(world.target, "workers")
+
+
+@pytest.mark.usefixtures("events")
+@pytest.mark.parametrize("was_selected", [False, True])
+async def test_unselected_group_waits_while_the_primarys_groups_are_unknown(world, monkeypatch, was_selected):
+    async def fail(_):
+        raise CorgiError("timeout")
+
+    await settle(world.source, "workers")
+    if was_selected:
+        async with world.mirror(groups="workers"):
+            await world.caught_up("events")
+    monkeypatch.setattr(CorgiSource, "group_kinds", fail)
+    await world.source.publish("events", b"second")
+    async with world.mirror(groups=pattern(["other"], ["analytics"])):
+        await world.caught_up("events")
+        with pytest.raises(CorgiError, match="topic-mirrored"):
+            await settle(world.target, "workers")
+        assert b"first" in await settle(world.target, "analytics")
 
 
 @pytest.mark.usefixtures("events")

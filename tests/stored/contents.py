@@ -364,6 +364,7 @@ async def _write_handover(mq, prefix):
     await mq.publish(f"{prefix}-frozen", b"before")
     await target.alter(f"{prefix}-frozen", 0, {"freeze": "frozen", "freeze_for": "successor"})
     link = {"mirror": "following", "mirror_source": "corgi://primary:1", "mirror_groups": "selected"}
+    link["label.mirror_primary_groups"] = "none"
     for name in (f"{prefix}-promoted", f"{prefix}-standby"):
         await target.create(name, 1, link | {"queues": "true", "keyless": "true"}, -1)
         copy = (await target.topics())[name]

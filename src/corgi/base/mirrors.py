@@ -45,6 +45,7 @@ _Text = Annotated[str, Meta(max_length=PROBLEM_CHARACTERS_MAX)]
 _SOURCE_CHARACTERS_MAX = 1000
 _LISTED_GROUPS_MAX = 100  # in one label
 _ALL_GROUPS = "*"
+_NO_GROUPS = "none"
 _EXCLUDE_START, _EXCLUDE_END = "(?!(?:", ")$)(?:"
 
 FindingState = Literal["following", "left-alone", "unreadable", "unsupported", "missing"]
@@ -166,16 +167,19 @@ def split_selection(selection: str) -> tuple[str, str]:
     return selection, ""
 
 
-def group_labels(own: Collection[str], primary: Collection[str]) -> dict[str, str]:
-    """Return the labels OWN_GROUPS and PRIMARY_GROUPS. If one overflows, more consumer groups count as the primary's.
+def group_labels(own: Collection[str], primary: Collection[str] | None) -> dict[str, str]:
+    """Return the labels OWN_GROUPS and PRIMARY_GROUPS. ``primary`` is None if it is unknown.
 
-    They have digests, because a reader of the topic's settings may not be allowed to know the names.
+    If a list is unknown or too long, more consumer groups count as the primary's. The labels have digests, because a
+    reader of the topic's settings may not be allowed to know the names.
     """
-    labels = {
-        OWN_GROUPS: _digests(sorted(own)[:_LISTED_GROUPS_MAX]),
-        PRIMARY_GROUPS: _digests(sorted(primary)) if len(primary) <= _LISTED_GROUPS_MAX else _ALL_GROUPS,
-    }
-    return {key: value for key, value in labels.items() if value}
+    if primary is None or len(primary) > _LISTED_GROUPS_MAX:
+        labels = {PRIMARY_GROUPS: _ALL_GROUPS}
+    else:
+        labels = {PRIMARY_GROUPS: _digests(sorted(primary)) or _NO_GROUPS}
+    if own:
+        labels[OWN_GROUPS] = _digests(sorted(own)[:_LISTED_GROUPS_MAX])
+    return labels
 
 
 def lists_group(config: Mapping[str, str], label: str, group: str) -> bool:

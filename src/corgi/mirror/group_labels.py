@@ -41,16 +41,29 @@ class GroupLabels:
         self._known = True
 
     def of(self, settings: Mapping[str, str], copy: TopicInfo | None, *, sets_selection: bool) -> dict[str, str]:
-        """Return the labels of a topic with these settings. They stay if they are unknown, or another mirror's."""
+        """Return the labels of a topic with these settings.
+
+        They stay if they are another mirror's, or unknown and written for the same selection.
+        """
+        stored = {} if copy is None else {key: copy.config[key] for key in copy.config.keys() & _KEYS}
         if copy is not None:
-            has_selection = sets_selection or copy.config.get(mirrors.GROUPS) == self._selection.groups
-            if not (self._known and has_selection):
-                return {key: copy.config[key] for key in copy.config.keys() & _KEYS}
-        primary = [
-            name for name, kind in self._unselected.items() if ParsedSettings.of(settings).queues or kind == "share"
-        ]
-        own = () if copy is None else self._own.get(copy.topic, ())
-        return mirrors.group_labels(own, primary)
+            has_selection = copy.config.get(mirrors.GROUPS) == self._selection.groups
+            is_foreign = not has_selection and not sets_selection
+            if is_foreign or (has_selection and not self._known):
+                return stored
+        if self._known:
+            own = () if copy is None else self._own.get(copy.topic, ())
+            labels = mirrors.group_labels(own, self._primary_groups(settings))
+        else:
+            labels = stored | mirrors.group_labels((), None)
+        if self._selection.groups == mirrors.EVERYTHING:  # no consumer group is left out
+            del labels[mirrors.PRIMARY_GROUPS]
+        return labels
+
+    def _primary_groups(self, settings: Mapping[str, str]) -> list[str]:
+        """Return the source's unselected consumer groups that can have jobs in a topic with these settings."""
+        has_queues = ParsedSettings.of(settings).queues
+        return [name for name, kind in self._unselected.items() if has_queues or kind == "share"]
 
 
 async def own_groups(target: Target, copies: Sequence[TopicInfo]) -> dict[TopicId, set[str]]:

@@ -1,7 +1,8 @@
 """The consumer groups whose jobs a standby leaves to its primary (ADR 45).
 
-They are those that its mirror selects, and any other that the primary is known to have, unless the mirror excludes it.
-A consumer group that has progress of its own in this cluster is never among them.
+They are those that its mirror selects, and any other that the primary may have, unless the mirror excludes it. The
+primary may have any consumer group until a mirror has listed them. A consumer group that has progress of its own in
+this cluster is never among them.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def is_primary_group(group: str, config: Mapping[str, str], level: levels.Level,
         return False
     match = _match(settings.mirror_groups, group)
     if match is _Match.NEITHER:
-        return mirrors.lists_group(config, mirrors.PRIMARY_GROUPS, group)
+        return mirrors.lists_group(config, mirrors.PRIMARY_GROUPS, group) or not _has_listed_groups(config)
     return match is _Match.SELECTED
 
 
@@ -69,6 +70,16 @@ def check_own_group(paxos_group: PaxosGroup, key: SettledKey, config: Mapping[st
     own = () if log is None else machine.settled.own_groups(log)
     if is_primary_group(key.group, config, paxos_group.level, own):
         raise CorgiError("topic-mirrored", PRIMARY_GROUP)
+
+
+def _has_listed_groups(config: Mapping[str, str]) -> bool:
+    """Return whether the copy's mirror is known to list the primary's consumer groups.
+
+    That of release 0.5.0 does not, and removes both labels. That of 0.6.0 omits an empty list, so it is recognised only
+    by the other label or by an exclusion, which 0.5.0 cannot write.
+    """
+    _, exclude = mirrors.split_selection(ParsedSettings.of(config).mirror_groups)
+    return mirrors.PRIMARY_GROUPS in config or mirrors.OWN_GROUPS in config or bool(exclude)
 
 
 @lru_cache(_SELECTIONS_MAX)
