@@ -62,6 +62,33 @@ def test_missing_object_is_listed_and_declared_lost_only_on_request(tmp_path):
         assert (code, "except for 1" in messages) == (0, True)
 
 
+def test_verify_fails_until_a_move_has_ended_and_a_replica_replaces_its_target(tmp_path):
+    store, target, replica = tmp_path / "objects", tmp_path / "target", tmp_path / "replica"
+    with cluster_with(store, tmp_path / "nodes", nodes=1) as cluster:
+        fill(cluster)
+        guard = "verify", "--checksums", "--location", str(target)
+        assert store_command(cluster, *guard)[0] == 1
+        obstacle = target / objects(store)[-1]
+        obstacle.mkdir(parents=True)
+        assert store_command(cluster, "move", str(target), "--no-wait")[0] == 0
+        code, document, messages = store_command(cluster, "verify")
+        assert (code, document["ok"], "all are" in messages) == (1, False, False)
+        obstacle.rmdir()
+        eventually_sync(lambda: store_command(cluster, *guard)[0] == 0)
+        shutil.rmtree(store)
+        assert contents(cluster) == VALUES
+
+        shutil.copytree(target, replica)
+        (replica / objects(replica)[-1]).unlink()
+        shutil.rmtree(target)
+        assert store_command(cluster, "fail-over", str(tmp_path / "misspelled"))[0] == 1
+        code, document, _ = store_command(cluster, "fail-over", str(replica))
+        assert (code, document["missing_objects"]) == (0, 1)
+        assert store_command(cluster, "verify", "--location", str(replica))[0] == 1
+        assert store_command(cluster, "accept-loss", "--checksums", "--yes")[0] == 0
+        assert store_command(cluster, "verify", "--location", str(replica))[0] == 0
+
+
 def test_node_without_the_setting_serves_the_objects_also_after_a_move(tmp_path):
     store, target = tmp_path / "objects", tmp_path / "target"
     reserved = reserve_free(1)

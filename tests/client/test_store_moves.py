@@ -10,6 +10,7 @@ from object_support import (  # noqa: F401 - two are fixtures
     change,
     connected_client,
     finding_codes,
+    group_of,
     history,
     in_store,
     offloaded,
@@ -27,7 +28,7 @@ from object_support import (  # noqa: F401 - two are fixtures
 import corgi
 from corgi.base.objects import slot_in
 from corgi.broker.objects.evidence import Record
-from corgi.client.admin.object_store import describe_store
+from corgi.client.admin.object_store import describe_store, misplaced
 from corgi.sim.object_store import LOCATION, Contents
 from corgi.wire.store_messages import StoreAction
 from waiting import eventually
@@ -71,6 +72,35 @@ async def test_move_under_load_and_through_a_failover_loses_nothing(mq, virtual_
     assert (await verified(mq, virtual_cluster, checksums=True)).bad == ()
     assert await finding_codes(mq) == set()
     assert not bucket.objects
+
+
+async def test_group_that_is_added_after_a_move_never_uploads_to_the_old_location(mq, virtual_cluster, bucket, target):
+    await history(mq, virtual_cluster)
+    await change(mq, virtual_cluster, StoreAction.MOVE, location=TARGET)
+    await moved(mq)
+    old = in_store(bucket)
+    target.failing = 1.0
+    await mq.nodes.set_groups(4)
+    await mq.topics.create("wide", partitions=4, local_retention_ms=0)
+    await publish(mq, topic="wide")
+    await asyncio.sleep(30)
+    assert in_store(bucket) == old
+    target.heal()
+    await eventually(lambda: len({group for group, _ in target.numbered()}) > 2)
+
+
+async def test_objects_are_misplaced_during_a_move_and_after_its_cancellation(mq, virtual_cluster, bucket, target):
+    await history(mq, virtual_cluster)
+    assert misplaced(await describe_store(mq._shell)) == []
+    target.hung = set(bucket.numbered().values())
+    await change(mq, virtual_cluster, StoreAction.MOVE, location=TARGET)
+    await asyncio.sleep(10)
+    assert misplaced(await describe_store(mq._shell)) == [group_of(virtual_cluster)]
+    await change(mq, virtual_cluster, StoreAction.CANCEL_MOVE)
+    await moved(mq, LOCATION)
+    reports = await describe_store(mq._shell)
+    assert (misplaced(reports), misplaced(reports, f"{LOCATION}/")) == ([], [])
+    assert misplaced(reports, TARGET) == list(reports)
 
 
 async def test_damaged_copy_is_not_accepted(mq, virtual_cluster, bucket, target, monkeypatch):

@@ -663,6 +663,7 @@ cases(
     "corgi store cancel-move",
 )
 cases("admin", {}, "corgi store detach --force", "corgi store move $folder/objects", ends="store-unusable")
+cases("admin", {}, "corgi store fail-over $folder/objects", ends="store-unusable")
 
 # -- the SQS API ------------------------------------------------------------------------------------------------------
 

@@ -29,7 +29,7 @@ Code = Literal[
     "permission-denied", "unknown-user", "user-exists", "unknown-token", "quota-exceeded", "last-administrator",
     "directory-full", "cluster-replaced", "namespace-in-use",
     "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused", "job-over",
-    "object-unavailable", "store-unusable", "backup-incomplete", "topic-frozen",
+    "object-unavailable", "store-unusable", "store-moving", "backup-incomplete", "topic-frozen",
 ]  # fmt: skip
 
 
@@ -210,6 +210,8 @@ _ROWS: tuple[ErrorKind, ...] = (
               "repair the object store (corgi store status), and take a new backup"),
     ErrorKind(163, "topic-frozen", False, "The topic is frozen, because a promotion has handed it over to another cluster.",
               "use the promoted cluster; if the promotion was abandoned, run: corgi mirror unfreeze"),
+    ErrorKind(170, "store-moving", False, "Objects are still in another location, because a move is unfinished or was cancelled.",
+              "delete nothing yet; to start or watch the move, run: corgi store move LOCATION"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
@@ -57,8 +58,16 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
 
 @app.command(help_epilogue="")
-def verify(*, checksums: Flag = False, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Check that the store has every object that the log refers to. Exits with 1 if it has not, or cannot be read.
+def verify(
+    *,
+    checksums: Flag = False,
+    location: str | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Check that the store has every object that the log refers to.
+
+    Exits with 1 if it has not, if it cannot be read, or if a move is unfinished.
 
     Example: corgi store verify --checksums
 
@@ -68,11 +77,25 @@ def verify(*, checksums: Flag = False, cluster: ClusterOption = None, output: Ou
     ----------
     checksums
         Also have the nodes download every object and verify its checksum.
+    location
+        Also fail unless all objects are in this location. Use it before you delete any other.
     """
-    reports = _ask(cluster, lambda shell: _verify(shell, checksums=checksums))
+    from corgi.client.admin.object_store import describe_store, misplaced
+
+    async def work(shell: Shell) -> tuple[Reports, set[GroupId]]:
+        before = await describe_store(shell)  # a move that ends meanwhile has had its source verified
+        reports = await _verify(shell, checksums=checksums)
+        after = await describe_store(shell)
+        return reports, {group for one in (before, reports, after) for group in misplaced(one, location)}
+
+    reports, elsewhere = _ask(cluster, work)
     document = _document(reports) | {"checked": sum([report.checked for report in reports.values()])}
-    _show(document, output)
-    if not document["ok"]:
+    is_readable = document["ok"]
+    _show(document | {"ok": is_readable and not elsewhere}, output)
+    if is_readable and elsewhere:
+        what = f"{plural(len(elsewhere), 'Paxos group')} had not moved to {location or 'the new location'}"
+        raise CorgiError("store-moving", f"{what} during the check")
+    if not is_readable:
         hint = "repair the store or put the objects back; if they are gone, see: corgi store accept-loss"
         raise CorgiError("object-unavailable", "some old messages cannot be read from the object store", hint=hint)
     declared = sum([one["state"] == "lost" for one in document["objects"]])
@@ -223,6 +246,41 @@ def move(
         say("the move has begun; see: corgi store status")
     else:
         say(f"all objects are verified in {location}; this cluster no longer uses the old location")
+        say(f"before you delete that, run: corgi store verify --checksums --location {shlex.quote(location)}")
+    return Exit.OK
+
+
+@app.command(name="fail-over", help_epilogue="")
+def fail_over(
+    location: str, /, *, force: Flag = False, cluster: ClusterOption = None, output: OutputOption = "table"
+) -> int:
+    """Continue from a replica of a store that is lost, even if the replica lacks the last uploads.
+
+    Stop the replication first. The objects that the replica lacks are copied if the old store still has them. Readers
+    wait for the others, until you put them back or run corgi store accept-loss. The command can be repeated.
+
+    Example: corgi store fail-over s3://replica-bucket/corgi
+
+    JSON: {"location", "objects", "missing_objects"}
+
+    Parameters
+    ----------
+    location
+        The replica: an absolute path that all nodes share, or a URL such as s3://BUCKET/PREFIX.
+    force
+        Also accept a location that has none of the objects, because there is no replica.
+    """
+    from corgi.client.admin.object_store import fail_over_store
+    from corgi.wire.store_messages import check_location
+
+    check_location(location)
+    counts = _ask(cluster, lambda shell: fail_over_store(shell, location, force=force))
+    if output == "json":
+        print_json({"location": location, "objects": counts.present, "missing_objects": counts.absent})
+        return Exit.OK
+    say(f"this cluster now uses {location}, which has {plural(counts.present, 'object')}")
+    if counts.absent:
+        say(f"it lacks {plural(counts.absent, 'object')}, for which readers wait; see: corgi store accept-loss")
     return Exit.OK
 
 

@@ -49,7 +49,8 @@ class DescribeStoreReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``groups`` are all durable Paxos groups. ``more_bad`` counts the objects that ``bad`` omits.
 
     ``standing`` is "unknown", "owned", "failing", "empty", "stale" or "displaced". ``target`` is where all objects
-    should be, and ``uncopied`` the objects that its current pass has left. The last four fields concern the ticket.
+    should be, and ``uncopied`` the objects that its current pass has left. ``total``, ``checked``, ``verified`` and
+    ``verify_problem`` concern the ticket. ``named_target`` is ``target`` if an operator has named it, and otherwise "".
     """
 
     TYPE: ClassVar[int] = 194
@@ -71,6 +72,7 @@ class DescribeStoreReply(WireMessage, frozen=True, array_like=True, gc=False):
     checked: int = 0
     verified: bool = False
     verify_problem: str = ""
+    named_target: str = ""
 
 
 class StoreAction(IntEnum):
@@ -81,6 +83,8 @@ class StoreAction(IntEnum):
     ACCEPT_LOSS = 3  # declare those of ``objects`` lost that are missing or damaged
     MOVE = 4  # have all Paxos groups move their objects to ``location``
     CANCEL_MOVE = 5  # have them move to where the objects of this group are
+    CHECK_REPLICA = 6  # count the objects in ``location``, which is a replica of the store
+    FAIL_OVER = 7  # switch to that replica, even if it lacks objects; a MOVE must have named it
 
 
 class ChangeStore(WireRequest, frozen=True, array_like=True, gc=False):
@@ -101,14 +105,18 @@ class ChangeStore(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("the number of objects", len(self.objects), 0, OBJECTS_LISTED_MAX)
         for slot in self.objects:
             check_range("object", slot, FIRST_OBJECT, I64)
-        if self.action == StoreAction.MOVE:
+        if self.action in (StoreAction.MOVE, StoreAction.CHECK_REPLICA, StoreAction.FAIL_OVER):
             check_location(self.location)
 
 
 class ChangeStoreReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """After CHECK_REPLICA or FAIL_OVER, the replica has ``present`` objects of the group, and lacks ``absent``."""
+
     TYPE: ClassVar[int] = 195
     error: int
     message: str = ""
+    present: int = 0
+    absent: int = 0
 
 
 def check_location(location: str) -> None:

@@ -127,6 +127,7 @@ class Move:
             raise CorgiError("store-unusable", content.text)
 
     async def _record(self, slot: Slot) -> None:
+        self._check_wanted()
         copied_to = max(slot, self._copied_to)
         await self._claim.commit(self._claim.ownership._replace(copied_to=copied_to, copied_at=self._name))
 
@@ -138,21 +139,28 @@ class Move:
         new = await claim.write_record(self._store, (await self._target_record()))
         if not (await evidence.has_objects(self._store, claim.machine)):
             raise CorgiError("store-unusable", f"{self._name} no longer has the objects that were copied to it")
-        ownership = claim.ownership
-        left = [token for token in (*ownership.left_behind, *ownership.tokens) if token not in (new.token, NO_RECORD)]
-        moved = ownership._replace(
-            tokens=(new.token,),
-            location=self.target,
-            copied_to=Slot(0),
-            copied_at="",
-            moved_in=self._host.meta.nodes.view.version,
-            left_behind=tuple(left[-LEFT_BEHIND_MAX:]),
-        )
-        await claim.commit(moved, last=last)
+        await commit_location(self._host, claim, self.target, new, last)
 
     def _check_wanted(self) -> None:
         if self._stores.target != self.target:
             raise CorgiError("unsettled", "the move has got another target")
+        if self._claim.ownership.location == self.target:
+            raise CorgiError("unsettled", "the Paxos group has failed over to the target meanwhile")
+
+
+async def commit_location(host: ServiceHost, claim: Claim, target: str, record: evidence.Record, last: Slot) -> None:
+    """Switch to a location that has this record, unless an object has been committed after ``last``."""
+    ownership = claim.ownership
+    left = [token for token in (*ownership.left_behind, *ownership.tokens) if token not in (record.token, NO_RECORD)]
+    moved = ownership._replace(
+        tokens=(record.token,),
+        location=target,
+        copied_to=Slot(0),
+        copied_at="",
+        moved_in=host.meta.nodes.view.version,
+        left_behind=tuple(left[-LEFT_BEHIND_MAX:]),
+    )
+    await claim.commit(moved, last=last)
 
 
 async def check_distinct(host: ServiceHost, stores: ObjectStores, claim: Claim, target: str) -> None:

@@ -18,6 +18,7 @@ from corgi.broker.groups.object_downloads import Harm
 from corgi.broker.objects import inventory, rules
 from corgi.broker.objects.audit import Audit
 from corgi.broker.objects.evidence import cluster_prefix, name_in
+from corgi.broker.objects.fail_over import Comparison, FailOver
 from corgi.broker.objects.jobs import Job, Requests
 from corgi.broker.objects.move import check_distinct
 from corgi.broker.objects.service import ObjectStorage
@@ -104,6 +105,7 @@ class StoreRequests(Service):
             checked=0 if audit is None else audit.checked,
             verified=has_ended,
             verify_problem="" if audit is None else audit.error,
+            named_target=self._storage.stores.target,
         )
 
     async def _bad_objects(self, steward: Steward, harms: dict[Slot, str]) -> list[BadObject]:
@@ -130,13 +132,18 @@ class StoreRequests(Service):
 
     async def _changed(self, steward: Steward, message: ChangeStore) -> ChangeStoreReply:
         claim = steward.claim
+        reply = ChangeStoreReply(OK)
         match message.action:
             case StoreAction.MOVE:
-                await self._move(steward, message.location)
-                return ChangeStoreReply(OK)
+                await self._move(steward, message.location, force=message.force)
+                return reply
             case StoreAction.CANCEL_MOVE:
                 await self._record_target(claim.ownership.location)
-                return ChangeStoreReply(OK)
+                return reply
+            case StoreAction.CHECK_REPLICA:
+                return _counts(await FailOver(self._host, self._storage.stores, claim, message.location).check())
+            case StoreAction.FAIL_OVER:
+                reply = _counts(await steward.fail_over(message.location))
             case StoreAction.TAKE_OVER:
                 if not message.force:
                     await self._check_complete(steward)
@@ -151,7 +158,7 @@ class StoreRequests(Service):
         claim.ended(None)
         self._storage.probe.soon()
         steward.sweep_at = 0.0
-        return ChangeStoreReply(OK)
+        return reply
 
     async def _check_complete(self, steward: Steward) -> None:
         """Refuse a store that lacks a marker or an object, so that no wrong mount or old copy is taken over."""
@@ -167,16 +174,20 @@ class StoreRequests(Service):
             remedy = "check its mount, or use --force if what it lacks is permanently gone"
             raise CorgiError("store-unusable", f"{claim.location}: {error.message}; {remedy}") from None
 
-    async def _move(self, steward: Steward, target: str) -> None:
-        """Check that this node can use the target, and then record it."""
+    async def _move(self, steward: Steward, target: str, *, force: bool) -> None:
+        """Check that this node can use the target, and then record it. With ``force`` it may be the present store."""
         options, stores = self._host.options, self._storage.stores
-        if target not in (stores.target, steward.claim.ownership.location):
+        if not force and target not in (stores.target, steward.claim.ownership.location):
             await check_distinct(self._host, stores, steward.claim, target)
         await Requests(stores.at(target)).put(marker_of(cluster_prefix(options), options.node), b"")
         await self._record_target(target)
 
     async def _record_target(self, target: str) -> None:
         await self._storage.location.move_to(target)
+
+
+def _counts(comparison: Comparison) -> ChangeStoreReply:
+    return ChangeStoreReply(OK, present=comparison.present, absent=len(comparison.absent))
 
 
 async def _as_job(steward: Steward, request: Job[T]) -> T:

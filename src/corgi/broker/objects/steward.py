@@ -14,6 +14,7 @@ from corgi.broker.objects.audit import Audit
 from corgi.broker.objects.claim import Claim
 from corgi.broker.objects.cleanup import Cleanup
 from corgi.broker.objects.evidence import cluster_prefix, has_evidence
+from corgi.broker.objects.fail_over import Comparison, FailOver
 from corgi.broker.objects.move import Move
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import failure_of
@@ -46,6 +47,7 @@ class Steward:
         self._stores = stores
         self._values = values
         self._running: set[str] = set()
+        self._fail_overs = 0  # that are running
         self._move_at = self._recheck_at = 0.0
 
     @property
@@ -54,6 +56,19 @@ class Steward:
         is_informed = self._host.meta.nodes.view.version >= ownership.moved_in
         return self._stores.target != ownership.location and is_informed and self.claim.has_records
 
+    @property
+    def _is_switching(self) -> bool:
+        """Whether uploads wait for the target of a move.
+
+        A group without objects always waits, because it may be newer than the move:
+        1. A move ends, and the operator verifies that all objects are in the target.
+        2. A Paxos group is added. It starts in the cluster's first location, and uploads an object there.
+        3. The operator deletes that location.
+        """
+        if not self.claim.machine.objects.last and self._stores.target != self.claim.ownership.location:
+            return True
+        return self._fail_overs > 0 or (self.move is not None and self.move.closing)
+
     def troubles(self) -> dict[Slot, Trouble]:
         """Return the objects that failed when they were last read or verified."""
         group = self.claim.group.id
@@ -61,7 +76,7 @@ class Steward:
 
     def may_upload(self) -> bool:
         """Return whether an upload may begin now. If not, work towards that."""
-        if (self.move is not None and self.move.closing) or not cluster_prefix(self._host.options):
+        if self._is_switching or not cluster_prefix(self._host.options):
             return False
         if not self.claim.may_upload:
             self._run("uploads", self.claim.prepare_uploads)
@@ -105,6 +120,14 @@ class Steward:
             self._host.note("objects-moved", self.claim.group.id, self.claim.location)
         else:
             self.move_problem = failure.message
+
+    async def fail_over(self, target: str) -> Comparison:
+        """Switch to a replica of the store, from a job of the claim. Raises CorgiError."""
+        self._fail_overs += 1
+        try:
+            return await FailOver(self._host, self._stores, self.claim, target).run()
+        finally:
+            self._fail_overs -= 1
 
     def start_sweep(self, now: float) -> None:
         has_uploaded = self.claim.machine.objects.last or self.claim.ownership.has_record

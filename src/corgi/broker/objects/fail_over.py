@@ -1,0 +1,116 @@
+"""Switching a Paxos group to a replica of its store, which may lack the last uploads and renewals (ADR 48).
+
+A move needs every object, and a target without an unknown ownership record. Only an operator can waive both.
+
+Invariant: a failover deletes no object and declares none lost. Those that the replica lacks are copied if the old
+store still returns them. The others are missing afterwards, so readers wait for them.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Slot
+from corgi.broker.groups.object_downloads import Fault, Harm
+from corgi.broker.groups.object_stores import ObjectStores
+from corgi.broker.objects import evidence, inventory
+from corgi.broker.objects.claim import Claim
+from corgi.broker.objects.evidence import EXPLANATIONS, Record, Standing
+from corgi.broker.objects.jobs import Requests
+from corgi.broker.objects.move import check_distinct, commit_location
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.waits import failure_of
+
+
+class Comparison(NamedTuple):
+    """How many of a Paxos group's objects a replica has, and which it lacks. Declared losses count as neither."""
+
+    present: int
+    absent: list[Slot]
+
+
+class FailOver:
+    """One attempt, which may be repeated. Its methods raise CorgiError."""
+
+    def __init__(self, host: ServiceHost, stores: ObjectStores, claim: Claim, target: str) -> None:
+        self._host = host
+        self._stores = stores
+        self._claim = claim
+        self._target = target
+        self._replica = Requests(stores.at(target))
+
+    async def check(self) -> Comparison:
+        """Refuse a replica that this cluster must not use, and compare it with the indexes."""
+        self._check_not_displaced()
+        await self._replica_record()
+        if self._target != self._claim.location:
+            await check_distinct(self._host, self._stores, self._claim, self._target)
+        return await self._compare()
+
+    async def run(self) -> Comparison:
+        """Switch to the replica. Uploads must not begin meanwhile."""
+        claim = self._claim
+        self._check_wanted()
+        await claim.check_markers(self._target)
+        last = claim.machine.objects.last
+        if await self._old_store_answers():
+            await self._rescue((await self._compare()).absent)
+        async with claim.alone:
+            self._check_wanted()
+            record = await claim.write_record(self._replica, await self._replica_record())
+            await commit_location(self._host, claim, self._target, record, last)
+        await claim.prove()
+        return await self._compare()
+
+    def _check_wanted(self) -> None:
+        """The group would otherwise move back at once. This node may only be late to learn the target."""
+        if self._stores.target != self._target:
+            raise CorgiError("store-unusable", f"{self._target} is not the target of the cluster's move")
+
+    async def _replica_record(self) -> Record:
+        """Return the replica's record. It may be absent or outdated, but not newer than this group's log."""
+        standing, record = await evidence.examine(self._replica, self._host.options, self._claim.machine)
+        if standing is Standing.DISPLACED:
+            raise CorgiError("invalid-argument", f"{self._target} {EXPLANATIONS[standing]}")
+        return record
+
+    async def _old_store_answers(self) -> bool:
+        failure = await failure_of(self._claim.prove())
+        self._check_not_displaced()
+        return failure is None or failure.code != "backup-store-failed"
+
+    def _check_not_displaced(self) -> None:
+        """If another copy of the cluster owns the store, the replica is that copy's too."""
+        claim = self._claim
+        if claim.standing is Standing.DISPLACED:
+            raise CorgiError("invalid-argument", f"{claim.location} {EXPLANATIONS[claim.standing]}")
+
+    async def _compare(self) -> Comparison:
+        claim = self._claim
+        sizes = await inventory.referenced(claim)
+        listed = await inventory.listed(claim, self._replica, [one.name for one in claim.machine.objects.prefixes])
+        lacking = await inventory.lacking(claim, sizes, listed)
+        absent = sorted(set(lacking) - claim.machine.store.lost)
+        return Comparison(len(sizes) - len(lacking), absent)
+
+    async def _rescue(self, slots: list[Slot]) -> None:
+        """Copy objects from the old store, until it stops answering."""
+        for batch in inventory.in_batches(slots):
+            results = await self._claim.jobs.together([partial(self._copy, slot) for slot in batch])
+            for result in results:
+                if isinstance(result, CorgiError):
+                    raise result
+            if all(result is Harm.UNREADABLE for result in results):
+                return
+
+    async def _copy(self, slot: Slot) -> Harm | None:
+        """Return why the old store did not return the object, if it did not."""
+        claim = self._claim
+        content = await inventory.read_whole(claim, claim.store, slot)
+        if isinstance(content, Fault):
+            return content.harm
+        await self._replica.put(evidence.name_in(claim.machine, slot), content)
+        self._host.count("objects_moved")
+        return None
