@@ -15,9 +15,9 @@ from corgi.base import job_state, levels, mirrors, topic_settings
 from corgi.broker.messages import job_reads
 from corgi.mirror import job_access, jobs
 from corgi.mirror.copier import Copier
+from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.job_feed import JobFeed
 from corgi.mirror.opening import open_source
-from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.plan import Selection, pattern
 from corgi.mirror.target import Target
 from corgi.server.job_samples import job_samples

@@ -17,9 +17,10 @@ from operator import attrgetter
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
 from corgi.mirror.batches import has_batch
+from corgi.mirror.denied_topics import read_apart_if_denied
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import TRUNCATED, Partition
-from corgi.mirror.source import Bounds, Fetched, Position, Source
+from corgi.mirror.source import Bounds, Fetched, Place, Position, Source
 from corgi.mirror.target import Target, Write
 
 FETCH_BYTES_MAX = 2 * MIB
@@ -108,7 +109,7 @@ class Copier:
         ready.sort(key=attrgetter("served_at"))
         asked = [(one, one.generation, one.position) for one in ready]
         began = monotonic()
-        found = await self._source.fetch(lane, [at for _, _, at in asked], self._fetch_bytes(), self._pace.poll_s)
+        found = await self._fetch(lane, [at for _, _, at in asked])
         refused = [at for _, _, at in asked if at.place in found and found[at.place].out_of_range]
         bounds = await self._source.bounds(refused) if refused else {}
         now = monotonic()
@@ -127,6 +128,20 @@ class Copier:
             else:
                 writes += [(one, write) for write in one.fetched(fetched, began, now)]
         return writes
+
+    async def _fetch(self, lane: int, positions: Sequence[Position]) -> dict[Place, Fetched]:
+        """Fetch from a lane. A denied partition gets a problem, and the parts of a denied fetch share its bytes."""
+
+        async def fetch(some: Sequence[Position]) -> dict[Place, Fetched]:
+            bytes_max = max(1, self._fetch_bytes() * len(some) // len(positions))
+            wait_s = self._pace.poll_s if len(some) == len(positions) else 0
+            return await self._source.fetch(lane, some, bytes_max, wait_s)
+
+        found, denied = await read_apart_if_denied(positions, fetch)
+        for place, message in denied.items():
+            self._warn(message)
+            found[place] = Fetched(problem=message)
+        return found
 
     def _out_of_range(self, one: Partition, bounds: Bounds, began: float, now: float) -> Writes:
         if one.end and one.end < bounds.start and not one.target.settings.settling_groups:

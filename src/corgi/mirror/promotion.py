@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -33,6 +34,7 @@ from corgi.base.ids import Offset
 from corgi.base.levels import EARLY_PROGRESS, HANDOVERS
 from corgi.base.mirrors import CopiedCursor, MirrorEntry, Results
 from corgi.mirror.deferred_settings import without_deferred
+from corgi.mirror.denied_settings import Changes, removal_of, without_denied, write_permitted
 from corgi.mirror.early_progress import early_topics, early_warning, in_opening_order, others_warning
 from corgi.mirror.final_messages import FinalMessages, place_name
 from corgi.mirror.final_offsets import FinalOffsets
@@ -499,18 +501,25 @@ class _Promoter:
         for name in sorted(names):
             complete = found.get(name, Settings({}, refusal=DELETED))
             settings = without_deferred(complete, self._target.level)
+            config = present[name].config if name in present else {}
+            changes, problem, warning = final_settings(name, config, settings)
+            try:
+                denied = await write_permitted(changes, partial(self._change_copy, name))
+            except CorgiError as error:
+                problem = f"the settings of {name} cannot be copied: {error.message}"
+            else:
+                settings = without_denied(settings, denied, config)
+                changes.update(removal_of(denied))
             for setting in settings.dropped[len(complete.dropped) :]:
                 if (notice := f"{name} lacks the source's setting {setting}") not in self._result.warnings:
                     self._result.warnings.append(notice)
-            changes, problem, warning = final_settings(name, present[name].config if name in present else {}, settings)
-            try:
-                if changes:
-                    await self._target.alter(name, 0, changes | {mirrors.STATE: mirrors.FOLLOWING})
-            except CorgiError as error:
-                problem = f"the settings of {name} cannot be copied: {error.message}"
             if problem:
                 self._result.problems.append(problem)
                 continue
             self._settings[name] = settings
             self._changes[name] = self._changes.get(name, {}) | changes
             self._result.warnings += [warning] if warning else []
+
+    async def _change_copy(self, name: str, changes: Changes) -> None:
+        if changes:
+            await self._target.alter(name, 0, {**changes, mirrors.STATE: mirrors.FOLLOWING})

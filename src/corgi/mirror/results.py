@@ -21,6 +21,7 @@ from math import inf
 from corgi.base.dead_letters import holds_letters
 from corgi.base.levels import EARLY_PROGRESS
 from corgi.base.topic_settings import ParsedSettings
+from corgi.mirror.denied_topics import read_apart_if_denied
 from corgi.mirror.pace import monotonic
 from corgi.mirror.plan import plan_topic, relation
 from corgi.mirror.source import NO_LEADER, Place, Position, Source, SourceTopic
@@ -45,9 +46,9 @@ async def await_results(
 ) -> list[str]:
     """Wait until the selected topics are copied up to their current end offsets. Return the partitions that are not.
 
-    Those have no leader, have made no progress for ``stall_s``, or belong to a hidden topic. Topics that no mirror will
-    continue are left out: the skipped, the promoted and, unless ``with_stopped``, the stopped ones without jobs.
-    Raises CorgiError.
+    Those have no leader, have made no progress for ``stall_s``, or belong to a hidden or denied topic. Topics that no
+    mirror will continue are left out: the skipped, the promoted and, unless ``with_stopped``, the stopped ones without
+    jobs. Raises CorgiError.
     """
     stalls = stalls or Stalls()
     topics = {name: one for name, one in (await source.topics()).items() if selected(name)}
@@ -56,7 +57,8 @@ async def await_results(
     names = await _copyable_topics(source, target, topics, present)
     positions = [Position(topics[name], p, 0) for name in names for p in range(len(topics[name].leaders))]
     stalled = [at.place for at in positions if not _has_leader(at)]
-    bounds = await source.bounds(list(filter(_has_leader, positions)))
+    bounds, denied = await read_apart_if_denied(list(filter(_has_leader, positions)), source.bounds)
+    stalled += denied
     ends = {place: one.end for place, one in bounds.items() if one.end > 0}
     began = monotonic()
     while lags := await _lags(target, present, ends, with_stopped=with_stopped):

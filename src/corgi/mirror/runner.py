@@ -8,16 +8,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from math import inf
 
 from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.levels import EARLY_PROGRESS
+from corgi.base.levels import EARLY_PROGRESS, MIRRORS
 from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.copier import Copier, Totals
 from corgi.mirror.coverage import Copy, Coverage, ObservedSource, TopicPass
 from corgi.mirror.deferred_settings import without_deferred
+from corgi.mirror.denied_settings import Changes, without_denied, write_permitted
 from corgi.mirror.freezing import REFUSALS, complete_handovers
 from corgi.mirror.group_labels import GroupLabels
 from corgi.mirror.groups import copy_offsets
@@ -37,7 +39,6 @@ REPEAT_S = 60.0  # before the same warning is given again
 SAID_MAX = 10_000
 REPLACED = "the source no longer lists it, has recreated it, or was restored; keep clients off it"
 HANDED_OVER = "the source has handed it over to another cluster; delete the copy, and mirror that cluster"
-_FATAL = ("unsupported-version", "permission-denied")  # at the start
 
 
 class Mirror:
@@ -81,6 +82,8 @@ class Mirror:
         self._selected = Selected()
         self._settings: dict[tuple[str, str], Settings] = {}  # by the source topic's name and ID
         self._settings_at = -inf
+        self._denied: dict[str, dict[str, str]] = {}  # the settings that each copy may not get
+        self._denied_at = -inf  # when they were last forgotten, so that they are tried again
         self._reconciled_from = -inf  # when the pass began that determined ``_selected``
         self._link = {
             mirrors.SOURCE: source.address,
@@ -113,7 +116,7 @@ class Mirror:
             plan_topic(
                 one,
                 present.get(name),
-                self._labelled(without_deferred(self._settings[name, one.id], self._target.level), present.get(name)),
+                self._settings_of_copy(one, present.get(name)),
                 {} if self._started and name in present else self._link,
             )
             for name, one in sorted(topics.items())
@@ -138,6 +141,12 @@ class Mirror:
             self._warn(f"{name} is not copied, because the source has handed over to this cluster", inf)
         return late
 
+    def _settings_of_copy(self, topic: SourceTopic, copy: TopicInfo | None) -> Settings:
+        settings = without_deferred(self._settings[topic.name, topic.id], self._target.level)
+        if copy is not None:
+            settings = without_denied(settings, self._denied.get(topic.name, {}), copy.config)
+        return self._labelled(settings, copy)
+
     def _labelled(self, settings: Settings, copy: TopicInfo | None) -> Settings:
         """Add the labels on consumer groups, and one that tells job state that cannot be copied from a late copy."""
         if self._group_labels is not None:
@@ -153,7 +162,8 @@ class Mirror:
     async def run(self) -> None:
         """Copy until cancelled, or until all selected topics are promoted, and frozen in the source if it allows that.
 
-        Raises CorgiError if the first look at the clusters fails. Later failures are reported and retried.
+        Raises CorgiError if the first look at the clusters fails, or the target is too old for mirrors. Later
+        failures, and those of single topics, are reported and retried.
         """
         plans = await self._reconcile()
         if not plans:
@@ -189,12 +199,15 @@ class Mirror:
 
     async def _reconcile(self) -> list[TopicPlan]:
         began, self._failures = monotonic(), {}
+        if began >= self._denied_at + self._pace.settings_s:
+            self._denied, self._denied_at = {}, began
         plans = await self.plan()
         await self._freeze_source()
         if self._deletions and await self._delete_copies():
             plans = await self.plan()
         if any([await self._carry_out(plan) for plan in plans]):
             plans = await self.plan()
+        self._warn_of_dropped(plans)
         hidden = await hidden_topics(
             self._source, self._listed, self._present, self._selection.has_topic, self._target.level
         )
@@ -222,6 +235,12 @@ class Mirror:
         await self._stop_recreated(plans)
         self._coverage.topics_read(self._topic_pass(plans, began))
         return plans
+
+    def _warn_of_dropped(self, plans: list[TopicPlan]) -> None:
+        for plan in plans:
+            if plan.action in ("create", "follow"):
+                for setting in plan.settings.dropped:
+                    self._warn(f"a setting is not copied: {setting}", inf)
 
     def _uncopied(self, plans: list[TopicPlan], following: Collection[str]) -> list[str]:
         """Return the selected topics that may have results, and lack a copy or partitions, or are stopped."""
@@ -301,33 +320,37 @@ class Mirror:
 
     async def _carry_out(self, plan: TopicPlan) -> bool:
         """Create or change a topic as planned. Return whether that changed anything."""
-        name, partitions = plan.source.name, len(plan.source.leaders)
-        if plan.action in ("create", "follow"):
-            for setting in plan.settings.dropped:
-                self._warn(f"a setting is not copied: {setting}", inf)
+        name = plan.source.name
         if plan.reason and plan.action != "stop":
             self._warn(
                 f"{'the settings of ' if plan.action == 'follow' else ''}{name} cannot be copied: {plan.reason}", inf
             )
+        is_outdated = plan.action == "follow" and (plan.changes or plan.more_partitions)
+        if plan.action != "create" and not is_outdated:
+            return False
         try:
-            if plan.action == "create":
-                settings = {key: value for key, value in plan.changes.items() if value is not None}
-                await self._target.create(name, partitions, settings, plan.settings.anchor)
-                self._say(f"created {name}")
-            elif plan.action == "follow" and (plan.changes or plan.more_partitions):
-                # Naming the state makes the change fail if the topic was promoted meanwhile.
-                await self._target.alter(name, plan.more_partitions, plan.changes | {mirrors.STATE: mirrors.FOLLOWING})
-                self._say(f"updated {name}")
-            else:
-                return False
+            denied = await write_permitted(plan.changes, partial(self._write, plan))
         except CorgiError as error:
-            if not self._started and error.code in _FATAL:
+            if not self._started and error.code == "unsupported-version" and self._target.level < MIRRORS:
                 raise
             failure = f"cannot be {'created' if plan.action == 'create' else 'updated'}: {error.message}"
             self._failures[name] = f"it {failure}"
             self._warn(f"{name} {failure}")
             return False
+        if denied:
+            self._denied[name] = self._denied.get(name, {}) | denied
         return True
+
+    async def _write(self, plan: TopicPlan, changes: Changes) -> None:
+        name = plan.source.name
+        if plan.target is None:
+            settings = {key: value for key, value in changes.items() if value is not None}
+            await self._target.create(name, len(plan.source.leaders), settings, plan.settings.anchor)
+            self._say(f"created {name}")
+        elif plan.more_partitions or any(plan.target.config.get(key) != value for key, value in changes.items()):
+            # Naming the state makes the change fail if the topic was promoted meanwhile.
+            await self._target.alter(name, plan.more_partitions, {**changes, mirrors.STATE: mirrors.FOLLOWING})
+            self._say(f"updated {name}")
 
     async def _stop_recreated(self, plans: list[TopicPlan]) -> None:
         for plan in plans:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -19,6 +20,7 @@ from corgi.base.mirrors import MirrorEntry
 from corgi.client.admin.mirrors import describe_handovers, describe_partitions
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
+from corgi.mirror.denied_topics import write_apart_if_denied
 from corgi.mirror.job_feed import JobFeed, write_entries
 from corgi.mirror.user_directory import UserDirectory
 from corgi.wire.group_messages import ListGroups, ListGroupsReply
@@ -117,7 +119,10 @@ class Target:
 
         async def send(group: int, indexes: list[int]) -> None:
             for some in _requests(writes, indexes):
-                for i, error in zip(some, await self._send(group, [writes[i] for i in some]), strict=True):
+                request = [writes[i] for i in some]
+                topics = [write.entry.topic for write in request]
+                errors = await write_apart_if_denied(request, topics, partial(self._send, group))
+                for i, error in zip(some, errors, strict=True):
                     results[i] = error
 
         await asyncio.gather(*(send(group, indexes) for group, indexes in by_group.items()))
@@ -139,7 +144,8 @@ class Target:
 
     async def write_jobs(self, group: int, entries: Sequence[JobEntry]) -> list[CorgiError | None]:
         """Apply entries in one Paxos group, and return the error of each. This never raises."""
-        return await write_entries(self._shell, group, entries)
+        topics = [entry.topic for entry in entries]
+        return await write_apart_if_denied(entries, topics, partial(write_entries, self._shell, group))
 
     async def _send(self, group: int, writes: Sequence[Write]) -> Sequence[CorgiError | None]:
         message = WriteMirror(tuple([write.entry for write in writes]))
