@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import shlex
+import sys
 from collections import Counter
 from contextlib import AsyncExitStack, suppress
 from functools import partial
@@ -121,6 +123,38 @@ async def test_kafka_transaction_that_stays_open_undoes_the_freeze(world, monkey
             await producer.send_and_wait("events", b"late")
 
 
+@pytest.mark.parametrize("names_max", [0, freezing.NAMES_MAX])
+async def test_promotion_prints_the_command_that_undoes_only_its_freeze(world, monkeypatch, names_max):
+    monkeypatch.setattr(freezing, "NAMES_MAX", names_max)
+    for name in ("jobs.eu", "jobs-eu"):
+        await world.source.topics.create(name, partitions=1)
+        await world.copy(name)
+    await world.promote("jobs-eu")
+    await world.promote(r"jobs\.eu")
+    _, *words = shlex.split(world.said[-1].removeprefix(f"{freezing.STAYS_FROZEN}: "))
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "corgi", *words)
+    assert await process.wait() == 0
+    assert await frozen(world.source) == ["jobs-eu"]
+
+
+async def test_checked_unfreeze_needs_the_standby_and_its_following_copy(world):
+    def unfreeze(standby):
+        return asyncio.to_thread(commands.unfreeze, cluster=world.source_broker.servers, standby=standby.servers)
+
+    await world.copy("jobs")
+    await Target(world.source._shell).alter(
+        "jobs", 0, {"freeze": "frozen", "freeze_for": Target(world.target._shell).history}
+    )
+    with pytest.raises(CorgiError, match="is for another cluster"):
+        await unfreeze(world.source_broker)
+    await unfreeze(world.target_broker)
+    assert await frozen(world.source) == []
+    await world.promote()
+    with pytest.raises(CorgiError, match="has promoted or deleted jobs"):
+        await unfreeze(world.target_broker)
+    assert await frozen(world.source) == ["jobs"]
+
+
 async def test_interrupted_promotion_undoes_the_freeze(world):
     await world.copy("jobs")
     await world.source.leases.receive("jobs", group="workers", lease="1h", wait=PATIENCE_S)
@@ -203,6 +237,7 @@ async def test_former_primary_is_frozen_compared_and_made_the_standby(world, cap
     await west.publish("jobs", b"in the west")
     await east.publish("jobs", b"in the east")
     await east.topics.create("late", partitions=1)
+    assert (await run(commands.compare, world.target_broker, topics=["jobs"], check="frozen"))[0] == 3
 
     async with world.mirror() as mirror:
         await mirror
@@ -213,6 +248,8 @@ async def test_former_primary_is_frozen_compared_and_made_the_standby(world, cap
     code, compared = await run(commands.compare, world.target_broker)
     assert (code, [topic["name"] for topic in compared["topics"]]) == (3, ["jobs", "late"])
     assert compared["topics"][0]["uncopied"] == [{"partition": 0, "first": 1, "end": 2, "stored_from": 1}]
+    assert (await run(commands.compare, world.target_broker, check="frozen"))[0] == 3
+    assert (await run(commands.compare, world.target_broker, topics=["jobs"], check="frozen"))[0] == 0
 
     assert (await run(commands.unfreeze, world.source_broker))[1] == {"topics": ["jobs"]}
     async with world.mirror() as mirror:  # the handover is complete, so the operator's decision stands

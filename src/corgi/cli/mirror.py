@@ -351,6 +351,7 @@ def compare(
     *,
     topics: Texts = None,
     exclude: Texts = None,
+    check: Literal["copied", "frozen"] = "copied",
     from_: Annotated[str | None, Parameter(name="--from")] = None,
     source: SourceOptions | None = None,
     cluster: ClusterOption = None,
@@ -369,6 +370,8 @@ def compare(
         A regular expression for whole topic names. It can be repeated. Default: all promoted topics.
     exclude
         A regular expression for topics to leave out. It can be repeated.
+    check
+        What the exit code 0 confirms: that all messages are copied, or that the source has frozen all listed topics.
     from_
         The source, if it is not at the address that the mirror used.
     """
@@ -391,18 +394,25 @@ def compare(
         print_json({"topics": msgspec.to_builtins(found)})
     else:
         print_comparison(found)
+    if check == "frozen":
+        return Exit.OK if all(one.frozen for one in found) else Exit.UNHEALTHY
     return Exit.UNHEALTHY if any(one.uncopied or one.problem for one in found) else Exit.OK
 
 
 @app.command(help_epilogue="")
 def unfreeze(
-    *, topics: Texts = None, exclude: Texts = None, cluster: ClusterOption = None, output: OutputOption = "table"
+    *,
+    topics: Texts = None,
+    exclude: Texts = None,
+    standby: str | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
 ) -> None:
     """Open the topics that a promotion has frozen. Run it against the source, if the promotion was abandoned.
 
-    If the topics were promoted, both clusters then accept writes and run the same jobs.
+    If the topics were promoted, both clusters then accept writes and run the same jobs. --standby prevents that.
 
-    Example: corgi mirror unfreeze --cluster east
+    Example: corgi mirror unfreeze --cluster east --standby west
 
     JSON: {"topics"}
 
@@ -412,15 +422,23 @@ def unfreeze(
         A regular expression for whole topic names. It can be repeated. Default: all frozen topics.
     exclude
         A regular expression for topics to leave out. It can be repeated.
+    standby
+        The cluster that was to be promoted, written like --cluster. Open nothing unless its copies still follow.
     """
     from corgi.client.admin import mirrors
+    from corgi.mirror.freezing import check_abandoned
     from corgi.mirror.plan import Selection, pattern
+    from corgi.mirror.target import Target
 
     wanted = Selection(pattern(topics or (), exclude or ()))
 
     async def work() -> list[str]:
         async with connected(cluster) as mq:
-            names = [info.name for info in await mirrors.frozen_topics(mq._shell) if wanted.has_topic(info.name)]
+            frozen = [info for info in await mirrors.frozen_topics(mq._shell) if wanted.has_topic(info.name)]
+            if standby is not None:
+                async with connected(standby) as other:
+                    await check_abandoned(frozen, Target(other._shell))
+            names = [info.name for info in frozen]
             for name in names:
                 await mirrors.unfreeze(mq._shell, name)
             return names

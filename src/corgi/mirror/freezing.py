@@ -10,6 +10,8 @@ Invariant: a freeze is undone only after the target has shown that the topic's c
 from __future__ import annotations
 
 import asyncio
+import re
+import shlex
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -29,10 +31,10 @@ CHECK_S = 0.05
 TOPICS_AT_ONCE = 16
 NAMES_MAX = 5
 REFUSALS = ("unsupported-version", "permission-denied", "topic-mirrored")  # which a retry does not cure
-UNFREEZE = "corgi mirror unfreeze --cluster"
 ONLY_QUIET = "so it was only checked for quiet; keep clients off it"
 KAFKA = f"a Kafka source cannot be frozen, {ONLY_QUIET}"
 TO_BE_FROZEN = "the source is not frozen; keep corgi mirror run running, which freezes it as soon as it reaches it"
+STAYS_FROZEN = "the source stays frozen; to open it as with --no-freeze, so that both clusters run the same jobs, run"
 UNSEEN_SPOOLS = "the source's spools may still have messages; seeing them needs Describe on the cluster"
 
 
@@ -56,6 +58,7 @@ class Freezing:
         self._say = say
         self._source: Source | None = None
         self._touched: dict[str, SourceTopic] = {}  # those that may be draining or frozen
+        self._unfreeze = ""  # the command that undoes this freeze
 
     async def freeze(
         self, source: Source, topics: Sequence[SourceTopic], drain_s: float, patience_s: float, *, force: bool
@@ -76,7 +79,8 @@ class Freezing:
         topics = [one for one in topics if one.name not in taken]
         if not topics or (taken and not force):
             return found
-        self._say(f"freezing the source; if this command is killed, repeat it, or run: {UNFREEZE} {source.address}")
+        self._unfreeze = await _unfreeze_command(source, freezer, topics)
+        self._say(f"freezing the source; if this command is killed, repeat it, or run: {self._unfreeze}")
         running = [one for one in topics if freezer.freeze_of(one)[0] != handover.FROZEN]
         if drain_s:
             running = await self._set(freezer, running, handover.DRAINING, found, force=force)
@@ -100,12 +104,14 @@ class Freezing:
             raise next(iter(errors.values()))
         for topic in topics if is_recorded else ():
             await self._target.alter(topic.name, 0, {handover.HANDOVER: handover.COMPLETE})
+        if topics:
+            self._say(f"{STAYS_FROZEN}: {self._unfreeze}")
 
     async def undo(self, keep: Collection[str]) -> None:
         """Unfreeze the source, unless a topic in ``keep`` may have been promoted, or say how to. This never raises."""
         if not self._touched or self._source is None or (freezer := self._source.freezer) is None:
             return
-        remedy = f"repeat the promotion, or run: {UNFREEZE} {self._source.address}"
+        remedy = f"repeat the promotion, or run: {self._unfreeze}"
         if keep:
             self._say("the source stays frozen, because some topics may be promoted; repeat the promotion")
             return
@@ -200,6 +206,18 @@ async def freeze_after_promotion(
     return sorted(names - left), [*warnings, TO_BE_FROZEN] if names & left else warnings
 
 
+async def check_abandoned(frozen: Sequence[TopicInfo], standby: Target) -> None:
+    """Raise CorgiError "topic-frozen" unless the topics are frozen for this standby, and its copies still follow."""
+    present = await standby.topics()
+    if others := [info.name for info in frozen if info.settings.freeze_for != standby.history]:
+        problem = f"the freeze of {_some(others)} is for another cluster"
+        raise CorgiError("topic-frozen", problem, hint="name that cluster with --standby, or use --exclude")
+    following = {name for name, copy in present.items() if copy.settings.is_following}
+    if promoted := {info.name for info in frozen} - following:
+        problem = f"the standby has promoted or deleted {_some(promoted)}, so both clusters could run the same jobs"
+        raise CorgiError("topic-frozen", problem, hint="complete the handover there: corgi mirror promote")
+
+
 async def complete_handovers(
     source: Source,
     target: Target,
@@ -228,6 +246,16 @@ async def complete_handovers(
         say(f"froze {topic.name} in the source; to see what it has accepted since, run: corgi mirror compare")
 
     return await _for_each(pending, complete)
+
+
+async def _unfreeze_command(source: Source, freezer: Freezer, topics: Sequence[SourceTopic]) -> str:
+    """Return the command that opens these topics, and none that another promotion has frozen."""
+    names = {topic.name for topic in topics}
+    frozen = {name for name, topic in (await source.topics()).items() if freezer.freeze_of(topic)[0]}
+    words = ["corgi", "mirror", "unfreeze", "--cluster", source.address]
+    if len(names) <= NAMES_MAX or frozen - names:
+        words += ["--topics", "|".join(map(re.escape, sorted(names)))]
+    return shlex.join(words)
 
 
 async def _freeze_all(
