@@ -10,7 +10,7 @@ from datetime import date
 from pathlib import Path
 
 import pytest
-from tools import feature_levels, release, wheels
+from tools import feature_levels, previous_manual, release, wheels
 from tools.release import CHANGELOG, ROOT, VERSION_LINES, ReleaseError
 
 import corgi
@@ -46,6 +46,7 @@ def ready(root: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The same with a complete changelog, as if committed."""
     write_section(root, OPENING)
     monkeypatch.setattr(release, "_check_committed", lambda _: None)
+    monkeypatch.setattr(release, "run_previous_manual", lambda _: None)
     return root
 
 
@@ -125,6 +126,69 @@ def test_finish_refuses_a_changelog_without_its_opening(ready: Path, text: str) 
     write_section(ready, text)
     with pytest.raises(ReleaseError, match="does not open with"):
         release.finish(ready, DAY)
+
+
+@pytest.mark.parametrize(
+    ("actions", "problem"),
+    [
+        ("- **Changes programs:** Handle every message.", "change their programs"),
+        ("- **Changes scripts:** Add a flag.", "change their scripts"),
+        ("- **Changes configuration:** Rename a key.", "change their configuration"),
+        ("- **Changes cluster, rights:** Grant Write.", "change their rights"),
+        ("- **Changes little:** Add a flag.", "unknown subject 'little'"),
+        ("- Load the alert rules.", "does not say what it changes"),
+        ("- **Changes cluster:** Verify the store.\n* Add a flag.", "does not say what it changes"),
+        ("None.\n\nBut add a flag.", "does not say what it changes"),
+    ],
+)
+def test_finish_refuses_a_breaking_or_undeclared_action(ready: Path, actions: str, problem: str) -> None:
+    write_section(ready, OPENING.replace("None.", actions))
+    with pytest.raises(ReleaseError, match=problem):
+        release.finish(ready, DAY)
+
+
+def test_wording_of_a_declared_action_is_not_interpreted(ready: Path) -> None:
+    actions = "- **Changes upgrade steps, monitoring:** Upgrade the mirror first.\n  Scripts and rights stay."
+    write_section(ready, OPENING.replace("None.", actions))
+    release.check_actions(release.newest_section(ready))
+
+
+def test_finish_needs_the_commit_of_the_previous_release(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_section(root, OPENING)
+    monkeypatch.setattr(release, "_check_committed", lambda _: None)
+    record_releases(root, {})
+    with pytest.raises(ReleaseError, match=r"the commit of 7\.9\.0 is unknown"):
+        release.finish(root, DAY)
+
+
+def record_releases(root: Path, releases: dict) -> None:
+    path = root / previous_manual.RELEASE_SOURCES
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"RELEASES = {releases!r}\n")
+
+
+@pytest.mark.integration("git")
+def test_previous_manual_runs_its_own_pages_against_new_code(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(previous_manual, "TESTS", ("tests/test_page.py",))
+    monkeypatch.setattr(previous_manual, "FROM_RELEASE", ("README.md",))
+    page = "Path(__file__).resolve().parents[1] / 'README.md'"
+    (root / "tests/test_page.py").write_text(f"from pathlib import Path\ndef test_page(): exec(({page}).read_text())\n")
+    (root / "pytest.ini").write_text("[pytest]\naddopts = --disable-plugin-autoload\n")
+    (root / "README.md").write_text("from product import old_name")
+    succeed("git", "init", cwd=root)
+    succeed("git", "add", "README.md", "tests/test_page.py", cwd=root)
+    succeed("git", "-c", "user.name=Test", "-c", "user.email=test@example.com", "commit", "-m", "Release", cwd=root)
+    record_releases(root, {"7.9.0": ("HEAD", 1)})
+    (root / "README.md").write_text("from product import new_name")
+
+    (root / "product.py").write_text("old_name = new_name = 1")
+    release.run_previous_manual(root)
+    (root / "product.py").write_text("new_name = 1")
+    with pytest.raises(ReleaseError, match=r"test_page\.py.* has failed"):
+        release.run_previous_manual(root)
+    record_releases(root, {"7.9.0": ("absent", 1)})
+    with pytest.raises(ReleaseError, match="cannot be read"):
+        release.run_previous_manual(root)
 
 
 def test_finish_dates_the_changelog_once(ready: Path, monkeypatch: pytest.MonkeyPatch) -> None:

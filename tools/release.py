@@ -2,7 +2,9 @@
 
 `start VERSION` sets the version everywhere, and opens its section in the changelog. It also closes the released feature
 level, and opens the next one unless VERSION is a patch release.
-`finish` checks the changelog, builds and tests both wheels, and then puts them in dist and dates the section.
+`finish` checks the changelog, runs the previous release's manual, and builds and tests both wheels. It then puts them
+in dist, and dates the section.
+`previous-manual` only runs the code blocks of the previous release's manual against this checkout.
 """
 
 import argparse
@@ -15,7 +17,7 @@ import tempfile
 from datetime import UTC, date, datetime
 from pathlib import Path
 
-from tools import feature_levels
+from tools import feature_levels, previous_manual, required_actions
 from tools.lock import ROOT
 
 # Each file that states the version, with the text before the number.
@@ -28,7 +30,8 @@ VERSION_LINES = (
 )
 PROJECTS = (".", "packaging/corgi-client")
 CHANGELOG = "CHANGELOG.md"
-OPENING = ("Highlights", "Required actions")
+ACTIONS = "Required actions"
+OPENING = ("Highlights", ACTIONS)
 UNRELEASED = "unreleased"
 NUMBER = r"\d+\.\d+\.\d+"
 SECTION = re.compile(rf"^## (?P<version>{NUMBER}) \((?P<date>.+)\)\n(?P<text>(?:(?!## ).*\n)*)", re.MULTILINE)
@@ -48,11 +51,14 @@ def main() -> int:
     steps.add_parser("start").add_argument("version", help="MAJOR.MINOR.PATCH")
     today = datetime.now(UTC).date()
     steps.add_parser("finish").add_argument("--date", type=date.fromisoformat, default=today, help="default: today")
+    steps.add_parser("previous-manual")
     arguments = parser.parse_args()
     try:
         if arguments.step == "start":
             start(ROOT, arguments.version)
             print(f"The version is now {arguments.version}, unreleased.")
+        elif arguments.step == "previous-manual":
+            run_previous_manual(ROOT)
         else:
             version = finish(ROOT, arguments.date)
             print(f"The wheels of {version} are in dist. Commit {CHANGELOG}, and tag that commit v{version}.")
@@ -68,7 +74,7 @@ def start(root: Path, version: str) -> None:
         raise ReleaseError(f"{version!r} is not a version", "write MAJOR.MINOR.PATCH, such as 1.2.0")
     changelog = _read(root, CHANGELOG)
     sections = list(SECTION.finditer(changelog))
-    released = next(section["version"] for section in sections if section["date"] != UNRELEASED)
+    released = last_release(root)
     if _numbers(version) <= _numbers(released):
         raise ReleaseError(f"{version} is not above the last release, {released}", "choose a higher version")
     stated_versions(root)  # fails before any file is changed
@@ -97,7 +103,9 @@ def finish(root: Path, day: date) -> str:
     if section["date"] != UNRELEASED:
         raise ReleaseError(f"{version} was released on {section['date']}", "run 'start' with the next version")
     check_opening(section)
+    check_actions(section)
     _check_committed(root)
+    run_previous_manual(root)
 
     with tempfile.TemporaryDirectory() as scratch:
         _build_and_test(root, Path(scratch))
@@ -131,6 +139,11 @@ def newest_section(root: Path) -> re.Match[str]:
     return next(SECTION.finditer(_read(root, CHANGELOG)))
 
 
+def last_release(root: Path) -> str:
+    sections = SECTION.finditer(_read(root, CHANGELOG))
+    return next(section["version"] for section in sections if section["date"] != UNRELEASED)
+
+
 def check_opening(section: re.Match[str]) -> None:
     """Check that a section of the changelog opens with its highlights and required actions."""
     opening = list(SUBSECTION.finditer(section["text"]))[: len(OPENING)]
@@ -139,6 +152,35 @@ def check_opening(section: re.Match[str]) -> None:
             f"the changelog of {section['version']} does not open with its highlights and required actions",
             "write '### Highlights' and then '### Required actions', with 'None.' if there are none",
         )
+
+
+def check_actions(section: re.Match[str]) -> None:
+    """Check that each required action says what it changes, and that none breaks the compatibility policy."""
+    texts = [part["text"] for part in SUBSECTION.finditer(section["text"]) if part["title"] == ACTIONS]
+    if problems := [problem for text in texts for problem in required_actions.problems(text)]:
+        raise ReleaseError(
+            "\n  ".join([f"the required actions of {section['version']} cannot be released:", *problems]),
+            f"begin each with '- **Changes SUBJECT:** ', using {', '.join(required_actions.ALLOWED)}; "
+            "if anything else has to change, restore the old behaviour, and put the new one behind an option",
+        )
+
+
+def run_previous_manual(root: Path) -> None:
+    """Run the code blocks of the last release's manual, as git has it, against the installed code."""
+    version = last_release(root)
+    commit = previous_manual.commit_of(root, version)
+    if commit is None:
+        hint = f"add it to RELEASES in {previous_manual.RELEASE_SOURCES}"
+        raise ReleaseError(f"the commit of {version} is unknown", hint)
+    with tempfile.TemporaryDirectory() as scratch:
+        try:
+            previous_manual.assemble(root, commit, Path(scratch))
+        except subprocess.CalledProcessError as error:
+            message = f"the manual of {version} cannot be read: {error.stderr.decode().strip()}"
+            raise ReleaseError(
+                message, "fetch the whole history, or correct TESTS in tools/previous_manual.py"
+            ) from None
+        _run_tests(Path(scratch), *previous_manual.TESTS)
 
 
 def _check_committed(root: Path) -> None:
@@ -163,7 +205,7 @@ def _run_tests(root: Path, *tests: str, **variables: str) -> None:
         _run_module(root, "pytest", *tests, f"--junitxml={report}", **variables)
         skipped = report.read_text(encoding="utf-8").count("<skipped ")
     if skipped:
-        raise ReleaseError(f"tests of the wheels were skipped: {skipped}", "install what they need, and finish again")
+        raise ReleaseError(f"tests were skipped: {skipped}", "install what they need, and finish again")
 
 
 def _run_module(folder: Path, *arguments: str, **variables: str) -> None:
