@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import io
 import json
+import shutil
 
 import pytest
 from backup_support import RestoredCluster, command, succeeds
@@ -63,6 +64,14 @@ def test_prune_keeps_complete_backups(tmp_path, kinds, keep, kept):
     assert [one["id"] for one in succeeds("list", tmp_path)["backups"]] == [ids[at] for at in kept]
     snapshots = sorted(map(layout.cut_of, FolderStore(str(tmp_path)).sizes(layout.GROUPS)))
     assert snapshots == [at + 1 for at in kept if kinds[at] != "x"]
+
+
+def test_verified_prune_keeps_everything_while_the_newest_backup_is_damaged(tmp_path):
+    write_backups(tmp_path, "cc")
+    (tmp_path / layout.object_name(0, 2, ".snapshot")).write_bytes(b"stale")
+    code, _, messages = command("prune", tmp_path, "--keep", 1, "--verify")
+    assert (code, "fails its checksum" in messages) == (1, True)
+    assert len(succeeds("list", tmp_path)["backups"]) == 2
 
 
 def test_list_marks_incomplete_backups(tmp_path, capsys):
@@ -160,6 +169,14 @@ def test_backup_of_a_cluster_that_misses_an_object(tmp_path, monkeypatch):
         declared = succeeds(tmp_path / "later", *take[1:])
         assert (declared["complete"], declared["lost_values"]) == (True, 1)
         assert succeeds("verify", tmp_path / "later")["ok"]
+
+        rotated = shutil.copytree(backups, tmp_path / "rotated")
+        succeeds(rotated, *take[1:])
+        code, _, messages = command("prune", rotated, "--keep", 1, "--verify")
+        assert (code, f"only {complete['id']} has messages" in messages) == (1, True)
+        assert complete["id"] in succeeds("prune", rotated, "--keep", 1)["deleted"]
+        succeeds(rotated, *take[1:])
+        assert len(succeeds("prune", rotated, "--keep", 1, "--verify")["deleted"]) == 1
 
     with RestoredCluster(tmp_path / "default", backups, **options) as restored:
         assert call(restored, replay) == [b"old", b"new"]

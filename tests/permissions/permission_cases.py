@@ -727,6 +727,7 @@ EXEMPT = {
     "answer": "it watches in the background, and logs a denial: see test_a_denied_watch_is_logged",
     "nodes.join": "the join token authorizes it",
     "corgi user recover": "access to the data folder authorizes it",
+    "corgi node safe-to-delete": "it needs a data folder, and sends the requests of corgi status and safe-to-stop",
     "corgi cluster tls renew": "it works without the cluster",
     "corgi mirror run": "it needs a second cluster: see test_mirror_permissions.py",
     "corgi mirror promote": "it needs a second cluster: see test_mirror_permissions.py",

@@ -145,8 +145,13 @@ async def test_a_node_that_missed_a_join_learns_of_it_from_the_new_node(tmp_path
 
 
 async def test_the_ca_is_rotated_under_load_without_a_restart(tmp_path: Path) -> None:
+    async def guard() -> int:
+        words = ["cluster", "tls", "--ca", str(cluster.pki.path), "--profile", str(profile), "-c", cluster.servers]
+        return await asyncio.to_thread(main, words)
+
     async def install_everywhere() -> None:
         for node, driver in cluster.drivers.items():
+            assert await guard() == 3
             before = driver.tls.identity
             cluster.install(node)
             await eventually(lambda: driver.tls.identity is not before and not driver.tls.rejected)  # noqa: B023
@@ -157,10 +162,15 @@ async def test_the_ca_is_rotated_under_load_without_a_restart(tmp_path: Path) ->
             await cluster.linked()
 
     async with tls_cluster(tmp_path) as cluster, cluster.connect() as mq, steady_load(mq, "t") as progress:
+        profile = tmp_path / "operator"
+        shutil.copytree(cluster.pki.path / "admin", profile)
         old, old_issuer = cluster.context("admin"), (await mq.nodes.tls())[0].issuer
         for step in (cluster.pki.add_ca, cluster.pki.renew, cluster.pki.drop_old_cas):
             step()
+            if step != cluster.pki.drop_old_cas:  # it keeps trusting both CAs
+                shutil.copytree(cluster.pki.path / "admin", profile, dirs_exist_ok=True)
             await install_everywhere()
+            assert await guard() == 0
         report = await check_tls(mq)
         assert (report["problems"], report["next"]) == ([], "all connections use TLS")
         assert all(node["trusted"] == (node["issuer"],) != (old_issuer,) for node in report["nodes"])

@@ -11,7 +11,7 @@ from corgi.backup.layout import GroupBackup, Manifest, PackIndex, Stored
 from corgi.backup.stores import Store
 from corgi.base.command import check_value
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Slot
+from corgi.base.ids import GroupId, Slot
 from corgi.state.machine import Machine
 
 Advance = Callable[[int], None]  # receives the number of bytes just processed
@@ -102,11 +102,12 @@ class Archive:
                 problems.append(error.message)
         return problems
 
-    def prune(self, keep: int) -> tuple[list[Manifest], int]:
+    def prune(self, keep: int, *, verify: bool = False) -> tuple[list[Manifest], int]:
         """Delete all but the newest ``keep`` backups of each cluster. Return them and the bytes freed.
 
         A backup that is incomplete, or whose objects are not all listed with their sizes, never displaces a complete
         one. Objects that are newer than the newest backup stay, because a running or interrupted backup needs them.
+        With ``verify``, it raises "backup-damaged" or "backup-incomplete" unless the kept backups replace the others.
         """
         backups, unreadable = self.listing()
         for name, error in unreadable.items():
@@ -128,6 +129,10 @@ class Archive:
             newer[manifest.cluster] += 1
             if manifest.complete and all(sizes.get(stored.name) == stored.size for stored in objects):
                 newer_whole[manifest.cluster] += 1
+        for cluster in sorted({manifest.cluster for manifest in deleted}) if verify else ():
+            kept = [one for one in backups if one.cluster == cluster and one not in deleted]
+            self._check_intact(kept)
+            self._check_no_last_copy(kept, [one for one in deleted if one.cluster == cluster])
         for manifest in deleted:
             self.store.delete(layout.manifest_name(manifest.id))
         freed = 0
@@ -137,6 +142,32 @@ class Archive:
                 self.store.delete(name)
                 freed += size
         return deleted, freed
+
+    def _check_intact(self, kept: list[Manifest]) -> None:
+        """Verify the backup that a restore would choose."""
+        newest = next((manifest for manifest in reversed(kept) if manifest.complete), kept[-1])
+        if problems := self.verify(newest):
+            what = f"nothing was deleted, because the backup {newest.id} is damaged: {'; '.join(problems)}"
+            raise CorgiError("backup-damaged", what, hint="take a new backup, and prune again")
+
+    def _check_no_last_copy(self, kept: list[Manifest], deleted: list[Manifest]) -> None:
+        """Refuse to delete a backup with a value that the newest one lacks, unless a kept one has it too."""
+        for lacking in kept[-1].parts:
+            lost = set(lacking.lost)
+            for manifest in kept[:-1]:
+                lost -= self._held(manifest, lacking.group, lost)
+            for manifest in deleted:
+                if self._held(manifest, lacking.group, lost):
+                    what = f"nothing was deleted, because only {manifest.id} has messages that the newer backups lack"
+                    hint = "restore it to get them back, or give them up by pruning once without --verify"
+                    raise CorgiError("backup-incomplete", what, hint=hint)
+
+    def _held(self, manifest: Manifest, group: GroupId, slots: set[Slot]) -> set[Slot]:
+        """Return those of these values that a backup has."""
+        for part in manifest.parts:
+            if part.group == group and (wanted := slots.difference(part.lost)):
+                return wanted & layout.live_slots(self.state(manifest, part))
+        return set()
 
     def _objects(self, manifest: Manifest) -> list[Stored]:
         indexes = [stored for part in manifest.parts for stored in part.indexes]

@@ -165,10 +165,18 @@ def verify(
 
 
 @app.command(help_epilogue="")
-def prune(location: Location, /, *, keep: int, endpoint: Endpoint = "", output: OutputOption = "table") -> int:
+def prune(
+    location: Location,
+    /,
+    *,
+    keep: int,
+    verify: Annotated[bool, Parameter(negative=())] = False,
+    endpoint: Endpoint = "",
+    output: OutputOption = "table",
+) -> int:
     """Delete old backups, and the data that only they need.
 
-    Example: corgi backup prune s3://bucket/corgi --keep 14
+    Example: corgi backup prune s3://bucket/corgi --keep 14 --verify
 
     JSON: {"deleted", "freed_bytes"}
 
@@ -177,10 +185,13 @@ def prune(location: Location, /, *, keep: int, endpoint: Endpoint = "", output: 
     keep
         How many of each cluster's newest backups to keep; at least 1. Newer backups that are incomplete, or whose
         objects are missing, do not displace a complete one.
+    verify
+        Delete nothing unless the newest complete backup that stays is intact, which downloads it. Also refuse to
+        delete the last backup that has messages which the cluster has lost since.
     """
     if keep < 1:
         raise CorgiError("invalid-argument", f"--keep must be at least 1, not {keep}")
-    deleted, freed = _archive(location, endpoint).prune(keep)
+    deleted, freed = _archive(location, endpoint).prune(keep, verify=verify)
     if output == "json":
         print_json({"deleted": [one.id for one in deleted], "freed_bytes": freed})
     else:
@@ -262,7 +273,7 @@ def restore(
     else:
         say(f"restored the backup {manifest.id} of {_time(manifest)} into {settings.data}")
         if aside is not None:
-            say(f"the old data is in {aside}; delete it once you have checked the new cluster")
+            say(f"the old data is in {aside}; keep it until corgi node safe-to-delete accepts it")
         say("next: restore the other nodes, start all of them without --bootstrap, and run: corgi backup resume")
     return Exit.OK
 

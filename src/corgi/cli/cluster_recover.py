@@ -64,7 +64,7 @@ def recover(
     else:
         say(f"rebuilt node {report['node']} in {report['dir']} as incarnation {report['incarnation']}")
         if report["replaced"]:
-            say(f"the old data is in {report['replaced']}; delete it once you have checked the cluster")
+            say(f"the old data is in {report['replaced']}; keep it until corgi node safe-to-delete accepts it")
         say("next: start this node, and the other members with empty folders and --rejoin or --bootstrap-if-empty")
         say("this node has the only replica until corgi status is healthy")
     return Exit.OK

@@ -33,7 +33,7 @@ app = App(name="tls", help_format="plaintext", help_epilogue="")
 
 
 @app.default
-def check(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def check(*, ca: Path | None = None, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """Show the TLS mode and certificate of each node, and the next migration step.
 
     Exits with 3 if a node does not answer, a certificate has expired, a node does
@@ -45,12 +45,19 @@ def check(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
     "expires_at_s", "issuer", "trusted", "rejected", "plaintext_peers",
     "plaintext_clients", "plaintext_hosts", "issuer_ids", "trusted_ids",
     "removed_names"}]}
+
+    Parameters
+    ----------
+    ca
+        The folder that corgi cluster init created. Also exit with 3 until every node uses its current files.
     """
     from corgi.client.admin.tls_report import check_tls
 
+    differences = None if ca is None else open_cluster_folder(ca).differences
+
     async def work() -> dict[str, Any]:
         async with connected(cluster) as mq:
-            return await check_tls(mq)
+            return await check_tls(mq, differences)
 
     report = run(work())
     if output == "json":
@@ -198,7 +205,7 @@ def renew(
         print_json([{"file": str(one.path), "name": one.name, "expires": one.expires.isoformat()} for one in renewed])
     else:
         print_table(("file", "name", "expires"), [(one.path, one.name, one.expires.date()) for one in renewed])
-        say("copy each key and certificate to its machine, then check with: corgi cluster tls")
+        say("copy each key and certificate to its machine, then check with: corgi cluster tls --ca FOLDER")
     return Exit.OK
 
 
@@ -230,7 +237,8 @@ def add_ca(*, ca: CaOption = FOLDER, output: OutputOption = "table") -> int:
     if output == "json":
         print_json({"added": 1})
     else:
-        say("copy ca.crt to every node and client, then run: corgi cluster tls renew")
+        say("copy ca.crt to every node and client, and check with: corgi cluster tls --ca FOLDER")
+        say("once that succeeds, run: corgi cluster tls renew")
     return Exit.OK
 
 
@@ -238,7 +246,8 @@ def add_ca(*, ca: CaOption = FOLDER, output: OutputOption = "table") -> int:
 def drop_ca(*, ca: CaOption = FOLDER, output: OutputOption = "table") -> int:
     """End a CA rotation: remove all but the newest CA from every ca.crt.
 
-    First install the renewed certificates on all nodes and clients.
+    First install the renewed certificates on all nodes and clients, and check the
+    nodes with corgi cluster tls --ca FOLDER.
 
     Example: corgi cluster tls drop-ca
 

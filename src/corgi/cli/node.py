@@ -14,7 +14,7 @@ from corgi.cli.cluster_tls import FOLDER, CaOption, open_cluster_folder
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.terminal import say
+from corgi.cli.terminal import printable, say
 from corgi.server.layout import CONFIG_FILE, CONFIG_FOLDER, UNIT_FILE
 
 if TYPE_CHECKING:
@@ -109,6 +109,41 @@ def safe_to_stop(
         for reason in check.reasons:
             say(reason)
     return Exit.OK if check else Exit.UNHEALTHY
+
+
+@app.command(name="safe-to-delete", help_epilogue="")
+def safe_to_delete(folder: Path, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Check whether a data folder on this machine can be deleted or emptied.
+
+    Its node must be stopped, its spool empty, and the cluster complete without it.
+    A replaced-N folder also needs the restore or recovery to have ended. The exit
+    code is 0 if so, and 3 if not. The command deletes nothing.
+
+    Example: corgi node safe-to-delete /var/lib/corgi
+
+    JSON: {"safe", "reasons": [text]}
+
+    Parameters
+    ----------
+    folder
+        The data folder of a node, or its subfolder replaced-N.
+    """
+    from corgi.backup.old_folders import deletion_blockers
+
+    path = folder.resolve()
+
+    async def work() -> list[str]:
+        async with connected(cluster) as mq:
+            return await deletion_blockers(mq, path)
+
+    reasons = run(work())
+    if output == "json":
+        print_json({"safe": not reasons, "reasons": reasons})
+    else:
+        print(f"it is {'not safe' if reasons else 'safe'} to delete {folder}")
+        for reason in reasons:
+            say(printable(reason))
+    return Exit.UNHEALTHY if reasons else Exit.OK
 
 
 def _state(node: ClusterNode) -> str:
@@ -369,4 +404,5 @@ def remove(
         print_json({"removed": node})
     else:
         say(f"node {node} was removed from the cluster")
+        say("before you delete its data folder, run on its machine: corgi node safe-to-delete FOLDER")
     return Exit.OK

@@ -31,6 +31,7 @@ from corgi.server.layout import CA_FILE, NODE_CERT, NODE_KEY
 from corgi.server.machine_files import Site, write_files
 from corgi.tls import certificates as x
 from corgi.tls.certificates import VALID, Authority
+from corgi.wire.tls_messages import DescribeTlsReply
 
 ADMIN = "admin"
 GATEWAY = "gateway"
@@ -151,6 +152,23 @@ class ClusterFolder:
         dropped = len(self._trusted) - 1
         self._trust([signing])
         return dropped
+
+    def differences(self, node: DescribeTlsReply) -> list[str]:
+        """Return the files of this folder that a node does not use yet."""
+        found = []
+        if set(node.trusted_ids) != set(map(x.authority_id, self._trusted)):
+            found.append(f"node {node.node} does not use the current {CA_FILE} of {self.path}")
+        if not any(self._is_used_by(node, certificate) for certificate in self._issued().values()):
+            found.append(f"node {node.node} does not use the certificate that {self.path} has last issued for it")
+        return found
+
+    def _is_used_by(self, node: DescribeTlsReply, certificate: x.Certificate) -> bool:
+        """A node reports the name, the CA and the expiry of its certificate."""
+        signer = next((one for one in self._trusted if x.is_signed_by(certificate, one)), None)
+        if signer is None or x.name_of(certificate) != node.name or x.authority_id(signer) not in node.issuer_ids:
+            return False
+        expires = min(certificate.not_valid_after_utc, signer.not_valid_after_utc)
+        return int(expires.timestamp()) == node.expires_at_s
 
     def _issue(
         self, folder: str, names: tuple[str, str], name: str, hosts: Sequence[str], valid: timedelta

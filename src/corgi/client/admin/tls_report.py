@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -16,15 +16,23 @@ from corgi.wire.tls_messages import DescribeTlsReply
 
 MODES = ("off", "allow", "prefer", "require")  # in the order of a migration; only neighbours can connect
 
+NodeCheck = Callable[[DescribeTlsReply], list[str]]
 
-async def check_tls(mq: Cluster) -> dict[str, Any]:
-    """Return the document of ``corgi cluster tls --output json``."""
+
+async def check_tls(mq: Cluster, further: NodeCheck | None = None) -> dict[str, Any]:
+    """Return the document of ``corgi cluster tls --output json``. ``further`` returns more problems of a node."""
     nodes = await linked_nodes(mq)
     level = survey_level(nodes, await mq.status())["level"]
-    return summarise([node.node for node in nodes], await mq.nodes.tls(), level, time.time())
+    return summarise([node.node for node in nodes], await mq.nodes.tls(), level, time.time(), further)
 
 
-def summarise(members: Sequence[int], replies: Sequence[DescribeTlsReply], level: int, now_s: float) -> dict[str, Any]:
+def summarise(
+    members: Sequence[int],
+    replies: Sequence[DescribeTlsReply],
+    level: int,
+    now_s: float,
+    further: NodeCheck | None = None,
+) -> dict[str, Any]:
     """Build the report from the replies of the nodes that answered."""
     answered = {reply.node for reply in replies}
     problems = [
@@ -33,6 +41,8 @@ def summarise(members: Sequence[int], replies: Sequence[DescribeTlsReply], level
         if node not in answered
     ]
     problems += [problem for reply in replies for problem in _problems(reply, replies, now_s)]
+    if further is not None:
+        problems += [problem for reply in replies for problem in further(reply)]
     return {
         "ok": not problems,
         "problems": problems,
