@@ -58,6 +58,9 @@ async def test_from_a_dry_run_to_the_promotion() -> None:
             promoted = await corgi("promote", "--quiet-for", "1ms", "--output", "json")
             nothing = {"missing": [], "frozen": [], "problems": []}
             assert json.loads(promoted.stdout) == {"topics": ["orders"], **nothing, "warnings": [KAFKA]}
+            assert (await corgi("compare")).returncode == 0
+            await world.fill("orders", 1)
+            assert (await corgi("compare")).returncode == 3
         finally:
             reservation.release()
             ended = await running

@@ -362,7 +362,7 @@ def compare(
     Example: corgi mirror compare --cluster west
 
     JSON: {"topics": [{"name", "source", "frozen", "uncopied": [{"partition", "first", "end", "stored_from"}],
-    "problem"}]}
+    "problem", "may_grow"}]}
 
     Parameters
     ----------
@@ -371,7 +371,7 @@ def compare(
     exclude
         A regular expression for topics to leave out. It can be repeated.
     check
-        What the exit code 0 confirms: that all messages are copied, or that the source has frozen all listed topics.
+        What the exit code 0 confirms: that all messages are copied, or that the source is frozen and cannot grow.
     from_
         The source, if it is not at the address that the mirror used.
     """
@@ -395,7 +395,7 @@ def compare(
     else:
         print_comparison(found)
     if check == "frozen":
-        return Exit.OK if all(one.frozen for one in found) else Exit.UNHEALTHY
+        return Exit.OK if all(one.frozen and not one.may_grow for one in found) else Exit.UNHEALTHY
     return Exit.UNHEALTHY if any(one.uncopied or one.problem for one in found) else Exit.OK
 
 

@@ -52,6 +52,8 @@ def print_comparison(topics: Sequence[Compared]) -> None:
     for topic in topics:
         if topic.problem:
             say(one_line(f"{topic.name}: {topic.problem}"))
+        for reason in topic.may_grow:
+            say(one_line(f"{topic.name} may still get messages: {reason}"))
     if open_ := [topic.name for topic in topics if not topic.frozen]:
         names = ", ".join(open_) if len(open_) <= NAMES_MAX else plural(len(open_), "topic")
         say(one_line(f"warning: the source has not frozen {names}"))

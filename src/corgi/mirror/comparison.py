@@ -10,6 +10,7 @@ import msgspec
 from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.formatting import plural
+from corgi.mirror.freezing import possible_writes
 from corgi.mirror.plan import Selection, relation
 from corgi.mirror.source import Place, Position, Source, SourceTopic
 from corgi.mirror.target import Target
@@ -30,13 +31,19 @@ class Uncopied(msgspec.Struct, frozen=True):
 
 
 class Compared(msgspec.Struct, frozen=True):
-    """A topic of a former source. ``problem`` says why ``uncopied`` is unknown, or what else is not copied."""
+    """A topic of a former source.
+
+    Attributes:
+        problem: Why ``uncopied`` is unknown, or what else is not copied.
+        may_grow: Why it can still get messages although it is frozen, such as a spool that has not drained.
+    """
 
     name: str
     source: str
     frozen: bool
     uncopied: tuple[Uncopied, ...] = ()
     problem: str = ""
+    may_grow: tuple[str, ...] = ()
 
 
 async def compare_topics(
@@ -80,7 +87,8 @@ async def _promoted(
     if topic is None or topic.origin != copy.settings.mirror_origin:
         return Compared(copy.name, source.address, frozen=False, problem=GONE)
     if (copy.name, 0) not in promoted_at:
-        return Compared(copy.name, source.address, _is_frozen(source, topic), problem=UNRECORDED)
+        may_grow = await _may_grow(source, topic)
+        return Compared(copy.name, source.address, _is_frozen(source, topic), problem=UNRECORDED, may_grow=may_grow)
     partitions = {} if source.freezer is None else await source.freezer.handovers([topic])
     prepared = sum(one.prepared for one in partitions.values())
     problem = f"it has {plural(prepared, 'prepared message')}; see: corgi tx list" if prepared else ""
@@ -90,13 +98,20 @@ async def _promoted(
 async def _compared(
     source: Source, topic: SourceTopic, promoted_at: Mapping[Place, int], problem: str = ""
 ) -> Compared:
+    may_grow = await _may_grow(source, topic)  # first, so that the offsets include what has just arrived
     bounds = await source.bounds([Position(topic, partition, 0) for partition in range(len(topic.leaders))])
     uncopied = [
         Uncopied(place[1], first, one.end, max(first, one.start))
         for place, one in sorted(bounds.items())
         if (first := promoted_at.get(place, 0)) < one.end
     ]
-    return Compared(topic.name, source.address, _is_frozen(source, topic), tuple(uncopied), problem)
+    return Compared(topic.name, source.address, _is_frozen(source, topic), tuple(uncopied), problem, may_grow)
+
+
+async def _may_grow(source: Source, topic: SourceTopic) -> tuple[str, ...]:
+    if source.freezer is None or not _is_frozen(source, topic):
+        return ()
+    return tuple(await possible_writes(source.freezer, [topic]))
 
 
 def _is_frozen(source: Source, topic: SourceTopic) -> bool:

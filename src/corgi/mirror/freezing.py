@@ -206,6 +206,11 @@ async def freeze_after_promotion(
     return sorted(names - left), [*warnings, TO_BE_FROZEN] if names & left else warnings
 
 
+async def possible_writes(freezer: Freezer, topics: Sequence[SourceTopic]) -> list[str]:
+    """Return what may still add messages to frozen topics, including what is unknown. Raises CorgiError."""
+    return await _promised_writes(freezer, topics) + await _unknown_spools(freezer, topics)
+
+
 async def check_abandoned(frozen: Sequence[TopicInfo], standby: Target) -> None:
     """Raise CorgiError "topic-frozen" unless the topics are frozen for this standby, and its copies still follow."""
     present = await standby.topics()
