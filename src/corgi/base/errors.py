@@ -29,7 +29,7 @@ Code = Literal[
     "permission-denied", "unknown-user", "user-exists", "unknown-token", "quota-exceeded", "last-administrator",
     "directory-full", "cluster-replaced", "namespace-in-use",
     "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused", "job-over",
-    "object-unavailable", "store-unusable", "store-moving", "backup-incomplete", "topic-frozen",
+    "object-unavailable", "store-unusable", "backup-incomplete", "topic-frozen", "store-moving",
 ]  # fmt: skip
 
 
