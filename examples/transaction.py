@@ -26,21 +26,20 @@ async def main(servers: str) -> None:
         except RuntimeError as error:
             print(f"nothing of it happened: {error}")
 
-        # Tie a message to a row in your own database: the prepared message stays invisible until the row is committed.
+        # Tie a message to a transaction of your database. corgi.contrib.sqlalchemy.Outbox does this for you.
         database = sqlite3.connect(":memory:")
-        database.execute("CREATE TABLE orders (id TEXT, message TEXT)")
+        database.execute("CREATE TABLE outcomes (id TEXT PRIMARY KEY, committed INTEGER)")
 
-        async def look_up(check: corgi.Check) -> bool:
-            """Decide a message whose producer died before committing it. The cluster calls this, and the database
-            knows.
-            """
-            found = database.execute("SELECT 1 FROM orders WHERE message = ?", (check.id,)).fetchone()
-            return found is not None
-
-        async with mq.answer("shop", look_up):
-            prepared = await mq.prepare("accounts", "order o-1", key="ada", producer="shop")
+        async def decide(check: corgi.Check) -> bool:
+            """Decide a message whose producer is slow or dead. Only one of this insert and its own can commit."""
             with database:
-                database.execute("INSERT INTO orders VALUES ('o-1', ?)", (prepared.id,))
+                database.execute("INSERT OR IGNORE INTO outcomes VALUES (?, 0)", (check.id,))
+            return bool(database.execute("SELECT committed FROM outcomes WHERE id = ?", (check.id,)).fetchone()[0])
+
+        async with mq.answer("shop", decide):
+            prepared = await mq.prepare("accounts", "order o-1", key="ada", producer="shop")
+            with database:  # the order's own statements belong here too
+                database.execute("INSERT INTO outcomes VALUES (?, 1)", (prepared.id,))
             await prepared.commit()
 
         for value in sorted([message.value or b"" async for message in mq.replay("accounts")]):

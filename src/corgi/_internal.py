@@ -10,7 +10,8 @@ from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.queues import checked_stats, count_messages
 from corgi.client.admin.topics import history_of
 from corgi.client.admin.unknown_groups import group_warnings_to
-from corgi.client.arguments import as_datetime, between, seconds_in
+from corgi.client.arguments import as_datetime, between, seconds, seconds_in
+from corgi.client.blocking.bridge import call_asynchronous
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
@@ -19,14 +20,21 @@ from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.publish.prepared import Draft
+from corgi.client.publish.transaction_api import prepared_messages_of
 from corgi.client.transport import oauth
 from corgi.client.transport.provider_http import check_url, request_json
 from corgi.wire.queue_bounds import HOT_MAX
+from corgi.wire.transaction_bounds import CHECK_LIMIT_MAX, CHECK_MS_MAX, CHECK_MS_MIN
 
 __all__ = [
+    "CHECK_LIMIT_MAX",
+    "CHECK_MS_MAX",
+    "CHECK_MS_MIN",
     "DECODER_LOCK",
     "HOT_MAX",
     "RETRY_OF",
+    "Draft",
     "Fate",
     "LeaseTerms",
     "Lender",
@@ -36,6 +44,7 @@ __all__ = [
     "as_datetime",
     "between",
     "cached_settings",
+    "call_asynchronous",
     "check_url",
     "checked_stats",
     "consumer_groups",
@@ -50,9 +59,11 @@ __all__ = [
     "keep_running",
     "oauth",
     "open_lender",
+    "prepared_messages_of",
     "receive_leases",
     "request_json",
     "retries_of",
+    "seconds",
     "seconds_in",
     "session_milliseconds",
     "settler_of",

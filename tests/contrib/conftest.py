@@ -76,7 +76,8 @@ def _postgres(folder: Path, initdb: str, server: str) -> Iterator[str]:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     process = subprocess.Popen(
-        [server, "-D", data, "-p", str(port), "-k", sockets, "-c", "listen_addresses=127.0.0.1", "-c", "fsync=off"],
+        [server, "-D", data, "-p", str(port), "-k", sockets, "-c", "listen_addresses=127.0.0.1", "-c", "fsync=off",
+         "-c", "log_min_messages=log"],  # without the errors of statements, which would fill the pipe
         user=user, cwd=folder, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     try:

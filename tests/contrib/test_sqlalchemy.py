@@ -22,7 +22,8 @@ import corgi
 from corgi import CorgiError
 from corgi.client.consume.database_run import HandlerFailedError, LocalUnit, StoreTroubleError
 from corgi.client.consume.delivered import Delivered
-from corgi.contrib.sqlalchemy import Database, _Store
+from corgi.contrib.sqlalchemy import Database
+from corgi.contrib.sqlalchemy.database import _Store
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long

@@ -48,7 +48,12 @@ PRINTS = re.compile(r"<!-- prints: (.*?) -->")
 DEFAULT_CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 NAME = re.compile(r'"([A-Za-z][\w.-]*)"')
 FRAMEWORKS = {"celery", "django", "dramatiq", "taskiq"}  # their topics start with their name
-OWN_PROCESS = {*FRAMEWORKS, "database", "faststream"}  # they change global state, or keep a connection pool open
+OWN_PROCESS = {
+    *FRAMEWORKS,
+    "database",
+    "faststream",
+    "outbox",
+}  # they change global state, or keep a connection pool open
 TIMEOUT = re.compile(r'\b((?:publish_)?timeout)=(?:"\d+s"|\d+\b)')
 ADMINISTRATION = {"ListNodes", "AlterTopic", "DeleteTopic", "DeleteRecords", "DeleteGroup", "ListDenials"}
 

@@ -26,7 +26,7 @@ SYNCHRONOUS = (
 OTHERS = {  # by module
     "corgi.contrib.dramatiq": ("CorgiBackend", "CorgiBroker"),
     "corgi.contrib.otel": ("processing", "sending", "trace_headers", "traced"),
-    "corgi.contrib.sqlalchemy": ("Database",),
+    "corgi.contrib.sqlalchemy": ("AsyncOutbox", "Database", "Outbox", "outbox_table"),
     "corgi.contrib.taskiq": ("CorgiBroker", "CorgiResultBackend", "CorgiScheduleSource"),
     "corgi.testing.embedded": ("Broker",),
 }

@@ -28,7 +28,14 @@ from tools.manual.sdk_reference import describe
 from tools.sdk_settings import description_of
 
 ENTRY_POINTS = ("connect", "connect_sync", "embedded")
-INTEGRATIONS = ("corgi.contrib.sqlalchemy.Database", "corgi.contrib.otel.traced", "corgi.contrib.otel.trace_headers")
+INTEGRATIONS = (
+    "corgi.contrib.sqlalchemy.Database",
+    "corgi.contrib.sqlalchemy.Outbox",
+    "corgi.contrib.sqlalchemy.AsyncOutbox",
+    "corgi.contrib.sqlalchemy.outbox_table",
+    "corgi.contrib.otel.traced",
+    "corgi.contrib.otel.trace_headers",
+)
 DEPRECATED: dict[str, str] = vars(integration)["_DEPRECATED"]
 COMMON_OPTIONS = ("--cluster", "--output")  # described once, at the top of the page
 

@@ -1,10 +1,7 @@
 """Prepared messages, which stay invisible until the producer commits them, and the list of open transactions.
 
-    prepared = await mq.prepare("orders", b"...", producer="shop")
-    ... the local transaction, which stores prepared.id with its changes ...
-    await prepared.commit()            # or prepared.rollback()
-
-If the program dies in between, the cluster checks with a client that has called ``mq.answer("shop", decide)``.
+If a producer does not settle its message, the cluster checks with a client that has called ``mq.answer``.
+``contrib/outbox`` builds on this to tie messages to the transactions of a database.
 """
 
 from __future__ import annotations
@@ -13,12 +10,13 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.job_headers import check_job_options
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.records import encode_batch
 from corgi.client.arguments import (
@@ -34,6 +32,7 @@ from corgi.client.arguments import (
 )
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
+from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Key, Value
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import ask_for, error_in, route_of
@@ -91,6 +90,15 @@ class OpenTransaction(msgspec.Struct, frozen=True):
 
 
 Decide = Callable[[Check], Awaitable[bool | None]]
+
+
+class Draft(NamedTuple):
+    """A message that is encoded and has its partition, and is not stored yet."""
+
+    route: TopicRoute
+    partition: int
+    key: bytes | None
+    batch: bytes
 
 
 class Prepared:
@@ -151,12 +159,30 @@ class PreparedMessages:
         checks: int = 15,
     ) -> Prepared:
         """See ``Corgi.prepare``."""
+        check_ms = int(seconds(check_after, "check_after") * 1000)
+        draft = await self.draft(topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition)
+        return await self.store(draft, id or self._shell.token() + self._shell.token(), producer, check_ms, checks)
+
+    async def draft(
+        self,
+        topic: str,
+        value: Value,
+        *,
+        key: Key = None,
+        headers: Headers | None = None,
+        timestamp: Time | None = None,
+        partition: int | None = None,
+        priority: int | None = None,
+    ) -> Draft:
+        """Validate, encode and route a message, with the arguments of ``Corgi.publish``. Raises CorgiError."""
+        if priority is not None:
+            headers = job_headers(headers, priority, None)
         name = topic_name(topic)
         raw_key, raw_value = as_bytes(key, "key"), as_bytes(value, "value")
         time_ms = int(self._shell.wall() * 1000) if timestamp is None else milliseconds(timestamp)
         fields = with_current_trace([] if headers is None else header_list(headers)) or []
-        check_ms = int(seconds(check_after, "check_after") * 1000)
         route = await route_of(self._shell, name)
+        check_job_options(name, route.info.settings, priority, expires=False)
         if raw_key is None and route.needs_key:
             raise route.keyless()
         if partition is None:
@@ -164,8 +190,11 @@ class PreparedMessages:
         between(partition, "partition", 0, PARTITIONS_MAX)
         if partition >= route.partitions:
             raise CorgiError("unknown-partition", f"{name} has partitions 0 to {route.partitions - 1}")
-        id_ = id or self._shell.token() + self._shell.token()
-        batch = encode_batch([(raw_key, raw_value, fields, time_ms)])
+        return Draft(route, partition, raw_key, encode_batch([(raw_key, raw_value, fields, time_ms)]))
+
+    async def store(self, draft: Draft, id_: str, producer: str, check_ms: int, checks: int) -> Prepared:
+        """Prepare a draft. Raises CorgiError."""
+        route, partition, _, batch = draft
         message = t.Prepare(id_, producer, route.topic, partition, len(batch), check_ms, checks)
         await ask_for(self._shell, message, t.PrepareReply, group=int(route.groups[partition]), payload=(batch,))
         return Prepared(self, id_, route, partition)

@@ -112,3 +112,8 @@ class TransactionApi(Publisher):
         else:
             raise CorgiError("invalid-argument", "only prepared messages can be settled, not transactions")
         await self._prepared.settle(prepared.id, TopicId(topic), partition, commit=commit)
+
+
+def prepared_messages_of(mq: TransactionApi) -> PreparedMessages:
+    """Return the part of a client on which an outbox builds."""
+    return mq._prepared

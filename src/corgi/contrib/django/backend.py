@@ -10,14 +10,29 @@ from functools import partial
 from typing import Any
 from uuid import uuid4
 
+from django.apps import apps
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import transaction
+from django.db import DEFAULT_DB_ALIAS, transaction
 from django.utils import timezone
 
-from corgi import CorgiError
+from corgi import Corgi, CorgiError
+from corgi._internal import Draft, history_of, prepared_messages_of
+from corgi.base import levels
 from corgi.contrib.django.framework import BaseTaskBackend, base, exceptions, signals
+from corgi.contrib.django.outbox.delays import DUE_AT
+from corgi.contrib.django.outbox.enqueuing import Outbox
+from corgi.contrib.django.outbox.statements import APP
 from corgi.contrib.django.records import Record, encode, record_of, result_of, update
-from corgi.contrib.jobs import Connection, ProcessClient, ResultStore, check_prefix, client_for, queue_topic
+from corgi.contrib.jobs import (
+    Connection,
+    ProcessClient,
+    ResultStore,
+    check_prefix,
+    client_for,
+    ensure_task_queue,
+    queue_topic,
+)
 from corgi.contrib.jobs.workers import (
     CRASHES_DEFAULT,
     TIMEOUTS,
@@ -36,6 +51,7 @@ _DEFAULTS: dict[str, Any] = {
     "PREFIX": "django",
     "RESULT_TTL": 7 * 86_400,
     "ENQUEUE_ON_COMMIT": False,
+    "OUTBOX": False,
     "DATABASE": None,
     "CRASHES": CRASHES_DEFAULT,
 }
@@ -66,12 +82,17 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         except CorgiError as error:
             raise ImproperlyConfigured(f"TASKS[{alias!r}]: {error}") from error
         self._results = ResultStore(f"{self.prefix}-results", self.settings["RESULT_TTL"])
+        self.outbox: Outbox | None = None
+        if self.settings["OUTBOX"]:
+            self.outbox = Outbox(self.client, self.settings["DATABASE"] or DEFAULT_DB_ALIAS, f"{self.prefix}-outbox")
+            if APP not in settings.INSTALLED_APPS and not apps.is_installed(APP):
+                raise ImproperlyConfigured(f"TASKS[{alias!r}] has OUTBOX: add {APP!r} to INSTALLED_APPS, and migrate")
 
     def client(self) -> ProcessClient:
         return client_for(self.settings["URL"], **TIMEOUTS | self.settings["CONNECT"])
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Store a task durably: now, or with ENQUEUE_ON_COMMIT when the current transaction commits."""
+        """Store a task durably: now, or with OUTBOX or ENQUEUE_ON_COMMIT when the current transaction commits."""
         self.validate_task(task)
         with _translated():
             topic = queue_topic(self.prefix, task.queue_name)
@@ -80,7 +101,9 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
             last_attempted_at=None, finished_at=None, args=args, kwargs=kwargs, backend=self.alias, errors=[],
             worker_ids=[],
         )  # fmt: skip
-        if self.settings["ENQUEUE_ON_COMMIT"]:
+        if self.outbox is not None and self.outbox.in_transaction:
+            self._add_to_outbox(self.outbox, topic, result)
+        elif self.settings["ENQUEUE_ON_COMMIT"]:
             transaction.on_commit(partial(self._send, topic, result), using=self.settings["DATABASE"])
         else:
             self._send(topic, result)
@@ -105,27 +128,62 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
     def _send(self, topic: str, result: Any) -> None:
         update(result, enqueued_at=timezone.now())
         task, body = result.task, encode(record_of(result))
-        due_ms = None if task.run_after is None else max(int(task.run_after.timestamp() * 1000) + 1, 0)
-        ttl_s = self.settings["RESULT_TTL"]
-        if ttl_s and due_ms and (wait_s := due_ms / 1000 - time.time()) > 0:
-            ttl_s += -(-wait_s // 86_400) * 86_400  # in whole days, because each longer time alters the topic
+        due_ms = _due_ms(task)
+        ttl_s = self._ttl_s(due_ms)
 
         async def send(connection: Connection) -> None:
             await request(connection, lambda mq: self._results.put(mq, result.id, body, expires_s=ttl_s))
-            headers, level = (
-                task_headers(task.module_path, result.id, result.args, result.kwargs),
-                level_of(task.priority),
-            )
+            headers, level = _headers(result), level_of(task.priority)
             await publish_task(connection, topic, body, headers=headers, priority=level, deliver_at=due_ms)
 
         with _translated():
             wait_for(self.client(), send)
         signals.task_enqueued.send(type(self), task_result=result)
 
+    def _add_to_outbox(self, outbox: Outbox, topic: str, result: Any) -> None:
+        update(result, enqueued_at=timezone.now())
+        task, body = result.task, encode(record_of(result))
+        due_ms = _due_ms(task)
+        ttl_s = self._ttl_s(due_ms)
+        headers = _headers(result)
+        if due_ms is not None:
+            headers[DUE_AT] = b"%d" % due_ms
+
+        async def drafts(mq: Corgi) -> list[Draft]:
+            draft = prepared_messages_of(mq).draft
+            expiry = await self._results.headers_for(mq, ttl_s)
+            status = await draft(self._results.topic, body, key=result.id, headers=expiry)
+            job = await draft(topic, body, headers=headers, priority=level_of(task.priority))
+            if due_ms is not None and history_of(mq.topics)[1] < levels.STEERED_JOBS:
+                raise levels.not_active("run_after in an outbox", levels.STEERED_JOBS)
+            return [status, job]
+
+        async def create_topics(mq: Corgi) -> None:
+            await self._results.create(mq, ttl_s)
+            await ensure_task_queue(mq, topic)
+
+        with _translated():
+            outbox.add(drafts, create_topics, partial(signals.task_enqueued.send, type(self), task_result=result))
+
+    def _ttl_s(self, due_ms: int | None) -> float | None:
+        """Return how long to keep the status of a waiting task."""
+        ttl_s: float | None = self.settings["RESULT_TTL"]
+        if ttl_s and due_ms and (wait_s := due_ms / 1000 - time.time()) > 0:
+            ttl_s += -(-wait_s // 86_400) * 86_400  # in whole days, because each longer time alters the topic
+        return ttl_s
+
 
 def level_of(priority: int) -> int:
     """Map -100..100 to 15 levels. The ranges double: 0, 1, 2-3, 4-7 and so on, and the same below zero."""
     return _NORMAL_LEVEL + int(priority).bit_length() * (1 if priority > 0 else -1)
+
+
+def _due_ms(task: Any) -> int | None:
+    return None if task.run_after is None else max(int(task.run_after.timestamp() * 1000) + 1, 0)
+
+
+def _headers(result: Any) -> dict[str, bytes | None]:
+    return task_headers(result.task.module_path, result.id, result.args, result.kwargs)
 
 
 @contextmanager

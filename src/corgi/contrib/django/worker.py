@@ -20,6 +20,8 @@ from django.utils import timezone
 from corgi import CorgiError, Received
 from corgi.contrib.django.backend import CorgiBackend
 from corgi.contrib.django.framework import base, normalize_json, signals
+from corgi.contrib.django.outbox.delays import remaining_wait_s
+from corgi.contrib.django.outbox.relaying import RelayThread
 from corgi.contrib.django.records import Record, record_of, result_of, update
 from corgi.contrib.jobs import queue_topic
 from corgi.contrib.jobs.endings import Ending, EndingsThread
@@ -47,6 +49,21 @@ class Worker:
 
     def run(self) -> None:
         """Return once the running tasks have finished. Raises CorgiError if the queues can no longer be read."""
+        relay = None if self._backend.outbox is None else RelayThread(self._backend.outbox)
+        try:
+            while self._burst and relay is not None and not (self._stopping or relay.has_caught_up(RECEIVE_S)):
+                pass  # tasks in the outbox are waiting too
+            self._run_threads()
+        finally:
+            if relay is not None:
+                relay.stop()
+
+    def stop(self) -> None:
+        """Start no more tasks. A signal handler may call this."""
+        self._stopping = True
+        self._source.drain()
+
+    def _run_threads(self) -> None:
         threads = [threading.Thread(target=self._work, name="corgi-worker", daemon=True) for _ in range(self._threads)]
         endings = EndingsThread(self._backend.client(), lambda: self._topics, self._record_ending)
         for thread in threads:
@@ -57,11 +74,6 @@ class Worker:
         self._source.close()
         if self._error is not None:
             raise self._error
-
-    def stop(self) -> None:
-        """Start no more tasks. A signal handler may call this."""
-        self._stopping = True
-        self._source.drain()
 
     def _work(self) -> None:
         try:
@@ -101,6 +113,9 @@ class Worker:
 
     def _handle(self, message: Received[bytes]) -> None:
         current_task.set(message)
+        if wait_s := remaining_wait_s(self._backend.client(), message):
+            self._source.settle(partial(message.postpone, wait_s))
+            return
         close_old_connections()
         try:
             error = self._attempt(message)

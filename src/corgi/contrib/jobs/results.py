@@ -36,15 +36,19 @@ class ResultStore:
 
     async def put(self, mq: Corgi, key: str | bytes, value: bytes, *, expires_s: float | None = None) -> int:
         """Store a value durably and return its offset. `expires_s` overrides the store's default."""
+        headers = await self.headers_for(mq, expires_s)
+        receipt = await creating(
+            lambda: mq.publish(self.topic, value, key=key, headers=headers), lambda: self.create(mq, expires_s)
+        )
+        return receipt.offset
+
+    async def headers_for(self, mq: Corgi, expires_s: float | None) -> list[tuple[str, bytes]] | None:
+        """Return the headers of a new value, once the topic keeps values for that long."""
         expires_s = expires_s or self._expires_s
         wanted_ms = _retention_ms(expires_s)
         if not _covers(self._checked_ms, wanted_ms):
             await self._ensure(mq, wanted_ms)
-        headers = None if expires_s is None else [(EXPIRES_AT, b"%d" % (time.time() * 1000 + wanted_ms))]
-        receipt = await creating(
-            lambda: mq.publish(self.topic, value, key=key, headers=headers), lambda: self._ensure(mq, wanted_ms)
-        )
-        return receipt.offset
+        return None if expires_s is None else [(EXPIRES_AT, b"%d" % (time.time() * 1000 + wanted_ms))]
 
     async def get(self, mq: Corgi, key: str | bytes, *, wait_s: float | None = None) -> bytes | None:
         """Return the newest value of a key, or None. With `wait_s`, wait that long for the key to be written."""
@@ -68,9 +72,9 @@ class ResultStore:
         """Delete a key's value, if it has one."""
         await creating(lambda: mq.publish(self.topic, None, key=key), lambda: self.create(mq))
 
-    async def create(self, mq: Corgi) -> None:
-        """Create the topic, unless it exists."""
-        await self._ensure(mq, _retention_ms(self._expires_s))
+    async def create(self, mq: Corgi, expires_s: float | None = None) -> None:
+        """Create the topic, unless it exists. `expires_s` overrides the store's default."""
+        await self._ensure(mq, _retention_ms(expires_s or self._expires_s))
 
     async def _ensure(self, mq: Corgi, wanted_ms: int) -> None:
         topic = await ensure_topic(mq, self.topic, retention_ms=wanted_ms, **self._settings)

@@ -1,0 +1,16 @@
+"""Access to the asyncio client behind a synchronous one, for our own adapters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from corgi.client.blocking.generated.corgi import CorgiForwarders
+from corgi.client.corgi import Corgi
+
+T = TypeVar("T")
+
+
+def call_asynchronous(mq: CorgiForwarders, function: Callable[[Corgi], Coroutine[Any, Any, T]]) -> T:
+    """Run a coroutine function in the thread of a synchronous client, and wait for its result."""
+    return mq._thread.call(lambda: function(mq._mq))

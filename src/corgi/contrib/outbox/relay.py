@@ -1,0 +1,138 @@
+"""The relay of an outbox. It sends the messages of committed rows, and discards those whose rows can never appear.
+
+Any number of relays can serve one table without a lock. The cluster commits a prepared message once, and each relay
+commits a message only after the earlier ones of its lane. Sending does not depend on the cluster's checks, which end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
+from math import inf
+
+from corgi import Check, Corgi, CorgiError
+from corgi._internal import history_of
+from corgi.contrib.outbox import messages
+from corgi.contrib.outbox.rows import Row, Table
+
+logger = logging.getLogger("corgi.outbox")
+PAGE_ROWS = 200  # that are sent at once
+POLL_S_MIN = 0.01  # after a publish or a send; the interval then doubles
+POLL_S_MAX = 1.0
+RETRY_S = 2.0  # before a lane whose message was refused is tried again
+WARNING_INTERVAL_S = 60.0
+
+
+class Relay:
+    """One relay, which belongs to the event loop of its client.
+
+    ``caught_up`` is called whenever it has tried to send all the rows that it has found.
+    """
+
+    def __init__(self, mq: Corgi, table: Table, producer: str, caught_up: Callable[[], None] = lambda: None) -> None:
+        self._caught_up = caught_up
+        self._mq = mq
+        self._table = table
+        self._producer = producer
+        self._loop = asyncio.get_running_loop()
+        self._poll_s = POLL_S_MIN
+        self._expected = asyncio.Event()
+        self._refused: dict[Hashable, float] = {}  # lanes, and when to try them again
+        self._foreign: set[tuple[str, str]] = set()  # message IDs, each with a history that does not have it
+        self._warned_at = -inf
+        self._finishing = False
+
+    async def run(self) -> None:
+        """Work until ``finish``, or until the client is closed. Failures are logged and retried."""
+        async with self._mq.answer(self._producer, self._answer):
+            while not self._mq.closed:
+                self._expected.clear()
+                is_last = self._finishing
+                self._poll_s = POLL_S_MIN if await self._send_all() else min(2 * self._poll_s, POLL_S_MAX)
+                self._caught_up()
+                if is_last:
+                    return
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._poll_s):
+                        await self._expected.wait()
+                    self._poll_s = POLL_S_MIN
+                    await asyncio.sleep(POLL_S_MIN)
+
+    def expect(self) -> None:
+        """Poll often for a while, because a transaction with a row is about to end."""
+        self._expected.set()
+
+    def finish(self) -> None:
+        """Make ``run`` return after it has tried to send the rows that are committed by now."""
+        self._finishing = True
+        self._expected.set()
+
+    async def _send_all(self) -> int:
+        """Send the messages of the committed rows, and return their number."""
+        sent = kept = 0
+        try:
+            while True:
+                # Each page starts at the oldest row. A cursor could pass a row that commits later, and break its order.
+                limit = kept + PAGE_ROWS
+                rows = await self._table.oldest(self._producer, limit)
+                if finished := await self._send(rows):
+                    await self._table.delete(finished)
+                sent += len(finished)
+                kept = len(rows) - len(finished)
+                if len(rows) < limit:
+                    return sent
+        except Exception as error:  # noqa: BLE001 - of any database driver
+            self._warn("its database", error)
+            return 0
+
+    async def _send(self, rows: Sequence[Row]) -> list[str]:
+        """Send lanes concurrently. Return the IDs of the rows that may be deleted."""
+        now, (history, _) = self._loop.time(), history_of(self._mq.topics)
+        self._refused = {lane: retry_at for lane, retry_at in self._refused.items() if retry_at > now}
+        lanes: dict[Hashable, list[Row]] = {}
+        for row in rows:
+            lane = row.message_id if row.lane is None else row.lane
+            if lane not in self._refused and (row.message_id, history) not in self._foreign:
+                lanes.setdefault(lane, []).append(row)
+        finished = await asyncio.gather(*[self._send_lane(lane, ordered) for lane, ordered in lanes.items()])
+        return [message_id for message_ids in finished for message_id in message_ids]
+
+    async def _send_lane(self, lane: Hashable, rows: Sequence[Row]) -> list[str]:
+        finished = []
+        try:
+            for row in rows:
+                if await messages.commit(self._mq, row):
+                    finished.append(row.message_id)
+                else:
+                    self._report_foreign(row)
+        except CorgiError as error:
+            self._refused[lane] = self._loop.time() + RETRY_S
+            self._warn("the cluster", error)
+        return finished
+
+    async def _answer(self, check: Check) -> None:
+        """Roll back an abandoned message. Committing is left to ``_send_all``, which keeps the order."""
+        try:
+            if await self._table.is_abandoned(check.id):
+                await self._mq.settle(check, commit=False)
+        except CorgiError as error:
+            if error.code not in messages.ENDED:  # otherwise it was sent, and its row deleted, since the check
+                self._warn("the cluster", error)
+        except Exception as error:  # noqa: BLE001 - of any database driver
+            self._warn("its database", error)
+
+    def _report_foreign(self, row: Row) -> None:
+        self._foreign.add((row.message_id, history_of(self._mq.topics)[0]))
+        logger.error(
+            "the message %s to %s was prepared in another cluster, or before this one was restored, and may be lost; "
+            "its row stays in the outbox until that cluster sends it or you delete it",
+            row.message_id, row.topic,
+        )  # fmt: skip
+
+    def _warn(self, awaited: str, error: Exception) -> None:
+        now = self._loop.time()
+        if now - self._warned_at >= WARNING_INTERVAL_S:
+            self._warned_at = now
+            logger.warning("the outbox %r is waiting for %s: %s", self._producer, awaited, error)

@@ -1,0 +1,250 @@
+"""The outbox for SQLAlchemy on real databases. ``test_outbox_relay`` covers the relay's failures."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+from tests.contrib.conftest import results
+
+import corgi
+from corgi.contrib.outbox import messages
+from corgi.contrib.sqlalchemy import AsyncOutbox, Outbox, outbox_table
+from corgi.contrib.sqlalchemy.outbox_sql import Statements
+from waiting import PATIENCE_S, eventually_sync
+
+pytestmark = pytest.mark.long
+
+HERE = Path(__file__).parent
+TABLE = outbox_table(sa.MetaData())
+ORDER = sa.insert(results).values(partition_number=0, message_offset=0, value="order")
+
+
+@pytest.fixture
+def mq(servers, name):
+    with corgi.connect_sync(servers, request_timeout=PATIENCE_S) as client:
+        client.topics.create(name, partitions=1)
+        yield client
+
+
+@pytest.fixture
+def database(engine):
+    """The engine of a database with an empty outbox."""
+    TABLE.drop(engine, checkfirst=True)
+    TABLE.create(engine)
+    return engine
+
+
+@pytest.fixture
+def outbox(mq, database, name):
+    with Outbox(mq, database, TABLE, producer=name, check_after="100ms") as running:
+        yield running
+
+
+@pytest.fixture
+def checked(monkeypatch):
+    """An event that is set when a relay begins to answer a check."""
+    event, is_abandoned = threading.Event(), Statements.is_abandoned
+
+    def observed(*arguments, **keywords):
+        event.set()
+        return is_abandoned(*arguments, **keywords)
+
+    monkeypatch.setattr(Statements, "is_abandoned", observed)
+    return event
+
+
+def count(engine, table):
+    with engine.connect() as connection:
+        return connection.scalar(sa.select(sa.func.count()).select_from(table))
+
+
+def pending(mq, name):
+    return [one for one in mq.transactions() if one.name == name]
+
+
+def sent(mq, engine, name):
+    """Wait until every message has ended and only the identity is in the table. Return the values in the topic."""
+    eventually_sync(lambda: not pending(mq, name) and count(engine, TABLE) == 1)
+    return [message.value for message in mq.replay(name)]
+
+
+def test_a_message_follows_its_transaction(mq, database, outbox, name):
+    with database.connect() as connection:
+        outbox.publish(connection, name, b"rolled back")
+        connection.rollback()
+        outbox.publish(connection, name, b"first", key="ada", headers={"kind": b"order"})
+        outbox.publish(connection, name, b"second", key="ada")
+        assert list(mq.replay(name)) == []
+        connection.commit()
+    assert sent(mq, database, name) == [b"first", b"second"]
+    assert next(iter(mq.replay(name))).header("kind") == b"order"
+
+
+def test_a_savepoint_takes_back_its_messages(mq, database, outbox, name):
+    with Session(database) as session, session.begin():
+        outbox.publish(session, name, b"outer", key="ada")
+        with session.begin_nested() as savepoint:
+            outbox.publish(session, name, b"rolled back", key="ada")
+            savepoint.rollback()
+        with session.begin_nested():
+            outbox.publish(session, name, b"released", key="ada")
+    assert sent(mq, database, name) == [b"outer", b"released"]
+
+
+def test_a_failed_publish_is_not_sent_by_a_commit(mq, database, outbox, name, monkeypatch):
+    prepare = messages.prepare
+
+    async def lose_the_reply(*arguments):
+        await prepare(*arguments)
+        raise corgi.CorgiError("timeout")
+
+    monkeypatch.setattr(messages, "prepare", lose_the_reply)
+    with database.begin() as connection, pytest.raises(corgi.CorgiError):
+        outbox.publish(connection, name, b"order")
+    assert sent(mq, database, name) == []
+
+
+@pytest.mark.parametrize("level", ["READ UNCOMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+def test_a_slow_transaction_keeps_its_message(mq, database, name, checked, level):
+    is_supported = database.dialect.name != "sqlite" or level != "REPEATABLE READ"
+    engine = database.execution_options(isolation_level=level) if is_supported else database
+    with Outbox(mq, engine, TABLE, producer=name, check_after="100ms") as outbox, engine.begin() as connection:
+        outbox.publish(connection, name, b"order")
+        assert checked.wait(PATIENCE_S)
+        connection.execute(ORDER)
+        assert list(mq.replay(name)) == []
+    assert sent(mq, database, name) == [b"order"]
+
+
+@contextmanager
+def stopped_producer(servers, engine, name, step):
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(HERE.parent), os.environ.get("PYTHONPATH", "")])}
+    command = [sys.executable, HERE / "outbox_producer.py", servers, str(engine.url), name, step]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as process:
+        try:
+            assert process.stdout.readline() == b"stopped\n"
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize(("step", "orders"), [("inserted", 0), ("prepared", 0), ("committed", 1), ("sent", 1)])
+def test_a_kill_leaves_the_order_and_its_message_or_neither(mq, servers, database, name, step, orders):
+    with stopped_producer(servers, database, name, step):
+        pass
+    with Outbox(mq, database, TABLE, producer=name):
+        assert (sent(mq, database, name), count(database, results)) == ([b"order"] * orders, orders)
+
+
+@pytest.mark.usefixtures("outbox")
+@pytest.mark.parametrize("step", ["inserted", "prepared", "committed", "sent"])
+def test_a_pause_leaves_the_order_and_one_message(mq, servers, database, name, checked, step, caplog):
+    with stopped_producer(servers, database, name, step) as process:
+        if step == "prepared":
+            assert checked.wait(PATIENCE_S)
+        elif step != "inserted":
+            assert sent(mq, database, name) == [b"order"]
+        process.communicate(timeout=PATIENCE_S)
+    assert (process.returncode, sent(mq, database, name), count(database, results)) == (0, [b"order"], 1)
+    assert "ERROR" not in caplog.text
+
+
+def test_another_database_with_the_same_producer_decides_nothing(mq, database, name, tmp_path):
+    other = sa.create_engine(f"sqlite:///{tmp_path}/other.sqlite")
+    TABLE.create(other)
+    with Outbox(mq, database, TABLE, producer=name) as outbox, database.begin() as connection:
+        outbox.publish(connection, name, b"order")
+        [prepared] = pending(mq, name)
+        statements = Statements(other, TABLE)
+        with other.connect() as foreign:
+            statements.ensure_identity(foreign)
+            assert not statements.is_abandoned(foreign, prepared.id)
+    other.dispose()
+
+
+def test_a_job_keeps_its_priority(mq, database, outbox, name):
+    mq.topics.create(f"{name}-jobs", queues=True, keyless=True, priorities=2, partitions=1)
+    with database.begin() as connection:
+        outbox.publish(connection, f"{name}-jobs", b"low")
+        outbox.publish(connection, f"{name}-jobs", b"high", priority=1)
+    sent(mq, database, name)
+    with mq.receiver(f"{name}-jobs", group="g", prefetch=1) as receiver:
+        assert receiver.receive()[0].value == b"high"
+
+
+def test_a_topic_that_was_created_again_is_found(mq, servers, database, outbox, name):
+    with database.begin() as connection:
+        outbox.publish(connection, name, b"old")
+    assert sent(mq, database, name) == [b"old"]
+    with corgi.connect_sync(servers, request_timeout=PATIENCE_S) as operator:
+        operator.topics.delete(name)
+        operator.topics.create(name)
+    with database.begin() as connection:
+        with suppress(corgi.CorgiError):  # the client may still know the old topic
+            outbox.publish(connection, name, b"new", key="ada")
+        outbox.publish(connection, name, b"last", key="ada")
+    assert sent(mq, database, name)[-1] == b"last"
+
+
+def test_misuse_is_refused(mq, database, outbox, name):
+    def code_of(function):
+        with pytest.raises(corgi.CorgiError) as raised:
+            function()
+        return raised.value.code
+
+    other = sa.create_engine(database.url)
+    with other.begin() as connection:
+        assert code_of(lambda: outbox.publish(connection, name, b"")) == "invalid-argument"
+    other.dispose()
+    with database.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        assert code_of(lambda: outbox.publish(connection, name, b"")) == "invalid-argument"
+    with database.begin() as connection:
+        assert code_of(lambda: outbox.publish(connection, name, b"", delay="1s")) == "invalid-argument"
+        assert code_of(lambda: outbox.publish(connection, "missing", b"")) == "unknown-topic"
+        assert code_of(lambda: Outbox(mq, database, TABLE, producer="p").publish(connection, name, b"")) == "closed"
+    assert code_of(lambda: outbox.publish(database, name, b"")) == "invalid-argument"
+    assert code_of(lambda: Outbox(mq, sa.create_engine("sqlite://"), TABLE, producer="p")) == "invalid-argument"
+    assert code_of(lambda: Outbox(mq, database, TABLE, producer="")) == "invalid-argument"
+    assert code_of(lambda: AsyncOutbox(mq, database, TABLE, producer="p")) == "invalid-argument"
+    assert code_of(Outbox(mq, database, TABLE, producer=name).start) == "invalid-argument"
+    assert sent(mq, database, name) == []
+
+
+@pytest.mark.integration("postgresql")
+def test_the_relay_continues_after_losing_its_connections(mq, postgres, name):
+    engine = sa.create_engine(postgres)
+    TABLE.create(engine, checkfirst=True)
+    others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid()"
+    with Outbox(mq, engine, TABLE, producer=name) as outbox:
+        with engine.begin() as connection:
+            outbox.publish(connection, name, b"order")
+            connection.execute(sa.text(f"{others} AND backend_type = 'client backend'"))
+        eventually_sync(lambda: list(mq.replay(name)))
+    engine.dispose()
+
+
+@pytest.mark.integration("postgresql")
+async def test_an_asyncio_engine(servers, postgres, name):
+    engine = create_async_engine(postgres)
+    async with engine.begin() as connection:
+        await connection.run_sync(TABLE.create, checkfirst=True)
+    async with corgi.connect(servers) as mq:
+        await mq.topics.create(name, partitions=1)
+        async with AsyncOutbox(mq, engine, TABLE, producer=name) as outbox:
+            async with engine.connect() as connection:
+                await outbox.publish(connection, name, b"rolled back")
+            async with engine.begin() as connection:
+                await outbox.publish(connection, name, b"connection", key="ada")
+            async with AsyncSession(engine) as session, session.begin():
+                await outbox.publish(session, name, b"session", key="ada")
+        assert [message.value async for message in mq.replay(name)] == [b"connection", b"session"]
+    await engine.dispose()
