@@ -57,6 +57,7 @@ SLOW = {
     "standby-keeps-fired-timers",
     "standby-settles-early",
     "standby-trusts-gaps",
+    "results-without-acknowledgement",
     "results-without-checkpoint",
     "retention-breaks-dispatcher",
     "retention-silent",

@@ -406,6 +406,29 @@ async def check_level_6(mq, prefix):
     assert {(one.standing, one.bad) for one in reports.values() if one.remote_bytes} == {("owned", ())}
 
 
+async def write_level_7(mq, prefix):
+    from corgi.client.transport.requests import route_of
+    from corgi.wire.transaction_messages import Acknowledgement
+    from queue_transaction_support import OpenTransaction, aborted
+
+    topic = f"{prefix}-transacted"
+    await mq.topics.create(topic, partitions=1, queues=True)
+    await mq.publish(topic, b"acknowledged", key="key")
+    await aborted(mq, topic, b"key")
+    await mq.queues.resume(topic, group=GROUP)
+    committed = OpenTransaction(mq)
+    first = Acknowledgement(GROUP, (await route_of(mq._shell, topic)).topic, 0, 0)
+    await committed.publish(topic, b"key", value=b"committed", acknowledgements=(first,))
+    await committed.commit()
+    await OpenTransaction(mq, life_s=900).publish(topic, b"key", value=b"open")
+
+
+async def check_level_7(mq, prefix):
+    topic = f"{prefix}-transacted"
+    assert [(await mq.queues.stats(topic, group=group)).ready for group in (GROUP, "new")] == [1, 2]
+    assert [message.value for message in await mq.queues.peek(topic, "key", group=GROUP)] == [b"committed"]
+
+
 async def _consume_one(mq, topic):
     """Acknowledge one message as a new member of the consumer group that has the topic's name."""
     async with asyncio.timeout(PATIENCE_S), mq.subscribe(topic, group=topic, start="earliest") as messages:
@@ -414,5 +437,5 @@ async def _consume_one(mq, topic):
             return message.value
 
 
-WRITERS = {2: write_level_2, 3: write_level_3, 4: write_level_4, 5: write_level_5, 6: write_level_6}
-CHECKS = {2: check_level_2, 3: check_level_3, 4: check_level_4, 5: check_level_5, 6: check_level_6}
+WRITERS = {2: write_level_2, 3: write_level_3, 4: write_level_4, 5: write_level_5, 6: write_level_6, 7: write_level_7}
+CHECKS = {2: check_level_2, 3: check_level_3, 4: check_level_4, 5: check_level_5, 6: check_level_6, 7: check_level_7}

@@ -51,9 +51,10 @@ from corgi.state.outcomes import AppendResult, Window
 from corgi.state.partition_transactions import Aborted, PartitionTransactions
 from corgi.state.producer_names import ProducerNames
 from corgi.state.producers import Producer, judge
+from corgi.state.queue_transactions import QueueTransactions
 from corgi.state.retry_horizon import RetryHorizon
 from corgi.state.schedules import Schedules
-from corgi.state.settled import SettledKey, SettledSets, is_standby
+from corgi.state.settled import Settled, SettledKey, SettledSets, is_standby
 from corgi.state.store_ownership import NO_STORE_STATE
 from corgi.state.stored_objects import NO_OBJECTS
 from corgi.state.timeline import Timeline
@@ -130,6 +131,7 @@ class GroupState:
         self.consumer_groups = ConsumerGroups()
         self.producer_names = ProducerNames()
         self.transactions = Transactions()
+        self.queue_transactions = QueueTransactions()
         self.transaction_records = TransactionRecords()
         self.windows: dict[int, Window] = {}  # by node
         self._moved: list[PartitionLog] = []
@@ -344,6 +346,7 @@ class GroupState:
         self.consumer_groups = other.consumer_groups
         self.producer_names = other.producer_names
         self.transactions = other.transactions
+        self.queue_transactions = other.queue_transactions
         changed = dict.fromkeys((*self.transaction_records.by_key, *other.transaction_records.by_key))
         self.transaction_records = other.transaction_records
         self.transaction_records.changed.update(changed)
@@ -400,6 +403,19 @@ class GroupState:
         """Return whether any of the topic's partitions here follows a mirror, or is frozen."""
         return any(self.partitions[topic, partition].dormant for partition in self.held.get(topic, ()))
 
+    def tracks_void(self, log: PartitionLog) -> bool:
+        """Return whether the partition's offsets that hold no job are settled as they arise."""
+        return log.settings.queues and self.level >= levels.QUEUE_TRANSACTIONS
+
+    def settled_set(self, group: str, log: PartitionLog) -> Settled:
+        """Return a consumer group's settled set, or the one with which it would start."""
+        found = self.settled.find(SettledKey(group, log.topic, log.partition))
+        return found or self.queue_transactions.initial_set(log)
+
+    def visible_set(self, group: str, log: PartitionLog) -> Settled:
+        """Like ``settled_set``, for counts and lists: the jobs of open transactions do not exist yet."""
+        return self.queue_transactions.with_undecided(self.settled_set(group, log), log)
+
     def opened(self, topic: TopicId) -> None:
         """Record that a topic's partitions were opened, changed or closed."""
         self._opened[topic] = None
@@ -437,6 +453,8 @@ class GroupState:
         """
         if attributes > _CODEC_MAX:
             self.transactions.appended(producer_id, log, log.end)
+            if self.tracks_void(log):
+                self.queue_transactions.appended(log, producer_id, _BATCH(value, at)[-1])
             return None
         undone = self._undo
         view = _VIEWS.get(log.topic)
@@ -492,7 +510,7 @@ class GroupState:
             raise CorgiError("topic-mirrored")
         if log is not None and log.frozen:
             raise CorgiError("topic-frozen")
-        after = settled.stage(key, value, log, self.level, self.elapsed_ms)
+        after = settled.stage(key, value, log, self.level, self.elapsed_ms, self.queue_transactions)
         before = settled.find(key)
         settled.put(key, after)
         if log is None or (mirror := log.mirror) is None or self.level < levels.STANDBY_OWN_GROUPS:

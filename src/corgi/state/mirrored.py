@@ -21,6 +21,7 @@ from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.mirrors import OFFSET_MAX, MirrorEntry
+from corgi.base.offset_ranges import Range
 from corgi.state.cursors import CursorKey, check_ranges
 from corgi.state.early_progress import with_earlier_cursor
 from corgi.state.group_state import GroupState
@@ -30,6 +31,7 @@ from corgi.state.outcomes import AppendResult
 
 # Base offset, length, magic, attributes, last offset delta, max timestamp, producer id, record count
 _BATCH = struct.Struct(">qi4xb4xhi8xqq6xi")
+VOID_MAX = 1 << 20  # offsets in one range
 _LENGTH = struct.Struct(">I")
 _CODEC_MAX = 4
 _FIELDS = {levels.MIRRORS: 11, levels.MIRROR_STATUS: 13}  # of an entry, at the levels that lack some
@@ -124,6 +126,7 @@ def _apply_entry(state: GroupState, entry: MirrorEntry, value: Buffer, at: int) 
         time_ms = state.index_time(newest_ms) if size > HEADER_BYTES else newest_ms
         log.append(state.applied, place, size, span, time_ms, state.epoch)
     state.stored += len(batches)
+    _make_skipped_void(state, log, batches, end_before)
     if batches and not entry.is_whole:
         mirror = mirror.with_gap(log.end)
     if entry.problem or not _start_is_job_state(log, mirror):
@@ -134,6 +137,23 @@ def _apply_entry(state: GroupState, entry: MirrorEntry, value: Buffer, at: int) 
         mirror = mirror._replace(seen=_observed(mirror, entry, log, end_before, state.log_time_ms))
     log.mirror = _after(mirror, entry, log.end, state.log_time_ms)
     return AppendResult(errors.OK, log.end)
+
+
+def _make_skipped_void(state: GroupState, log: PartitionLog, batches: Sequence[Placed], first: int) -> None:
+    """Settle the offsets from ``first`` on that these batches skip, such as the source's aborted jobs and markers.
+
+    A longer range than VOID_MAX comes from retention or cleanup. The dispatcher settles it when it gets there.
+    """
+    if not state.tracks_void(log):
+        return
+    ranges: list[Range] = []
+    for base, _, size, span, _ in batches:
+        end = base if size > HEADER_BYTES else base + span
+        if 0 < end - first <= VOID_MAX:
+            ranges.append((first, end))
+        first = base + span
+    if ranges:
+        state.queue_transactions.make_void(state.settled, log, ranges, state.settled.own_groups(log))
 
 
 def _is_current(entry: MirrorEntry, log: PartitionLog, mirror: MirrorState) -> bool:

@@ -332,6 +332,7 @@ def _close(state: GroupState, body: Buffer) -> Verdict:
     state.settled.close(gone)
     state.schedules.close(gone)
     state.transactions.close(gone)
+    state.queue_transactions.close(gone)
     left = [partition for partition in state.held.pop(topic, ()) if (topic, partition) not in gone]
     if left:
         state.held[topic] = left

@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from operator import itemgetter
 from types import MappingProxyType
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, Protocol
 
 import msgspec
 from msgspec import Meta
@@ -325,6 +325,14 @@ def can_reopen(settled: Settled, offset: int, log: PartitionLog) -> bool:
     return log.start <= offset < log.end and (offset >= log.cleaned.to or not settled.has(offset))
 
 
+class OpenTransactions(Protocol):
+    """What a settlement must respect of a Paxos group's transactions (``state/queue_transactions``)."""
+
+    void: dict[tuple[TopicId, int], Settled]
+
+    def check_not_staged(self, key: SettledKey, ranges: Sequence[Range]) -> None: ...
+
+
 class SettledSets:
     """All settled sets of one Paxos group."""
 
@@ -392,6 +400,7 @@ class SettledSets:
         log: PartitionLog | None,
         level: Level = levels.NEWEST,
         elapsed_ms: int = 0,
+        transactions: OpenTransactions | None = None,
     ) -> Settled | None:
         """Return the set that results from a record. Raises CorgiError, identically on every replica."""
         present = self.find(key)
@@ -403,6 +412,25 @@ class SettledSets:
             raise CorgiError("partition-not-open")
         if log.settings.compacted:
             raise CorgiError("invalid-argument", "messages of compacted topics cannot be settled individually")
+        if transactions is None:
+            return self._stage_settlement(key, present, settlement, log, level, elapsed_ms)
+        if settlement.once:
+            transactions.check_not_staged(key, settlement.done)
+        after = self._stage_settlement(key, present, settlement, log, level, elapsed_ms)
+        opens_offsets = present is None or settlement.reset >= 0 or settlement.reopened
+        if opens_offsets and (void := transactions.void.get((key.topic, key.partition))) is not None:
+            return united(after, void)
+        return after
+
+    def _stage_settlement(
+        self,
+        key: SettledKey,
+        present: Settled | None,
+        settlement: Settlement,
+        log: PartitionLog,
+        level: Level,
+        elapsed_ms: int,
+    ) -> Settled:
         raises_floor = present is not None or level >= levels.LARGE_RETRY_TABLES  # level 2 leaves that of a new set
         if present is None:
             if len(self.by_partition.get((key.topic, key.partition), ())) >= SETS_MAX:
@@ -496,6 +524,34 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
             raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
         workers = present or NOTHING
     return Settled(floor, pieces, tries, workers, controls, resets, cancelled, created_ms)
+
+
+def with_ranges(settled: Settled, ranges: Iterable[Range], *, floor: int = 0) -> Settled:
+    """Return the set that also has these offsets, and all below ``floor``."""
+    floor = Offset(max(settled.floor, floor))
+    pieces = dict(settled.pieces)
+    for first, end in ranges:
+        _add(pieces, max(first, floor), end)
+    return settled._replace(floor=_advance_floor(floor, pieces), pieces=pieces or NOTHING)
+
+
+def united(settled: Settled, other: Settled) -> Settled:
+    """Return the set that also has the offsets of ``other``."""
+    pieces = dict(settled.pieces)
+    for number, bits in other.pieces.items():
+        both = bits | pieces[number] if number in pieces else bits
+        pieces[number] = FULL if both == FULL else both
+    floor = _advance_floor(max(settled.floor, other.floor), pieces)
+    return settled._replace(floor=floor, pieces=pieces or NOTHING)
+
+
+def encode_piece(bits: int) -> bytes:
+    """Return a piece as snapshots store it. One with all bits set is empty."""
+    return b"" if bits is FULL else bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+
+
+def decode_piece(data: bytes) -> int:
+    return int.from_bytes(data, "little") if data else FULL
 
 
 def assigned(settled: Settled, first: int, end: int, bits: int | None) -> Settled:

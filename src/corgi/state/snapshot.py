@@ -41,9 +41,10 @@ from corgi.state.nodes import Nodes, View
 from corgi.state.outcomes import AppendResult, Outcome, Window
 from corgi.state.partition_transactions import Aborted
 from corgi.state.producers import Producer
+from corgi.state.queue_transaction_snapshot import CapturedQueueTransactions, QueueTransactionSection
 from corgi.state.retry_horizon import RetryHorizon
 from corgi.state.schedules import Schedule
-from corgi.state.settled import FULL, Settled, SettledKey, Try
+from corgi.state.settled import Settled, SettledKey, Try, decode_piece, encode_piece
 from corgi.state.store_ownership import NO_STORE_STATE, Ownership, StoreState
 from corgi.state.stored_objects import NO_OBJECTS, StoredObjects
 from corgi.state.timeline import Timeline
@@ -85,6 +86,7 @@ class SectionKind(IntEnum):
     COORDINATORS = 28  # msgpack: the latest coordinator terms; since levels.FENCED_CLAIMS, omitted if empty
     OBJECTS = 30  # msgpack: the numbers and folders of objects; since levels.OBJECT_STORAGE, omitted if empty
     STORE = 31  # msgpack: the claim to the object store, and lost objects; since levels.OWNED_STORE, omitted if empty
+    QUEUE_TRANSACTIONS = 32  # msgpack: void offsets and open transactions of queues; since levels.QUEUE_TRANSACTIONS
     DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian
 
@@ -214,6 +216,7 @@ class Scalars(NamedTuple):
     fences: list[StoredFence]
     records: list[tuple[bytes, StoredRecord]]
     aborted: list[tuple[TopicId, int, list[Aborted]]]
+    queue_transactions: CapturedQueueTransactions
 
 
 class _Captures(list[Callable[[PartitionLog], None]]):
@@ -263,6 +266,7 @@ class Capture:
                 for log in machine.partitions.values()
                 if log.transactions is not None
             ],
+            CapturedQueueTransactions(machine.queue_transactions),
         )  # fmt: skip
         self._directory = machine.directory
         self._left: dict[PartitionLog, None] = dict.fromkeys(machine.partitions.values())
@@ -342,10 +346,7 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
     pieces = list(settled.pieces.items())
     workers = list(settled.workers.items())
     for first in range(0, max(len(pieces), 1), SETTLED_PIECES):
-        section = [
-            (number, b"" if bits is FULL else bits.to_bytes((bits.bit_length() + 7) // 8, "little"))
-            for number, bits in pieces[first : first + SETTLED_PIECES]
-        ]
+        section = [(number, encode_piece(bits)) for number, bits in pieces[first : first + SETTLED_PIECES]]
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, section, resets=settled.resets))]
     for first in range(0, len(workers), PIECE):
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), (), workers[first : first + PIECE]))]
@@ -385,6 +386,8 @@ def _transaction_sections(scalars: Scalars) -> Iterator[Section]:
         for first in range(0, len(aborted) or 1, PIECE):
             some = [(topic, partition, aborted[first : first + PIECE])]
             yield SectionKind.TRANSACTIONS, [_encode(_Transactions((), (), some))]
+    for section in scalars.queue_transactions.sections():
+        yield SectionKind.QUEUE_TRANSACTIONS, [_encode(section)]
 
 
 def _window_sections(origin: int, settled: int, outcomes: list[Outcome]) -> Iterator[Section]:
@@ -536,7 +539,7 @@ class Restorer:
     def _take_settled(self, section: _SettledOfLevel6) -> None:
         present = self.state.settled.find(section.key) or Settled(Offset(section.floor), resets=section.resets)
         pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
-        pieces.update({number: int.from_bytes(bits, "little") if bits else FULL for number, bits in section.pieces})
+        pieces.update({number: decode_piece(bits) for number, bits in section.pieces})
         workers.update(section.workers)
         controls = present.controls
         if section.controls is not None:
@@ -595,6 +598,9 @@ class Restorer:
         for topic, partition, aborted in section.aborted:
             self._aborted.setdefault((topic, partition), []).extend(aborted)
 
+    def _take_queue_transactions(self, section: QueueTransactionSection) -> None:
+        section.restore(self.state.queue_transactions)
+
     def _take_partition(self, section: _PromotedPartition) -> None:
         self._check_last()
         frozen = FrozenLog(
@@ -650,6 +656,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
     SectionKind.TRANSACTIONS: (_Transactions, Restorer._take_transactions),
+    SectionKind.QUEUE_TRANSACTIONS: (QueueTransactionSection, Restorer._take_queue_transactions),
     SectionKind.PARTITION: (_PromotedPartition, Restorer._take_partition),
     SectionKind.PRODUCERS: (list[_ProducerWithHoles], Restorer._take_producers),
 }

@@ -27,7 +27,7 @@ from corgi.base.batch import (
 )
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.ids import TopicId
+from corgi.base.ids import Offset, TopicId
 from corgi.base.records import encode_batch, sign
 from corgi.state.commands import Natural, Unsigned32
 from corgi.state.cursors import (
@@ -40,6 +40,8 @@ from corgi.state.cursors import (
     end_for,
 )
 from corgi.state.freeze import check_not_frozen
+from corgi.state.queue_transactions import StagedAcknowledgement
+from corgi.state.settled import SettledKey
 
 if TYPE_CHECKING:
     from corgi.state.group_state import GroupState
@@ -90,6 +92,22 @@ class TransactionOpen(msgspec.Struct, frozen=True, array_like=True, gc=False):
     checkpoints: list[StagedCheckpoint] = []
 
 
+class Acknowledgement(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A job that is settled when the transaction commits. ``resets`` is as in ``Settlement``."""
+
+    group: Annotated[str, Meta(min_length=1, max_length=249)]
+    topic: Unsigned32
+    partition: Unsigned32
+    offset: Natural
+    resets: int = -1
+
+
+class _AcknowledgingOpen(TransactionOpen, frozen=True, array_like=True, gc=False):
+    """Written only with acknowledgements, which require levels.QUEUE_TRANSACTIONS. Every opening decodes as this."""
+
+    acknowledgements: list[Acknowledgement] = []
+
+
 class Marker(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Ends the producer's transaction ``number``, and all its older ones, in this Paxos group.
 
@@ -105,7 +123,7 @@ class Marker(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_open = msgspec.msgpack.Decoder(TransactionOpen).decode
+_open = msgspec.msgpack.Decoder(_AcknowledgingOpen).decode
 _marker = msgspec.msgpack.Decoder(Marker).decode
 
 
@@ -115,8 +133,13 @@ def encode_transaction_open(
     number: int,
     partitions: Sequence[tuple[TopicId, int]],
     checkpoints: Sequence[StagedCheckpoint] = (),
+    acknowledgements: Sequence[Acknowledgement] = (),
 ) -> bytes:
     wanted = [(int(topic), partition) for topic, partition in partitions]
+    if acknowledgements:
+        return _encode(
+            _AcknowledgingOpen(producer_id, epoch, number, wanted, list(checkpoints), list(acknowledgements))
+        )
     return _encode(TransactionOpen(producer_id, epoch, number, wanted, list(checkpoints)))
 
 
@@ -158,12 +181,48 @@ def apply_open(state: GroupState, body: Buffer) -> Verdict:
         if len(wanted.checkpoints) > CHECKPOINTS_MAX:
             raise CorgiError("invalid-argument", f"a transaction moves at most {CHECKPOINTS_MAX} checkpoints")
         staged = dict(_stage(state, wanted.producer_id, one) for one in wanted.checkpoints)
+        acknowledgements = _stage_acknowledgements(state, wanted) if state.level >= levels.QUEUE_TRANSACTIONS else []
     except CorgiError as error:
         return error.kind.number, error.message
     state.transactions.open(
         wanted.producer_id, wanted.epoch, wanted.number, partitions, staged.items(), state.cursors, state.elapsed_ms
     )
+    state.queue_transactions.stage(wanted.producer_id, acknowledgements)
     return _DONE
+
+
+def _stage_acknowledgements(state: GroupState, opening: _AcknowledgingOpen) -> list[StagedAcknowledgement]:
+    """Return the acknowledgements that the transaction has not staged yet. Raises CorgiError if one is not allowed."""
+    transactions = state.queue_transactions
+    new: dict[tuple[SettledKey, int], StagedAcknowledgement] = {}
+    for wanted in opening.acknowledgements:
+        key = SettledKey(wanted.group, TopicId(wanted.topic), wanted.partition)
+        if not transactions.is_staged_by(opening.producer_id, key, wanted.offset):
+            new[key, wanted.offset] = _stage_acknowledgement(state, key, Offset(wanted.offset), wanted.resets)
+    if len(new) + len(transactions.staged.get(opening.producer_id, ())) > CHECKPOINTS_MAX:
+        raise CorgiError("invalid-argument", f"a transaction acknowledges at most {CHECKPOINTS_MAX} messages")
+    return list(new.values())
+
+
+def _stage_acknowledgement(state: GroupState, key: SettledKey, offset: Offset, resets: int) -> StagedAcknowledgement:
+    """Apply the checks of a settlement with results."""
+    log = state.partitions.get((key.topic, key.partition))
+    if log is None:
+        raise CorgiError("partition-not-open")
+    if not log.settings.queues:
+        raise CorgiError("invalid-argument", "a transaction acknowledges single messages only on a topic with queues")
+    check_not_frozen(state.partitions, key.topic, key.partition)
+    if log.mirror is not None and key.group not in state.settled.own_groups(log):
+        raise CorgiError("topic-mirrored")
+    settled = state.settled.find(key)
+    if settled is None or resets not in (-1, settled.resets):
+        raise CorgiError("consumer-fenced", "the consumer group was reset or deleted after the message was delivered")
+    if offset >= log.end:
+        raise CorgiError("offset-out-of-range", f"cannot settle offset {offset}: the partition ends at {log.end}")
+    if offset < log.start or settled.has(offset):
+        raise CorgiError("checkpoint-moved", f"message {offset} is already settled")
+    state.queue_transactions.check_not_staged(key, [(offset, offset + 1)])
+    return StagedAcknowledgement(key, offset, settled.resets, settled.created_ms)
 
 
 def _stage(state: GroupState, producer_id: int, wanted: StagedCheckpoint) -> tuple[CursorKey, Cursor]:
@@ -220,19 +279,27 @@ def apply_marker(state: GroupState, value: Buffer, at: int, end: int) -> Verdict
     except CorgiError as error:
         return error.kind.number, error.message
     if fence is not None:
-        for key, first in fence.parts.items():
-            log = state.partitions.get(key)
-            if first < 0 or log is None or log.transactions is None:
-                continue
-            state.moved(log)
-            last = log.append(state.applied, batch_at, end - batch_at, 1, header.max_timestamp, state.epoch)
-            state.stored += 1
-            log.transactions.open.pop(wanted.producer_id, None)
-            if not wanted.commit:
-                log.transactions.abort(wanted.producer_id, first, last)
+        _append_markers(state, fence, wanted, batch_at, end - batch_at, header.max_timestamp)
+        state.queue_transactions.end(state.settled, wanted.producer_id, commit=wanted.commit)
         for cursor_key, cursor in fence.staged.items():
             state.cursors.release(cursor_key)
             if wanted.commit and (cursor_key.topic, cursor_key.partition) in state.partitions:
                 state.cursors.put(cursor_key, cursor._replace(log_time_ms=state.log_time_ms))
     state.transactions.end(wanted.producer_id, wanted.epoch, wanted.number, state.elapsed_ms)
     return _DONE
+
+
+def _append_markers(state: GroupState, fence: Fence, marker: Marker, at: int, length: int, time_ms: int) -> None:
+    """Append the control batch to each partition that has a batch of the transaction."""
+    for key, first in fence.parts.items():
+        log = state.partitions.get(key)
+        if first < 0 or log is None or log.transactions is None:
+            continue
+        state.moved(log)
+        last = log.append(state.applied, at, length, 1, time_ms, state.epoch)
+        state.stored += 1
+        log.transactions.open.pop(marker.producer_id, None)
+        if not marker.commit:
+            log.transactions.abort(marker.producer_id, first, last)
+        if state.tracks_void(log):
+            state.queue_transactions.decided(state.settled, log, marker.producer_id, last, commit=marker.commit)

@@ -247,7 +247,11 @@ class GroupInfo(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class TopicInfo(WireMessage, frozen=True, array_like=True, gc=False):
-    """``groups[p]`` is the Paxos group of partition p. ``error`` is set if a requested topic is missing."""
+    """``groups[p]`` is the Paxos group of partition p. ``error`` is set if a requested topic is missing.
+
+    ``family`` has the anchor, the number of Paxos groups and the first of them. Colocated topics have the same one.
+    Releases before 0.7.0 send none.
+    """
 
     name: str
     topic: TopicId
@@ -255,6 +259,7 @@ class TopicInfo(WireMessage, frozen=True, array_like=True, gc=False):
     config: dict[str, str]
     error: int = 0
     open: bool = True
+    family: tuple[int, ...] = ()
 
     @property
     def settings(self) -> ParsedSettings:

@@ -78,6 +78,20 @@ class Checkpoint(WireMessage, frozen=True, array_like=True, gc=False):
     beyond: bool = False
 
 
+class Acknowledgement(WireMessage, frozen=True, array_like=True, gc=False):
+    """A message of a topic with queues that a transaction acknowledges. Send it only from feature level 7.
+
+    The transaction is refused with "checkpoint-moved" if the message is already settled, and with "consumer-fenced"
+    unless the consumer group has been reset ``resets`` times or that is -1.
+    """
+
+    group: str
+    topic: TopicId
+    partition: int
+    offset: Offset
+    resets: int = -1
+
+
 class OpenTransaction(WireRequest, frozen=True, array_like=True, gc=False):
     """Begins transaction ``number``, or adds partitions and checkpoints to it.
 
@@ -94,6 +108,7 @@ class OpenTransaction(WireRequest, frozen=True, array_like=True, gc=False):
     checkpoints: tuple[Checkpoint, ...] = ()
     life_ms: int = 60_000
     timeout_ms: int = 10_000
+    acknowledgements: tuple[Acknowledgement, ...] = ()
 
     def check(self) -> None:
         _check_producer(self)
@@ -102,6 +117,7 @@ class OpenTransaction(WireRequest, frozen=True, array_like=True, gc=False):
         for topic, partition in self.partitions:
             check_partition(topic, partition)
         _check_checkpoints(self.checkpoints)
+        _check_acknowledgements(self.acknowledgements)
 
 
 class OpenTransactionReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -297,6 +313,7 @@ class Transact(WireRequest, frozen=True, array_like=True, gc=False):
     checkpoints: tuple[Checkpoint, ...] = ()
     life_ms: int = 60_000
     timeout_ms: int = 10_000
+    acknowledgements: tuple[Acknowledgement, ...] = ()
 
     def check(self) -> None:
         _check_producer(self)
@@ -309,6 +326,7 @@ class Transact(WireRequest, frozen=True, array_like=True, gc=False):
         if len({batch[:2] for batch in self.batches}) < len(self.batches):
             raise CorgiError("invalid-argument", "a Transact may have only one batch per partition")
         _check_checkpoints(self.checkpoints)
+        _check_acknowledgements(self.acknowledgements)
 
     def check_payload(self, payload: memoryview) -> None:
         check_batches([length for _, _, length in self.batches], payload)
@@ -366,6 +384,15 @@ def _check_checkpoints(checkpoints: tuple[Checkpoint, ...]) -> None:
             if not below < first < end <= I64:
                 raise CorgiError("invalid-argument", "ranges must be sorted, disjoint and above the offset")
             below = end
+
+
+def _check_acknowledgements(acknowledgements: tuple[Acknowledgement, ...]) -> None:
+    _check_count("acknowledgements", len(acknowledgements), CHECKPOINTS_MAX)
+    for one in acknowledgements:
+        _check_name("group", one.group)
+        check_partition(one.topic, one.partition)
+        check_range("offset", one.offset, 0, I64)
+        check_range("resets", one.resets, -1, I64)
 
 
 def _check_name(what: str, name: str) -> None:

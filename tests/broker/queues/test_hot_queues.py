@@ -23,7 +23,7 @@ class Partition:
     def publish(self, *names: int) -> None:
         tail = self.index.tail
         tail.add(range(tail.end, tail.end + len(names)), names)
-        tail.end = Offset(tail.end + len(names))
+        tail.end = self.index.log.end = Offset(tail.end + len(names))
 
     def look(self, now: float) -> list[tuple[int, int]]:
         self.heat.update(now, random.Random(int(now * 10)).random)

@@ -67,7 +67,7 @@ def _positions(
             log = machine.partitions.get((topic, partition))
             if log is not None:
                 offset = Offset(max(settled.floor, log.start))
-                yield name, log, offset, settled.count_open(offset, log.end)
+                yield name, log, offset, machine.visible_set(name, log).count_open(offset, log.end)
 
 
 def _end(log: PartitionLog) -> Offset:

@@ -182,7 +182,7 @@ def _settled(group: PaxosGroup, name: str) -> Iterator[SettledIn | None]:
             yield None
             continue
         done_to = Offset(max(settled.floor, log.start))
-        left = settled.count_open(log.start, log.end)
+        left = machine.visible_set(name, log).count_open(log.start, log.end)
         workers = tuple(settled.workers)
         yield SettledIn(*key, done_to, left, log.start, log.end, workers, machine.epoch)
 

@@ -116,7 +116,8 @@ class Mirrors(Service):
         return {"frozen_topics": sum([topic.settings.freeze != "" for topic in self._router.topics.by_id.values()])}
 
     def _handovers(self, state: GroupState, logs: Iterable[PartitionLog]) -> tuple[HandoverInfo, ...]:
-        unfinished, elapsed_ms = state.transactions.unfinished(), self._host.elapsed_ms(state.group)
+        unfinished = state.transactions.unfinished() | state.queue_transactions.acknowledged_partitions()
+        elapsed_ms = self._host.elapsed_ms(state.group)
         prepared = self._prepared(state.group)
         found = []
         for log in logs:

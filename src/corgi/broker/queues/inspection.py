@@ -49,7 +49,7 @@ class Inspection(Service):
         end = part.log.end
         clock = self._host.clock
         deadline = began + timeout_s(message.timeout_ms)
-        settled = self._led.settled(part, message.group)
+        settled = self._led.visible_set(part, message.group)
         while index.awaits(settled.floor, end) and not part.ended and clock.now() < deadline:
             self._indexes.wake_soon(task)
             yield WAIT

@@ -22,7 +22,7 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.standby import is_primary_group
 from corgi.state.cursors import CursorKey
 from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled, SettledKey
+from corgi.state.settled import Settled
 from corgi.state.topics import Topic
 
 STATES = ("ready", "running", "retrying", "delayed", "dead")
@@ -160,7 +160,7 @@ class JobCensus:
         return sorted(shares)
 
     def _count_jobs(self, group: PaxosGroup, topic: Topic, log: PartitionLog, name: str) -> None:
-        settled, part = _settled(group, log, name), self._led.partitions.get((log.topic, log.partition))
+        settled, part = group.machine.visible_set(name, log), self._led.partitions.get((log.topic, log.partition))
         work = None if part is None or part.ended else part.works.get(name)
         jobs = self.jobs[topic.name, name]
         counts = count_unsettled(log, settled, work, self._host.elapsed_ms(group.id))
@@ -192,13 +192,9 @@ def _leads(group: PaxosGroup) -> bool:
     return group.held and group.replica.leading
 
 
-def _settled(group: PaxosGroup, log: PartitionLog, name: str) -> Settled:
-    return group.machine.settled.find(SettledKey(name, log.topic, log.partition)) or Settled(log.start)
-
-
 def _count_dead(group: PaxosGroup, log: PartitionLog, letters: LetterTopic) -> int:
     if letters.redrive:
-        return _settled(group, log, letters.group).count_open(log.start, log.end)
+        return group.machine.visible_set(letters.group, log).count_open(log.start, log.end)
     cursors = group.machine.cursors
     key = CursorKey(bookkeeper(letters.group), log.topic, log.partition, 0)
     in_use = [cursors.get(key._replace(slice=number)) for number in range(slices_in_use(cursors.get(key).metadata))]

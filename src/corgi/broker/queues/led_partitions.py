@@ -16,6 +16,7 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
+from corgi.base.offset_ranges import Range
 from corgi.base.settlements import Cause
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import UnreadableRun
@@ -265,13 +266,20 @@ class LedPartitions(Service):
         """Like ``consumers_of``, with the newest settled set. Nothing is kept for a group that does not exist."""
         key = SettledKey(name, part.log.topic, part.log.partition)
         if self._host.groups[part.group].machine.settled.find(key) is None:
-            return GroupConsumers(part, name, Settled(part.log.start))
+            return GroupConsumers(part, name, self.settled(part, name))
         return self.find_consumers(key) or self.consumers_of(part, name)
 
     def settled(self, part: Partition, name: str) -> Settled:
         """Return a consumer group's settled set, as last applied."""
-        key = SettledKey(name, part.log.topic, part.log.partition)
-        return self._host.groups[part.group].machine.settled.find(key) or Settled(part.log.start)
+        return self._host.groups[part.group].machine.settled_set(name, part.log)
+
+    def visible_set(self, part: Partition, name: str) -> Settled:
+        """Like ``settled``, for counts and lists, which leave out the jobs of open transactions."""
+        return self._host.groups[part.group].machine.visible_set(name, part.log)
+
+    def undecided(self, part: Partition) -> list[Range]:
+        """Return the offsets of the jobs in open transactions."""
+        return self._host.groups[part.group].machine.queue_transactions.undecided_ranges(part.log)
 
     def retry_capacity(self, part: Partition) -> int:
         """Return how many entries a retry table of the partition can hold."""

@@ -16,6 +16,7 @@ from corgi.base import levels
 from corgi.base.end_notices import PURGED
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
+from corgi.base.offset_ranges import difference
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import check_change
 from corgi.base.settlements import Cause
@@ -55,7 +56,7 @@ class Management(Service):
             index_of(part)
             await self._led.barrier(part)
             log = part.log
-            settled = self._led.settled(part, message.group)
+            settled = self._led.visible_set(part, message.group)
             unsettled = count_unsettled(log, settled, part.works.get(message.group), self._host.elapsed_ms(part.group))
             delayed = count_delayed(self._host.groups[part.group], log.topic)
             controls = settled.controls
@@ -131,11 +132,12 @@ class Management(Service):
         """Settle the messages that wait. Those that workers run stay, so that their handlers may still retry them."""
         part = consumers.part
         dispatch = consumers.dispatch
-        settled = dispatch.settled
+        settled = self._led.visible_set(part, consumers.name)
         before = min(message.before, part.log.end)
         timed = {*consumers.timed.leases, *consumers.timed.out} if message.leased else set()
         staying = [offset for offset in dispatch.in_flight.before(before) if offset not in timed]
-        ranges = _open_ranges_between(settled, part.log.start, (*staying, before))
+        spans = _open_ranges_between(settled, part.log.start, (*staying, before))
+        ranges = [(Offset(first), Offset(end)) for first, end in difference(spans, self._led.undecided(part))]
         more = len(ranges) > PURGE_RANGES_MAX
         del ranges[PURGE_RANGES_MAX:]
         if not ranges:

@@ -24,6 +24,7 @@ from corgi.broker.service.tasks import NoClient
 from corgi.delivery.turns import Job, Turn
 from corgi.delivery.values import Values
 from corgi.state.index import PartitionLog
+from corgi.state.reclaim import decided_end
 from corgi.state.settled import Settled
 
 DISPATCHER = "dispatcher"  # the name of a partition's scope
@@ -283,7 +284,7 @@ class Partition:
 
     def add_reader(self, name: int, work: GroupConsumers) -> None:
         if not self.readers and self.index is not None:
-            self._announced_to = self.index.tail.end
+            self._announced_to = min(self.index.tail.end, decided_end(self.log))
             self._runs_with_holes = self.index.runs if self.index.hole_from(0) else None
         works = self.readers.setdefault(name, {})
         works[work] = None
@@ -322,7 +323,8 @@ class Partition:
         index = self.index
         if index is None or not self.readers:
             return False
-        first, self._announced_to = self._announced_to, min(self._announced_to + ANNOUNCE_STEP, index.tail.end)
+        end = min(index.tail.end, decided_end(self.log))
+        first, self._announced_to = self._announced_to, min(self._announced_to + ANNOUNCE_STEP, end)
         names = index.between(first, self._announced_to)[1]
         turn.spend(1, len(names) * 32)
         if self._runs_with_holes not in (None, index.runs):  # any queue may have messages in a hole that was filled
@@ -332,4 +334,4 @@ class Partition:
             for work in self.readers[name]:
                 work.dispatch.delivery.arrived(name)
                 work.wake_consumers()
-        return self._announced_to < index.tail.end
+        return self._announced_to < end

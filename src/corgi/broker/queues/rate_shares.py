@@ -18,7 +18,6 @@ from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
-from corgi.state.settled import Settled, SettledKey
 
 CHECK_S = 0.2
 TIMEOUT_S = 1.0
@@ -36,7 +35,7 @@ def _backlogs(group: PaxosGroup, asked: BacklogQuery) -> Iterator[tuple[int, int
     for partition in asked.partitions:
         log = group.machine.partitions.get((asked.topic, partition))
         if log is not None:
-            settled = group.machine.settled.find(SettledKey(asked.group, asked.topic, partition)) or Settled()
+            settled = group.machine.visible_set(asked.group, log)
             yield partition, max(settled.count_open(log.start, log.end) - len(settled.tries), 0)
 
 

@@ -19,6 +19,7 @@ from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
+from corgi.broker.key_index.census import unsettled
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -27,6 +28,8 @@ from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
+from corgi.state.reclaim import decided_end
+from corgi.state.settled import Settled
 from corgi.wire.queue_messages import FindHotQueues, FindHotQueuesReply, HotQueue
 
 CHECK_S = 0.5
@@ -70,19 +73,22 @@ class Heat:
         self._now, self._before = Frequent(), Frequent()
         self._now_at = self._before_at = now
 
-    def update(self, now: float, chance: Callable[[], float]) -> None:
-        """Count the new messages."""
+    def update(self, now: float, chance: Callable[[], float], void: Settled | None = None) -> None:
+        """Count the new committed messages. ``void`` has the offsets that hold none."""
         if now - self._now_at >= WINDOW_S:
             self._before, self._before_at, self.total_before = self._now, self._now_at, self.total
             self._now, self._now_at, self.total = Frequent(), now, 0
             if self.keys:
                 self.keys = {name: key for name, key in self.keys.items() if name in self._before.counts}
-        end = self._index.tail.end
+        end = min(self._index.tail.end, decided_end(self._index.log))
         if end <= self.end:
             return
-        new = end - self.end
+        new = end - self.end if void is None else void.count_open(self.end, end)
         self.total += new
-        _, names = self._index.between(max(self.end, end - SAMPLED_MAX), end)
+        offsets, names = self._index.between(max(self.end, end - SAMPLED_MAX), end)
+        if void is not None:
+            name_at = dict(zip(offsets, names, strict=True))
+            names = [name_at[offset] for offset in unsettled(void, offsets)]
         self.end = end
         count = len(names)
         if count <= SAMPLE:
@@ -135,7 +141,8 @@ class HotQueues(Service):
         heat = self._heats.get(part)
         if heat is None:
             heat = self._heats[part] = Heat(index_of(part), part.log.end, now)
-        heat.update(now, self._host.random.random)
+        void = self._host.groups[part.group].machine.queue_transactions.void.get((part.log.topic, part.log.partition))
+        heat.update(now, self._host.random.random, void)
         return heat
 
     @handles(FindHotQueues, permission=on_topic(Operation.READ))

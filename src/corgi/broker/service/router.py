@@ -8,8 +8,10 @@ clients retry. "unknown-topic" is only for ids that were deleted or can never ha
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import NamedTuple, Protocol
 
+from corgi.base import levels
 from corgi.base.dead_letters import source_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, TopicId
@@ -45,6 +47,7 @@ class PartitionRoute(NamedTuple):
         keyless: If the topic has queues, whether it accepts records without a key.
         timestamps: The bounds on the records' timestamps, if the topic has any.
         mirrored: Only a mirror may append.
+        check_transactions: If the topic has queues, raises CorgiError unless it accepts two-phase transactions.
     """
 
     group: GroupId
@@ -57,6 +60,7 @@ class PartitionRoute(NamedTuple):
     keyless: bool = False
     timestamps: TimestampBounds | None = None
     mirrored: bool = False
+    check_transactions: Callable[[], None] | None = None
 
     def due_at(self, due_ms: int) -> PartitionRoute:
         """Return the rules for a delayed message, whose timestamp may be its due time."""
@@ -195,7 +199,18 @@ class PartitionRouter(Service):
             keyless=settings.accepts_keyless,
             timestamps=None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, date_ms),
             mirrored=settings.is_following,
+            check_transactions=partial(self.check_queue_transactions, group) if settings.queues else None,
         )
+
+    def check_queue_transactions(self, group: GroupId) -> None:
+        """Raise CorgiError unless this Paxos group's topics with queues can take part in two-phase transactions."""
+        feature = "transactions across Paxos groups on a topic with queues"
+        try:
+            self._host.require_level(self._host.groups[group].level, levels.QUEUE_TRANSACTIONS, feature)
+        except CorgiError as error:
+            if error.retryable:
+                raise
+            raise CorgiError("invalid-record", error.message) from None  # clients take the other code for the request's
 
 
 class _UnknownPartitions(KeyedPartitions):

@@ -69,8 +69,8 @@ def check_writable(
         _check_keys(iter_batch(batch, checked=True) if records is None else records)
     if route.queues is not None and records is not None:
         header = parse_header(batch)
-        if header.attributes & ATTRIBUTE_TRANSACTIONAL:
-            raise CorgiError("invalid-record", "a topic with queues does not accept transactions across Paxos groups")
+        if header.attributes & ATTRIBUTE_TRANSACTIONAL and route.check_transactions is not None:
+            route.check_transactions()
         _check_queues(records, header.base_offset, route.queues, route, placed=placed)
     if route.delays is not None and not later:
         check_undelayed(batch, parse_header(batch), route.delays(), records)

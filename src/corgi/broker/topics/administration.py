@@ -445,7 +445,7 @@ class Administration(Service):
             not self._host.groups[group].held or (topic.topic, partition) in self._host.groups[group].machine.partitions
             for partition, group in enumerate(groups)
         )
-        info = TopicInfo(topic.name, topic.topic, groups, topic.config, open=is_open)
+        info = TopicInfo(topic.name, topic.topic, groups, topic.config, open=is_open, family=topic.family)
         if is_open:
             self._infos[topic.topic] = (topic, info)
         return info

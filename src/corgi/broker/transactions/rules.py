@@ -19,6 +19,9 @@ def may_transact(
 ) -> Narrowed | None:
     if not isinstance(message, t.Atomic):
         check.transactional(message.name)
+        for acknowledgement in message.acknowledgements:
+            check.group(Operation.READ, acknowledgement.group)
+            check.topic_id(Operation.READ, acknowledgement.topic)
     for checkpoint in message.checkpoints:
         check.group(Operation.READ, checkpoint.group)
         check.topic_id(Operation.READ, checkpoint.topic)

@@ -35,9 +35,14 @@ from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.queries import STORED, SentBatch
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import unless_overtaken
-from corgi.broker.transactions.transactions import IN_MEMORY, Transactions, checkpoints_by_group
+from corgi.broker.transactions.transactions import (
+    IN_MEMORY,
+    Transactions,
+    acknowledgements_by_group,
+    checkpoints_by_group,
+)
 from corgi.state.outcomes import Outcome
-from corgi.state.transaction_rules import StagedCheckpoint, encode_transaction_open
+from corgi.state.transaction_rules import Acknowledgement, StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
 _UNSPECIFIC = ("timeout", "transaction-aborted", "transaction-ended", "transaction-fenced")  # the record says more
@@ -94,13 +99,16 @@ class StagedTransactions:
             check_writable(place, batch)
             batches.append(_Batch(place.group, topic, partition, bytes(batch)))
         checkpoints = checkpoints_by_group(self._router, message.checkpoints)
-        groups = tuple(sorted({batch.group for batch in batches} | checkpoints.keys()))
+        acknowledgements = acknowledgements_by_group(self._router, message.acknowledgements)
+        groups = tuple(sorted({batch.group for batch in batches} | checkpoints.keys() | acknowledgements.keys()))
         if any(map(self._host.options.is_memory, groups)):
             raise CorgiError("invalid-argument", IN_MEMORY)
         for group in (self._decisions.home(message.name), *groups):
             if self._host.groups[group].level < levels.STAGED_TRANSACTIONS:
                 raise CorgiError("unsupported-version", "single-request transactions need a higher feature level")
-        request = _Request(self._host, self._decisions, self._transactions, message, batches, checkpoints, groups)
+        request = _Request(
+            self._host, self._decisions, self._transactions, message, batches, checkpoints, acknowledgements, groups
+        )
         return request.run(self._queries)
 
 
@@ -115,6 +123,7 @@ class _Request:
         message: t.Transact,
         batches: list[_Batch],
         checkpoints: dict[GroupId, list[StagedCheckpoint]],
+        acknowledgements: dict[GroupId, list[Acknowledgement]],
         groups: tuple[GroupId, ...],
     ) -> None:
         self._host = host
@@ -123,6 +132,7 @@ class _Request:
         self._message = message
         self._batches = batches
         self._checkpoints = checkpoints
+        self._acknowledgements = acknowledgements
         self._groups = groups
         self._stored = [_NOWHERE] * len(batches)
         self._sent = False
@@ -206,8 +216,9 @@ class _Request:
         for group in self._groups:
             partitions = [(batch.topic, batch.partition) for batch in self._batches if batch.group == group]
             checkpoints = self._checkpoints.get(group, ())
+            acknowledgements = self._acknowledgements.get(group, ())
             body = encode_transaction_open(
-                message.producer_id, message.producer_epoch, message.number, partitions, checkpoints
+                message.producer_id, message.producer_epoch, message.number, partitions, checkpoints, acknowledgements
             )
             openings.append(self._submit(group, CommandKind.TRANSACTION_OPEN, body))
         appends = [

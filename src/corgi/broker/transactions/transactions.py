@@ -44,7 +44,7 @@ from corgi.broker.transactions.records import unless_overtaken
 from corgi.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
-from corgi.state.transaction_rules import EPOCH_MAX, StagedCheckpoint, encode_transaction_open
+from corgi.state.transaction_rules import EPOCH_MAX, Acknowledgement, StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
 LIFE_MS = 60_000  # the default transaction timeout
@@ -202,14 +202,16 @@ class Transactions:
         for topic, partition in message.partitions:
             partitions.setdefault(self._router.to_write(topic, partition).group, []).append((topic, partition))
         checkpoints = checkpoints_by_group(self._router, message.checkpoints)
+        acknowledgements = acknowledgements_by_group(self._router, message.acknowledgements)
         openings = []
-        for group in sorted(partitions.keys() | checkpoints.keys()):
+        for group in sorted(partitions.keys() | checkpoints.keys() | acknowledgements.keys()):
             body = encode_transaction_open(
                 message.producer_id,
                 message.producer_epoch,
                 message.number,
                 partitions.get(group, []),
                 checkpoints.get(group, []),
+                acknowledgements.get(group, []),
             )
             kind = CommandKind.TRANSACTION_OPEN
             openings.append(write(self._host, group, kind, body, timeout_s=remaining_s, fence=Unfenced.REQUEST))
@@ -364,6 +366,18 @@ def checkpoints_by_group(
     return by_group
 
 
+def acknowledgements_by_group(
+    router: PartitionRouter, acknowledgements: Iterable[t.Acknowledgement]
+) -> dict[GroupId, list[Acknowledgement]]:
+    """Like ``checkpoints_by_group``. Raises CorgiError if a Paxos group would ignore them."""
+    by_group: dict[GroupId, list[Acknowledgement]] = {}
+    for acknowledgement in acknowledgements:
+        group = router.to_write(acknowledgement.topic, acknowledgement.partition).group
+        router.check_queue_transactions(group)
+        by_group.setdefault(group, []).append(Acknowledgement(*msgspec.structs.astuple(acknowledgement)))
+    return by_group
+
+
 def _atomic_reply(message: t.Atomic, outcome: Outcome) -> t.AtomicReply:
     if outcome.error:
         return t.AtomicReply(outcome.error, outcome.detail or BY_NUMBER[outcome.error].meaning)
@@ -372,7 +386,9 @@ def _atomic_reply(message: t.Atomic, outcome: Outcome) -> t.AtomicReply:
 
 
 def _touched(message: t.OpenTransaction) -> list[tuple[TopicId, int]]:
-    return [*message.partitions, *((checkpoint.topic, checkpoint.partition) for checkpoint in message.checkpoints)]
+    checkpoints = [(one.topic, one.partition) for one in message.checkpoints]
+    acknowledgements = [(one.topic, one.partition) for one in message.acknowledgements]
+    return [*message.partitions, *checkpoints, *acknowledgements]
 
 
 def _joined(

@@ -305,6 +305,7 @@ class Jobs:
             [(partition, info.offset) for partition, info in found],
             bytes_max=FETCH_BYTES,
             wait_ms=0,
+            committed=False,
         )
         jobs = []
         for partition, info in found:

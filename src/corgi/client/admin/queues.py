@@ -479,6 +479,7 @@ class Queues:
             lambda n: FetchTarget(route.name, route.topic, n, int(route.groups[n])),
             wanted,
             bytes_max=ONE_BATCH,
+            committed=False,
         )
         return [found[place] for place in wanted]
 

@@ -10,9 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from zlib import crc32
 
+from msgspec.structs import replace
+
+from corgi.base import levels
 from corgi.base.errors import UNKNOWN_PARTITION, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.incarnation import history_id, same_history
+from corgi.base.limits import GROUPS_MAX
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.client.core.links import Address, Link
 from corgi.wire.messages import GroupInfo, MetadataReply, TopicInfo
@@ -62,6 +66,20 @@ class TopicRoute:
             where = f"in partition {self.keyed[key]} of {self.name!r}, not {partition}"
             text = f"the queue of the key {key[:40]!r} is {where}"
             raise CorgiError("invalid-record", text, hint="omit the partition")
+
+    def is_colocated_with(self, other: TopicRoute) -> bool | None:
+        """Return whether the two topics were declared to be colocated, or None if the cluster cannot tell.
+
+        The anchor of a topic from before feature level 5, or of a mirror's copy, is a position that others can share.
+        """
+        if self.topic == other.topic:
+            return True
+        if not (self.info.family and other.info.family):
+            return None
+        if self.info.family != other.info.family:
+            return False
+        anchor, *_ = self.info.family
+        return True if anchor >= GROUPS_MAX else None
 
     def newer_than(self, info: TopicInfo) -> bool:
         """Return whether ``info`` is stale. Topic ids only increase, and so do partition counts."""
@@ -136,10 +154,20 @@ class Routing:
         if info.error:
             return info.error == UNKNOWN_TOPIC and self.topics.pop(info.name, None) is not None
         known = self.topics.get(info.name)
+        if known is not None and known.topic == info.topic and not info.family:  # from a node of an older release
+            info = replace(info, family=known.info.family)
         if known is not None and (known.info == info or known.newer_than(info)):
             return False
         self.topics[info.name] = TopicRoute(info)
         return True
+
+    def two_phase_obstacle(self, topics: Sequence[TopicRoute]) -> str:
+        """Return why these topics cannot take part in a two-phase transaction, or ""."""
+        if any(route.info.settings.in_memory for route in topics):
+            return "a topic with durability=memory cannot take part in a two-phase commit"
+        if self.level < levels.QUEUE_TRANSACTIONS and any(route.queues for route in topics):
+            return f"a two-phase commit with queues needs feature level {levels.QUEUE_TRANSACTIONS}"
+        return ""
 
     def lags(self, number: int, name: str, topic: int, partition: int) -> bool:
         """Return whether error ``number`` means that the node does not yet know a partition that we do."""

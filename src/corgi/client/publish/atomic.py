@@ -10,6 +10,7 @@ not know the outcome of a batch is discarded, or starts a new epoch if it has a 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from types import TracebackType
 from typing import Self
@@ -42,6 +43,7 @@ from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire import transaction_messages as t
 
+logger = logging.getLogger("corgi.client")
 ATOMIC_BYTES_MAX = 16 * MIB  # buffered by one block
 LIFE_S_MAX = 900.0
 NAME_MAX = 249
@@ -213,6 +215,7 @@ class AtomicBlocks:
         self._idle_producers: list[Identity] = []  # idle producers for single-command transactions
         self._two_phase_producers = OwnProducers(shell)  # for two-phase transactions
         self._named: dict[str, Identity] = {}
+        self._has_warned = False
 
     def block(self, name: str, timeout: Duration) -> Atomic:
         given: object = name
@@ -245,6 +248,8 @@ class AtomicBlocks:
         batches = await self._batches(items, groups)
         groups |= {batch.group for batch in batches}
         two_phase = len(groups) > 1 or any(one.version < 0 for one in moved)
+        if not two_phase and batches and batches[0].route.info.settings.in_memory:
+            self._warn_if_by_chance(batches)
         identity = self._identity(name, groups, two_phase=two_phase)
         async with identity.lock:
             self._shell.core.routing.check_history(history)
@@ -264,6 +269,19 @@ class AtomicBlocks:
                 elif not name and identity.id >= 0:
                     self._idle_producers.append(identity)
         return AtomicReceipt(two_phase, receipts)
+
+    def _warn_if_by_chance(self, batches: Sequence[_Batch]) -> None:
+        """Warn once of a block that fails in a cluster where its memory topics are in several Paxos groups."""
+        first = batches[0]
+        is_declared = all(
+            one.partition == first.partition and one.route.is_colocated_with(first.route) for one in batches
+        )
+        if not (is_declared or self._has_warned):
+            self._has_warned = True
+            logger.warning(
+                "a transaction on %r with durability=memory succeeds only because its partitions happen to share a "
+                "Paxos group; colocate its topics and use one key", first.route.name,
+            )  # fmt: skip
 
     # -- partitioning -------------------------------------------------------------------------------------------------
 

@@ -127,6 +127,7 @@ class TwoPhases:
         *,
         life_s: float,
         timeout_s: float,
+        acknowledgements: tuple[t.Acknowledgement, ...] = (),
     ) -> list[Stored]:
         """Commit a transaction that touches ``groups``, and return where each batch was stored.
 
@@ -135,11 +136,13 @@ class TwoPhases:
         """
         groups = tuple(groups)
         await self.begin(identity, groups)
-        stored = await self._in_one_request(identity, parts, checkpoints, groups, life_s, timeout_s)
+        stored = await self._in_one_request(identity, parts, checkpoints, groups, life_s, timeout_s, acknowledgements)
         if stored is None:
             await self.begin(identity)
             try:
-                stored = await self.store(identity, parts, checkpoints, life_s=life_s, timeout_s=timeout_s)
+                stored = await self.store(
+                    identity, parts, checkpoints, life_s=life_s, timeout_s=timeout_s, acknowledgements=acknowledgements
+                )
             except BaseException:
                 identity.id = -1
                 raise
@@ -154,6 +157,7 @@ class TwoPhases:
         groups: tuple[int, ...],
         life_s: float,
         timeout_s: float,
+        acknowledgements: tuple[t.Acknowledgement, ...],
     ) -> list[Stored] | None:
         """Commit in one request. Return None if nothing happened and the separate steps may be tried."""
         places = {part.place for part in parts}
@@ -162,7 +166,7 @@ class TwoPhases:
         bodies = [identity.stamp(part, transactional=True) for part in parts]
         batches = tuple([(*part.place, len(body)) for part, body in zip(parts, bodies, strict=True)])
         times_ms = int(life_s * 1000), int(timeout_s * 1000)
-        message = t.Transact(*self._next(identity), batches, tuple(checkpoints), *times_ms)
+        message = t.Transact(*self._next(identity), batches, tuple(checkpoints), *times_ms, acknowledgements)
 
         def judge(answer: m.WireMessage) -> CorgiError | None:
             error = error_in(answer)
@@ -241,6 +245,7 @@ class TwoPhases:
         *,
         life_s: float,
         timeout_s: float,
+        acknowledgements: tuple[t.Acknowledgement, ...] = (),
     ) -> list[Stored]:
         """Open the transaction, append its batches uncommitted, and return where each was stored.
 
@@ -251,7 +256,7 @@ class TwoPhases:
         places = tuple(dict.fromkeys([part.place for part in parts]))
         try:
             opening = t.OpenTransaction(
-                *transaction, places, tuple(checkpoints), int(life_s * 1000), int(timeout_s * 1000)
+                *transaction, places, tuple(checkpoints), int(life_s * 1000), int(timeout_s * 1000), acknowledgements
             )
             await self._request_from_home(identity.name, opening, t.OpenTransactionReply, timeout_s)
             return await self._append(identity, parts, timeout_s)

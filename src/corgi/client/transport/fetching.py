@@ -90,8 +90,12 @@ async def fetch_each(
     *,
     bytes_max: int,
     wait_ms: int = WAIT_MS,
+    committed: bool = True,
 ) -> dict[tuple[int, int], Message[bytes] | None]:
-    """Fetch messages by partition and offset, each batch once. One that is deleted or not committed is None."""
+    """Fetch messages by partition and offset, each batch once. One that is deleted or not committed is None.
+
+    Without ``committed``, the caller knows them to be committed, and they may follow an open transaction.
+    """
     found: dict[tuple[int, int], Message[bytes] | None] = dict.fromkeys(places)
     offsets: dict[FetchTarget, list[int]] = {}
     for partition, offset in sorted(found):
@@ -103,7 +107,9 @@ async def fetch_each(
         for offset in (offset for offset in offsets[target] if offset >= read_to):
             try:
                 async with slots:
-                    piece = await fetch(shell, target, offset, committed=True, bytes_max=bytes_max, wait_ms=wait_ms)
+                    piece = await fetch(
+                        shell, target, offset, committed=committed, bytes_max=bytes_max, wait_ms=wait_ms
+                    )
             except CorgiError as error:
                 if error.code != "offset-out-of-range":
                     raise

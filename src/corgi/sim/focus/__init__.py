@@ -16,6 +16,7 @@ from corgi.sim.focus.limping import Limping
 from corgi.sim.focus.majority_damage import MajorityDamage
 from corgi.sim.focus.mirror import Mirroring
 from corgi.sim.focus.objects import Objects
+from corgi.sim.focus.queue_transactions import QueueTransactions
 from corgi.sim.focus.queues import Failovers
 from corgi.sim.focus.recovery import Recovery
 from corgi.sim.focus.scenario import Scenario
@@ -56,4 +57,5 @@ FOCUSES: dict[str, type[Scenario]] = {
     "store-faults": StoreFaults,
     "growth": Growth,
     "exceptions": Exceptions,
+    "queue-transactions": QueueTransactions,
 }

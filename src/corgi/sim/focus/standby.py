@@ -9,7 +9,7 @@ and the mirrors may have missed jobs that the primary has deleted.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -23,62 +23,29 @@ from corgi.client.admin.mirrors import describe_handovers
 from corgi.client.consume.leases.receipts import Verdict
 from corgi.client.consume.received import Received
 from corgi.client.corgi import Corgi
-from corgi.client.transport.endpoint import resolve
-from corgi.mirror.corgi_source import CorgiSource
-from corgi.mirror.pace import Pace
 from corgi.mirror.plan import Selection
 from corgi.mirror.promotion import Waits, promote_topics
 from corgi.mirror.runner import Mirror
-from corgi.mirror.source import Fetched, Position, Settings, SourceTopic
 from corgi.mirror.target import Target
 from corgi.sim.checks.job_state import JobState, Place, job_state
 from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.own_standby import PACE, PRIMARY, STANDBY, RenamedSource, client_of
 from corgi.sim.clients.retrying import RETRY_S, until_done
 from corgi.sim.focus.scenario import Scenario
 from corgi.sim.world import WALL_AT_ZERO_MS
 from corgi.state.machine import Machine as StateMachine
 
 T = TypeVar("T")
-PRIMARY, STANDBY = "", "standby-"  # prefixes of the topics
 TOPICS = JOBS, FOLLOW_UPS, LAST_STEPS, PARKED = "jobs", "follow-ups", "last-steps", "parked"
 CHAIN = JOBS, FOLLOW_UPS, LAST_STEPS
 GROUP = "app"
 JOBS_MAX = 150
 CRONS = ("* * * * *", "0 0 29 2 *")
-ADDRESS = "corgi://primary:1"
 PARTITIONS = 2
 MARK = "keyless"  # a setting that identifies the copy of JOBS in a Paxos group
-PACE = Pace(poll_s=0.1, linger_s=0.01, retry_s=0.1, topics_s=1.0, groups_s=2.0, jobs_s=0.1)
 DELAYS_S = (0.02, 0.3, 1.5, 4.0)  # of follow-ups
 OUTAGE_S = 5.0  # of the mirrors
 LONG_S = 3_600.0  # a delay or backoff that outlasts the run
-
-
-class _Renamed(CorgiSource):
-    """The primary's topics, under the names of their copies. Fetches return nothing of the ``stalled`` ones."""
-
-    def __init__(self, machine: Machine, stalled: Collection[str] = ()) -> None:
-        super().__init__(_client(machine), ADDRESS)
-        self._stalled = stalled
-
-    async def fetch(
-        self, lane: int, positions: Sequence[Position], bytes_max: int, wait_s: float
-    ) -> dict[tuple[str, int], Fetched]:
-        found = await super().fetch(lane, positions, bytes_max, wait_s)
-        stalled = self._stalled if wait_s else ()  # ``bounds`` fetches too, without waiting
-        if stalled:
-            await asyncio.sleep(wait_s)
-        return {place: one for place, one in found.items() if place[0] not in stalled}
-
-    async def topics(self) -> dict[str, SourceTopic]:
-        found = [one for name, one in (await super().topics()).items() if name in TOPICS]
-        self._infos = {STANDBY + one.name: self._infos[one.name] for one in found}
-        return {STANDBY + one.name: one._replace(name=STANDBY + one.name) for one in found}
-
-    async def settings(self, names: Sequence[str], replicas: int) -> Mapping[str, Settings]:
-        """Put each copy into the other Paxos group, because the ids of timers are unique in a group."""
-        found = await super().settings(names, replicas)
-        return {name: one._replace(anchor=1 - one.anchor) for name, one in found.items()}
 
 
 class Standby(Scenario):
@@ -110,7 +77,7 @@ class Standby(Scenario):
         return self._awaits_timers
 
     async def _operate(self, machine: Machine) -> None:
-        mq = _client(machine)
+        mq = client_of(machine)
         for topic in TOPICS:
             options: dict[str, Any] = {} if topic == PARKED else {"cleanup": "settled", "cleanup_groups": [GROUP]}
             options |= {MARK: True} if topic == JOBS else {}
@@ -155,7 +122,7 @@ class Standby(Scenario):
     # -- the service ---------------------------------------------------------------------------------------------------
 
     async def _produce(self, machine: Machine) -> None:
-        mq = _client(machine)
+        mq = client_of(machine)
         while len(self._stored) < JOBS_MAX:
             if len(self._stored) == JOBS_MAX // 2:  # the others are for the stall and the promotion
                 await self._is_promotion_near.wait()
@@ -167,7 +134,7 @@ class Standby(Scenario):
             await asyncio.sleep(self.chance.random() * 0.1)
 
     async def _steer(self, machine: Machine) -> None:
-        mq = _client(machine)
+        mq = client_of(machine)
         for _ in range(JOBS_MAX):
             name = str(self.chance.randrange(3))
             actions: list[Callable[[], Awaitable[object]]] = [
@@ -194,7 +161,7 @@ class Standby(Scenario):
         return [self.spawn(side + topic, partial(self._work, side, topic)) for topic in CHAIN]
 
     async def _work(self, side: str, topic: str, machine: Machine) -> None:
-        mq = _client(machine)
+        mq = client_of(machine)
         while not machine.stop.is_set():
             with suppress(CorgiError):
                 async with mq.receiver(side + topic, group=GROUP, session_timeout="1500ms") as receiver:
@@ -229,7 +196,7 @@ class Standby(Scenario):
     async def _mirror(self, machine: Machine) -> None:
         """Restart a mirror again and again, until it ends by itself."""
         while True:
-            source = _Renamed(machine, self._stalled)
+            source = RenamedSource(machine, TOPICS, self._stalled)
             mirror = Mirror(source, Target(machine.shell), Selection(), lambda _: None, self._pace)
             with suppress(CorgiError, TimeoutError):
                 async with asyncio.timeout(self.chance.choice((1.0, 3.0, 20.0))):
@@ -249,7 +216,7 @@ class Standby(Scenario):
         def reach_primary(_address: str) -> Any:
             if not self._planned:
                 raise CorgiError("unreachable", "the primary is lost")
-            return nullcontext(_Renamed(machine))
+            return nullcontext(RenamedSource(machine, TOPICS))
 
         waits = Waits(partial(asyncio.sleep, 0), 10.0, drain_s=self.chance.choice((0.0, 0.3)))
         while True:
@@ -330,10 +297,6 @@ class Standby(Scenario):
         if has_jobs or self._awaits_timers or await _lag(mq, STANDBY + FOLLOW_UPS):
             return False
         return not await _lag(mq, STANDBY + LAST_STEPS)
-
-
-def _client(machine: Machine) -> Corgi:
-    return Corgi(machine.shell, resolve(ADDRESS))
 
 
 async def _insist(call: Callable[[], Awaitable[T]]) -> T:

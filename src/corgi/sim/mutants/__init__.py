@@ -23,6 +23,7 @@ from corgi.sim.mutants.objects import OBJECT_MUTANTS
 from corgi.sim.mutants.once import ONCE_MUTANTS
 from corgi.sim.mutants.overload import OVERLOAD_MUTANTS
 from corgi.sim.mutants.queue_features import QUEUE_FEATURE_MUTANTS
+from corgi.sim.mutants.queue_transactions import QUEUE_TRANSACTION_MUTANTS
 from corgi.sim.mutants.queues import QUEUE_MUTANTS
 from corgi.sim.mutants.replica_sets import REPLICA_SET_MUTANTS
 from corgi.sim.mutants.requests import REQUEST_MUTANTS
@@ -48,6 +49,7 @@ MUTANTS: dict[str, Mutant] = {
     **DEADLINE_MUTANTS,
     **QUEUE_MUTANTS,
     **QUEUE_FEATURE_MUTANTS,
+    **QUEUE_TRANSACTION_MUTANTS,
     **FAILOVER_MUTANTS,
     **LEASE_MUTANTS,
     **JOB_MUTANTS,

@@ -37,7 +37,7 @@ class Scanner:
 
     Attributes:
         skipped: Offset ranges that hold nothing to deliver. The caller settles them and empties the list.
-        read_committed: Deliver nothing at or after the last stable offset.
+        read_committed: Deliver nothing at or after the last stable offset, as a topic with queues always does.
         scans_owed: Steps to take before anything is delivered.
     """
 
@@ -54,6 +54,14 @@ class Scanner:
 
     # -- finding messages ----------------------------------------------------------------------------------------------
 
+    @property
+    def readable_end(self) -> Offset:
+        """The offset before which messages may be delivered."""
+        log = self._source.log
+        if log.transactions is not None and (self.read_committed or log.settings.queues):
+            return log.transactions.stable_end(log.end)
+        return log.end
+
     def _end(self) -> Offset:
         """Return the offset before which lookups are complete."""
         source, log, queues = self._source, self._source.log, self._queues
@@ -61,9 +69,7 @@ class Scanner:
         end = source.covered_to(queues.scanned_to)
         if end < log.end:
             source.wanted = min(source.wanted, end)
-        if self.read_committed and log.transactions is not None:
-            return min(end, log.transactions.stable_end(log.end))
-        return end
+        return end if log.transactions is None else min(end, self.readable_end)
 
     def scan(self) -> bool:
         """Admit the queues of the next messages, unless enough are ready. Return whether there were messages."""
@@ -76,7 +82,7 @@ class Scanner:
         end = self._end()
         first, stop = queues.scanned_to, Offset(min(queues.scanned_to + SCAN_STEP, end))
         if first >= stop:
-            if end >= log.end:
+            if self.scans_owed and end >= self.readable_end:
                 self.scans_owed = 0
             return False
         self.scans_owed = max(self.scans_owed - 1, 0) if stop < log.end else 0

@@ -34,6 +34,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import error_number_of
 from corgi.state.index import PartitionLog
+from corgi.state.reclaim import decided_end
 from corgi.state.settled import Settled, Settlement, ranges_of
 
 CHECK_S = 1.0
@@ -174,6 +175,7 @@ class Limits(Service):
     def _check(self, part: Partition) -> None:
         log, machine = part.log, self._host.groups[part.group].machine
         length_max, age_ms = log.settings.queue_limits
+        decided = decided_end(log)  # the jobs of an open transaction cannot expire yet
         young = Offset(0)
         if age_ms != UNLIMITED:
             now_ms = self._settled_ms()
@@ -188,10 +190,10 @@ class Limits(Service):
                 continue
             if not checks.letters:
                 overdue = self._overdue.get(log, young) if _is_owed(log, name) else young
-                self._expire_before(work, max(young, overdue))
+                self._expire_before(work, min(max(young, overdue), decided))
             if checks.letters:
                 self._bury(work, checks, young)
-            elif length_max != UNLIMITED and checks.counted != (log.end, length_max) and self._may_count(work, checks):
+            elif length_max != UNLIMITED and checks.counted != (decided, length_max) and self._may_count(work, checks):
                 checks.busy = True
                 self._host.steps.run(part.guarded(self._count(work, checks, length_max)))
 
@@ -229,7 +231,8 @@ class Limits(Service):
     def _count(self, work: GroupConsumers, checks: _Checks, length_max: int) -> Iterator[None]:
         """Count the messages of each queue, and expire the oldest of the queues that have too many."""
         log, dispatch, index = work.part.log, work.dispatch, index_of(work.part)
-        first, end = Offset(max(dispatch.settled.floor, dispatch.withheld.too_old, log.start)), index.tail.end
+        first = Offset(max(dispatch.settled.floor, dispatch.withheld.too_old, log.start))
+        end = min(index.tail.end, decided_end(log))
         waiting = dispatch.settled.count_open(first, end)
         keep = log.settings.queue_dead_letters
         budget = LETTERS_MAX if keep else COMMAND_MESSAGES_MAX * COMMANDS_MAX

@@ -72,6 +72,10 @@ from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 WARNING_INTERVAL_S = 60.0
 SHARE_ROUND_S = 0.1  # an acknowledgement that nothing waits for may wait this long for the next write
 DUPLICATE = BY_CODE["duplicate"].number
+_ELSEWHERE = (
+    "the results are in another Paxos group than the message, which needs the SDK of release 0.7.0 and feature level 7;"
+    " until then, create the results topic with colocate_with=<the queue topic>"
+)
 
 Appends = list[tuple[TopicId, int, Buffer]]
 
@@ -296,10 +300,7 @@ class Settling(Service):
             route = self._router.to_write(topic, partition)
             check_writable(route, batch)
             if route.group != part.group:
-                hint = "create the results topic with colocate_with=<the queue topic>"
-                raise CorgiError(
-                    "invalid-argument", "the results are in another Paxos group than the message", hint=hint
-                )
+                raise CorgiError("invalid-argument", _ELSEWHERE)
             appends.append((topic, partition, batch))
         return appends
 

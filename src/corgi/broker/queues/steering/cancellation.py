@@ -26,6 +26,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset
+from corgi.base.offset_ranges import contains
 from corgi.base.ports import ClientSession
 from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import Feature, handles
@@ -84,7 +85,7 @@ class Cancellations(Service):
             index_of(part)
             await self._led.barrier(part)
             progress = self._earlier_answer(part, message)
-            if progress is None and offset >= part.log.end:
+            if progress is None and (offset >= part.log.end or contains(self._led.undecided(part), offset)):
                 raise job_over(offset)
             consumers = self._led.consumers_of(part, message.group)
             consumers.require_holders()

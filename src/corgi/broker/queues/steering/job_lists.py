@@ -24,7 +24,7 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.settled import NO_WAIT, Try
+from corgi.state.settled import NO_WAIT, Settled, Try
 from corgi.state.timers import Timers
 from corgi.wire.steering_messages import CheckTimers, CheckTimersReply, JobInfo, ListJobs, ListJobsReply
 
@@ -59,7 +59,8 @@ class JobLists(Service):
         """Return the jobs, and the offset at which the next page starts."""
         jobs: list[JobInfo] = []
         continuing = continuing_jobs(consumers)
-        candidates: Iterable[int] = _candidates(consumers, message.state, message.first)
+        visible = self._led.visible_set(consumers.part, consumers.name)
+        candidates: Iterable[int] = _candidates(consumers, visible, message.state, message.first)
         if continuing and message.state == "running":
             acknowledged = sorted([offset for offset in continuing if offset >= message.first])
             candidates = (offset for offset, _ in groupby(merge(candidates, acknowledged)))
@@ -109,7 +110,7 @@ def _describe_continuing(worker: Worker, offset: Offset) -> JobInfo:
     return JobInfo(offset, worker=worker.name, running_ms=running_ms, settled=offset in worker.cancelled)
 
 
-def _candidates(consumers: GroupConsumers, state: str, first: int) -> Iterator[int]:
+def _candidates(consumers: GroupConsumers, visible: Settled, state: str, first: int) -> Iterator[int]:
     """Yield ascending offsets that include all jobs in this state."""
     dispatch = consumers.dispatch
     log = consumers.part.log
@@ -117,7 +118,7 @@ def _candidates(consumers: GroupConsumers, state: str, first: int) -> Iterator[i
     if state == "running" and dispatch.in_flight.count <= EXAMINED_MAX:
         yield from sorted([offset for offset in dispatch.in_flight.leased if offset >= first])
         return
-    spans = dispatch.settled.tries.runs_in if state == "retrying" else dispatch.settled.open_ranges
+    spans = visible.tries.runs_in if state == "retrying" else visible.open_ranges
     for low, high, *_ in spans(first, log.end):
         yield from range(low, high)
 

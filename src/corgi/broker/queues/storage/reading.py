@@ -106,7 +106,8 @@ class _Reader:
         self._bytes_max = bytes_max
         self._expiring = bool(taken) and at.part.index is not None and at.part.index.may_expire(taken[0], taken[-1] + 1)
         self._chunk: tuple[Entry, Buffer, Directory] | None = None  # the last one that was read
-        self._may_slice = at.part.log.transactions is None and not self._expiring
+        self._filters = at.part.log.transactions is not None and not at.part.queues  # queues settle what is hidden
+        self._may_slice = not self._filters and not self._expiring
         self.expired_bytes = 0
 
     def next_batch(self, queue: int | None) -> None:
@@ -246,12 +247,12 @@ class _Reader:
         part, shared = self._part, self._part.shared
         key = part.group, entry.slot, entry.at
         count = self._before(entry.base_offset + entry.records)
-        batch = shared.opened.get(key) if part.log.transactions is None else None
+        batch = None if self._filters else shared.opened.get(key)
         if batch is None:
             if value is None and (value := self._value(entry, i)) is None:
                 return
             data = memoryview(value)[entry.at : entry.at + entry.length]
-            if part.log.transactions is not None and self._is_hidden(data, entry):
+            if self._filters and self._is_hidden(data, entry):
                 self._discard(count)
                 return
             if count == entry.records == parse_header(data).record_count and not self._expiring:

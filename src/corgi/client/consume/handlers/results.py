@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Headers, as_bytes, header_list, topic_name
 from corgi.client.consume.delivered import Delivered, Result, result_in
+from corgi.client.consume.handlers.placement import Placement
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key, Value
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
-
-if TYPE_CHECKING:
-    from corgi.client.core.routing import TopicRoute
 
 Item = Message[bytes] | tuple[Any, ...]
 
@@ -43,8 +41,8 @@ class Results:
             value: Its value.
             key: Its key.
             headers: Its headers.
-            partition: Its partition. By default, that of the input if the topics are colocated, and otherwise that of
-                the key. A result in another Paxos group than the input needs a two-phase commit.
+            partition: Its partition. By default, that of the key, or that of the input if the topics are colocated and
+                the result's topic has no queues.
 
         Raises:
             CorgiError: `closed` after the handler has returned, or `invalid-argument`.
@@ -84,15 +82,15 @@ def _not_a_result(item: object) -> CorgiError:
     )
 
 
-async def placed(shell: Shell, results: Results, cause: Delivered[Any]) -> tuple[Result, ...]:
+async def placed(shell: Shell, placement: Placement, results: Results, cause: Delivered[Any]) -> tuple[Result, ...]:
     """Choose the results' partitions. Raises "unknown-topic", "unknown-partition" or "invalid-record"."""
     results.ended = True
     now = int(shell.wall() * 1000)
-    group = shell.core.routing.topics[cause.topic].groups[cause.partition]
+    source = shell.core.routing.topics[cause.topic]
     found = []
     for topic, key, value, headers, partition in results.items:
         route = shell.core.routing.topics.get(topic) or await route_of(shell, topic)
-        number = _partition(route, cause.partition, group, key, partition)
+        number = placement.partition(source, cause.partition, route, key) if partition is None else partition
         if not 0 <= number < route.partitions:
             raise CorgiError(
                 "unknown-partition", f"{topic} has {route.partitions} partitions, so {number} does not exist"
@@ -102,15 +100,3 @@ async def placed(shell: Shell, results: Results, cause: Delivered[Any]) -> tuple
         fields = (key, value, with_current_trace([] if headers is None else header_list(headers)) or [], now)
         found.append(result_in(route, number, fields))
     return tuple(found)
-
-
-def _partition(route: TopicRoute, of_cause: int, group: int, key: bytes | None, chosen: int | None) -> int:
-    """Prefer the input's partition if it is colocated, then the key's, then one in the input's Paxos group."""
-    if chosen is not None:
-        return chosen
-    if of_cause < route.partitions and route.groups[of_cause] == group:
-        return of_cause
-    if key is not None:
-        return route.keyed[key]
-    near = [number for number, of in enumerate(route.groups) if of == group]
-    return near[of_cause % len(near)] if near else of_cause % route.partitions

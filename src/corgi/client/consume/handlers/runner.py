@@ -25,6 +25,7 @@ from corgi.client.consume.delivered import BlockingDelivered, Delivered, blockin
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt
 from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate, observed
+from corgi.client.consume.handlers.placement import Placement
 from corgi.client.consume.handlers.results import Results, placed
 from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads
 from corgi.client.consume.retry_policy import Postponed, Rejected
@@ -88,6 +89,7 @@ class HandlerRunner:
         self, shell: Shell, options: RunOptions, failures: FailureHandler, decode: Decode | None = None
     ) -> None:
         self._shell = shell
+        self._placement = Placement(shell.core.routing)
         self._loop = shell.loop
         self._options = options
         self._failures = failures
@@ -299,7 +301,7 @@ class HandlerRunner:
             await self._absorb_cancellation(task)
         if error is None and results is not None:
             results.add(returned)
-            await self._source.commit(message, await placed(self._shell, results, message))
+            await self._source.commit(message, await placed(self._shell, self._placement, results, message))
 
     async def _confirm_start(self, message: Delivered[Any]) -> bool:
         """Wait for the leader before a suspect or an at-most-once message starts. Return whether it may."""

@@ -9,18 +9,20 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.trace_records import FailedAttempt
 from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.leases.held_messages import REPORTED, RESERVED, STARTED, QueueMessage
+from corgi.client.consume.leases.job_transactions import JobTransactions
 from corgi.client.consume.leases.keeper import keep_leases
 from corgi.client.consume.leases.prefetch import CHECK_INTERVAL_S, Prefetch, even_credit, prefetch_limit
 from corgi.client.consume.leases.queue_partition import QueuePartition, is_passing
@@ -32,11 +34,13 @@ from corgi.client.core.queue_workers import WorkerSpec
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import DELAY_MS_MAX
+from corgi.wire.transaction_messages import Acknowledgement
 
 logger = logging.getLogger("corgi.client")
 READER_CREDIT = 2_000  # for the reader of a single queue
 CLOSE_S = 5.0
 STOP_S = 1.0  # for the leaders' replies; without them they return the messages a few seconds later
+T = TypeVar("T")
 COMMIT_RETRY_S = 0.1
 NO_ATTEMPTS_LEFT = "no attempts are left; the last consumer died or lost its session while it held the message"
 
@@ -82,6 +86,7 @@ class QueueSource:
         self._listener = listener
         self._suspects = Suspects(shell.core.queue_workers, failures.policy, self._offer_suspect)
         self._rejections = Rejections(shell, failures.policy.attempts)
+        self._transactions = JobTransactions(shell)
         failures.reject_at_leader = self._reject
         failures.postpone_at_leader = lambda message, delay_s: message.held.retry(message, delay_s, "", postponed=True)
         self._survivors = survivors
@@ -253,13 +258,15 @@ class QueueSource:
     async def commit(
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
     ) -> None:
-        if await self._commit(message, results, None if failure is None else failure.error):
+        if self._needs_two_phases(message, results):
+            await self._commit_in_two_phases(message, results)
+        elif await self._commit(message, results, None if failure is None else failure.error):
             message.held.advance((message,))
             self._listener.notify()
 
     def statistics(self) -> SourceStatistics:
         commits = sum([partition.commits for partition in self.partitions])
-        return SourceStatistics(len(self.partitions), self._lost, commits, 0)
+        return SourceStatistics(len(self.partitions), self._lost, commits, self._transactions.commits)
 
     async def close(self) -> None:
         if self._closing:
@@ -379,10 +386,29 @@ class QueueSource:
 
     async def _commit(self, message: Delivered[Any], results: Sequence[Result], dead_reason: str | None) -> bool:
         """Store an acknowledgement, retrying while the lease lasts. Return whether it was stored under that lease."""
+        return bool(await self._while_leased(message, partial(message.held.commit, message, results, dead_reason)))
+
+    def _needs_two_phases(self, message: Delivered[Any], results: Sequence[Result]) -> bool:
+        """Older nodes would ignore the acknowledgement in a transaction, so they get the request that they refuse."""
+        home = message.held.work.spec.home
+        is_elsewhere = any(result.group != home for result in results)
+        return is_elsewhere and self._shell.core.routing.level >= levels.QUEUE_TRANSACTIONS
+
+    async def _commit_in_two_phases(self, message: Delivered[Any], results: Sequence[Result]) -> None:
+        """Store the results and settle the job. The acknowledgement after that frees its key at the leader."""
+        work = message.held.work
+        spec = work.spec
+        acknowledgement = Acknowledgement(spec.group, spec.topic, spec.partition, Offset(message.offset), work.resets)
+        await self._while_leased(message, partial(self._transactions.commit, acknowledgement, spec.home, results))
+        self.ack(message)
+        self._listener.notify()
+
+    async def _while_leased(self, message: Delivered[Any], store: Callable[[], Awaitable[T]]) -> T | None:
+        """Repeat a write until it succeeds. Return None if the message's lease ends first."""
         partition: QueuePartition = message.held
         while partition.has(message):
             try:
-                return await partition.commit(message, results, dead_reason)
+                return await store()
             except CorgiError as error:
                 if error.code == "consumer-fenced":  # the group was reset
                     partition.lost()
@@ -390,7 +416,7 @@ class QueueSource:
                 elif not is_passing(error):
                     raise
             await asyncio.sleep(COMMIT_RETRY_S)
-        return False
+        return None
 
     def _is_flushed(self) -> bool:
         return all(partition.flushed for partition in self.partitions)

@@ -6,22 +6,21 @@ for a partition are packed into batches up to their topic's size limit.
 
 from __future__ import annotations
 
-from corgi.base.ids import Offset, TopicId
+from corgi.base.ids import Offset
 from corgi.base.limits import KIB
-from corgi.base.records import RecordFields, encode_batch
 from corgi.base.trace_records import HANDLED_RANGES_MAX, CommitDetail
-from corgi.client.consume.delivered import AssignedUnit, Checkpoint, Finished, InFlightCommit, Result
-from corgi.client.publish.transactions import Part, PartitionKey
+from corgi.client.consume.delivered import AssignedUnit, Checkpoint, Finished, InFlightCommit
+from corgi.client.consume.result_batches import ResultBatches, size_of
+from corgi.client.publish.transactions import PartitionKey
 from corgi.wire.group_messages import CommitEntry
 
 RESULT_BYTES = 512 * KIB  # per commit, unless a single message has more
 PARTS_MAX = 256  # batches per commit, with the same exception
-RECORD_OVERHEAD = 64  # upper bound for the framing of a record, and for a batch header
 
 
 def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
     """Return the unit's next commit, or None if there is nothing new. ``group`` is its Paxos group."""
-    load = _ResultBatches()
+    load = ResultBatches()
     taken = [] if unit.reset else _take(unit.finished, load)  # a transaction cannot move an offset back
     for one in taken:
         unit.progress.done(one.offset)
@@ -65,47 +64,7 @@ def _detail(unit: AssignedUnit, checkpoint: Checkpoint, taken: list[Finished]) -
     )
 
 
-class _ResultBatches:
-    """Results packed into batches: one open batch per partition, and the full ones."""
-
-    def __init__(self) -> None:
-        self.bytes = 0
-        self._filling: dict[PartitionKey, tuple[Result, list[RecordFields], int]] = {}
-        self._full: list[tuple[Result, list[RecordFields]]] = []
-
-    @property
-    def count(self) -> int:
-        return len(self._filling) + len(self._full)
-
-    def add(self, result: Result) -> None:
-        place = (result.topic, result.partition)
-        size = size_of(result.fields)
-        first, records, filled = self._filling.pop(place, (result, [], RECORD_OVERHEAD))
-        if records and filled + size > result.batch_bytes_max:
-            self._full.append((first, records))
-            records, filled = [], RECORD_OVERHEAD
-        records.append(result.fields)
-        self._filling[place] = (first, records, filled + size)
-        self.bytes += size
-
-    def parts(self) -> tuple[Part, ...]:
-        batches = [*self._full, *[(first, records) for first, records, _ in self._filling.values()]]
-        return tuple([_part(first, records) for first, records in batches])
-
-
-def _part(first: Result, records: list[RecordFields]) -> Part:
-    return Part(TopicId(first.topic), first.partition, first.group, len(records), encode_batch(records))
-
-
-def size_of(fields: RecordFields) -> int:
-    """Return an upper bound of a record's encoded size."""
-    key, value, headers, _ = fields
-    return (
-        len(key or b"") + len(value or b"") + RECORD_OVERHEAD + sum(len(h[0]) + len(h[1] or b"") + 10 for h in headers)
-    )
-
-
-def _take(finished: list[Finished], load: _ResultBatches) -> list[Finished]:
+def _take(finished: list[Finished], load: ResultBatches) -> list[Finished]:
     """Move as many finished messages as fit in one commit from the list into ``load``."""
     count = 0
     for one in finished:

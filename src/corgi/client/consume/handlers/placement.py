@@ -1,0 +1,59 @@
+"""The partition of an exactly-once handler's result.
+
+A result goes to the partition of its key, unless its topic was declared to be colocated with the input. Paxos groups
+that two topics merely happen to share change the cost of the commit, and not the partition.
+
+There are two exceptions, in which a result stays in its input's partition if that is in the same Paxos group, as it did
+before release 0.7.0: the cluster cannot tell whether the topics are colocated, or the commit cannot take two phases.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from corgi.client.core.routing import Routing, TopicRoute
+
+logger = logging.getLogger("corgi.client")
+
+
+class Placement:
+    """Chooses partitions for one consumer, and warns once of each topic whose results do not follow their keys."""
+
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self._warned: set[tuple[str, str]] = set()
+
+    def partition(self, source: TopicRoute, input_partition: int, target: TopicRoute, key: bytes | None) -> int:
+        """Return the partition of ``target`` for the result of a message in ``input_partition`` of ``source``."""
+        group = source.groups[input_partition]
+        is_beside = input_partition < target.partitions and target.groups[input_partition] == group
+        if key is None:
+            return input_partition if is_beside else _nearest(target, group, input_partition)
+        keyed = target.keyed[key]
+        if target.queues or not is_beside or keyed == input_partition:
+            return keyed
+        colocated = source.is_colocated_with(target)
+        if colocated:
+            return input_partition
+        if colocated is None:
+            self._warn(source, target, "the cluster does not record whether these older or copied topics are colocated")
+            return input_partition
+        if obstacle := self._routing.two_phase_obstacle((source, target)):
+            self._warn(source, target, obstacle)
+            return input_partition
+        return keyed
+
+    def _warn(self, source: TopicRoute, target: TopicRoute, reason: str) -> None:
+        if (source.name, target.name) not in self._warned:
+            self._warned.add((source.name, target.name))
+            logger.warning(
+                "results in %r go to the partition of their input in %r, and not to that of their key, because %s; "
+                "to choose, give each result a partition",
+                target.name, source.name, reason,
+            )  # fmt: skip
+
+
+def _nearest(target: TopicRoute, group: int, input_partition: int) -> int:
+    """Return a partition for a result without a key, if possible in the input's Paxos group."""
+    near = [number for number, of in enumerate(target.groups) if of == group]
+    return near[input_partition % len(near)] if near else input_partition % target.partitions
