@@ -58,7 +58,8 @@ class TransactionApi(Publisher):
         """Store a message that stays invisible until `commit()`, and that `rollback()` discards.
 
         Use this to tie a message to a local transaction: prepare the message, run the transaction, and then settle
-        the message according to its outcome. The arguments that are not listed here are those of `publish`.
+        the message according to its outcome. The outbox of `corgi.contrib.sqlalchemy` does this for you. The
+        arguments that are not listed here are those of `publish`.
 
         Args:
             producer: The name under which clients `answer` for the message if it is not settled.
@@ -83,7 +84,8 @@ class TransactionApi(Publisher):
         Args:
             producer: The name that was passed to `prepare`.
             decide: A coroutine function that takes a `Check`. It returns True to commit, False to roll back, or None
-                if the outcome is not known yet. An exception counts as None.
+                if the outcome is not known yet. An exception counts as None. The producer may only be slow, so return
+                False only after you have made sure that its transaction can no longer commit.
 
         Returns:
             An asynchronous context manager.
