@@ -400,7 +400,8 @@ class CorgiForwarders:
         """Store a message that stays invisible until `commit()`, and that `rollback()` discards.
 
         Use this to tie a message to a local transaction: prepare the message, run the transaction, and then settle
-        the message according to its outcome. The arguments that are not listed here are those of `publish`.
+        the message according to its outcome. The outbox of `corgi.contrib.sqlalchemy` does this for you. The
+        arguments that are not listed here are those of `publish`.
 
         Args:
             producer: The name under which clients `answer` for the message if it is not settled.
