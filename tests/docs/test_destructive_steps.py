@@ -19,6 +19,7 @@ TESTS = {
     "corgi node safe-to-delete FOLDER": "test_folder_of_a_node_is_needed_while_it_runs_or_has_a_spool",
     "helm upgrade": "test_an_unfinished_drain_deletes_no_pod_and_is_rolled_back",
     "corgi backup prune": "test_verified_prune_keeps_everything_while_the_newest_backup_is_damaged",
+    "corgi backup verify": "test_damage_is_found",
     "corgi backup restore": "test_a_damaged_backup_replaces_nothing",
     "corgi cluster recover": "test_a_cluster_is_recovered_from_one_disk",
     "corgi node safe-to-delete DATA": "test_old_data_is_needed_until_a_restored_cluster_is_resumed",
@@ -38,7 +39,7 @@ def test_each_check_has_a_test() -> None:
     rows = PAGE.partition("| Step | Check |\n|---|---|\n")[2].partition("\n\n")[0].splitlines()
     checks = [row.split(" | ")[1].lstrip("[`") for row in rows]
     sources = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
-    assert len(checks) == len(TESTS)
+    assert not [start for start in TESTS if not any(check.startswith(start) for check in checks)]
     assert not [check for check in checks if not check.startswith(tuple(TESTS))]
     assert not [name for name in TESTS.values() if f"def {name}(" not in sources]
 
