@@ -26,7 +26,9 @@ import re
 import runpy
 import shlex
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +37,7 @@ import pytest
 import corgi
 from corgi.auth.security import Security
 from corgi.client.blocking.loop_thread import LoopThread
+from corgi.state.topics import default_anchor
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S
 
@@ -47,6 +50,7 @@ FILE = re.compile(r"# ([\w/]+\.py)\n")
 PRINTS = re.compile(r"<!-- prints: (.*?) -->")
 DEFAULT_CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 NAME = re.compile(r'"([A-Za-z][\w.-]*)"')
+CREATED = re.compile(r'topics\.create\(\s*"([\w-]+)"')
 FRAMEWORKS = {"celery", "django", "dramatiq", "taskiq"}  # their topics start with their name
 OWN_PROCESS = {
     *FRAMEWORKS,
@@ -58,11 +62,11 @@ TIMEOUT = re.compile(r'\b((?:publish_)?timeout)=(?:"\d+s"|\d+\b)')
 ADMINISTRATION = {"ListNodes", "AlterTopic", "DeleteTopic", "DeleteRecords", "DeleteGroup", "ListDenials"}
 
 
-@pytest.fixture
-async def broker() -> AsyncIterator[Broker]:
+@contextmanager
+def running_broker(**options: Any) -> Iterator[Broker]:
     """A broker on its own thread, so that blocking code in a page cannot stall it."""
     thread = LoopThread()
-    running = Broker(kafka=True)
+    running = Broker(kafka=True, **options)
     running._security = Security(native="audit", kafka="off")
     try:
         thread.call(running.start)
@@ -70,6 +74,12 @@ async def broker() -> AsyncIterator[Broker]:
         thread.call(running.stop)
     finally:
         thread.close()
+
+
+@pytest.fixture
+def broker() -> Iterator[Broker]:
+    with running_broker() as running:
+        yield running
 
 
 def retarget(code: str, broker: Broker, login: str = "") -> str:
@@ -107,6 +117,17 @@ async def run_file(path: Path, *arguments: str) -> str:
     return output.decode()
 
 
+async def run_blocks(page: Path, blocks: list[re.Match[str]], mq: corgi.Corgi, broker: Broker, login: str = "") -> None:
+    """Run the blocks after a page's first one."""
+    scope: dict[str, Any] = {"__name__": "guide", "asyncio": asyncio, "corgi": corgi, "mq": mq}
+    for block in blocks:
+        if block["language"] == "python" and not block["skip"] and not FILE.match(block["code"]):
+            code = "\n" * block.string.count("\n", 0, block.start("code")) + retarget(block["code"], broker, login)
+            compiled = compile(code, str(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+            if inspect.isawaitable(result := eval(compiled, scope)):  # noqa: S307 - our own document
+                await result
+
+
 @pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
 async def test_the_code_of_a_guide_runs(page, broker, tmp_path, monkeypatch, capsys, caplog) -> None:
     text = page.read_text(encoding="utf-8")
@@ -131,17 +152,48 @@ async def test_the_code_of_a_guide_runs(page, broker, tmp_path, monkeypatch, cap
             record for record in caplog.records if record.exc_info and not record.msg.startswith("the handler of")
         ]
     async with corgi.connect() as mq:
-        scope: dict[str, Any] = {"__name__": "guide", "asyncio": asyncio, "corgi": corgi, "mq": mq}
-        for block in others:
-            if block["language"] == "python" and not block["skip"] and not FILE.match(block["code"]):
-                code = "\n" * text.count("\n", 0, block.start("code")) + retarget(block["code"], broker, login)
-                compiled = compile(code, str(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
-                if inspect.isawaitable(result := eval(compiled, scope)):  # noqa: S307 - our own document
-                    await result
+        await run_blocks(page, others, mq, broker, login)
         denials = [one for one in await mq.users.denials() if one.user == "reader"]
     assert {(one.request, one.name) for one in denials if one.request not in ADMINISTRATION} == set()
     output += capsys.readouterr().out
     assert not [expected for expected in PRINTS.findall(text) if expected not in output], output
+
+
+def with_other_names(text: str, groups: int, *, together: bool) -> str:
+    """Rename a page's topics, so that all begin in one Paxos group, or each in another."""
+    for position, name in enumerate(dict.fromkeys(CREATED.findall(text))):
+        wanted = 0 if together else position % groups
+        candidates = (f"{name}{number}" for number in count())
+        new = next(one for one in candidates if default_anchor(one, groups) == wanted)
+        text = re.sub(rf'(?<=["/]){re.escape(name)}(?=["./])', new, text)
+        text = re.sub(rf"(<!-- prints: .*?)\b{re.escape(name)}(?=[./@])", rf"\g<1>{new}", text)
+    return text
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("groups", "added", "together"),
+    [(8, 0, True), (8, 0, False), (2, 5, False)],
+    ids=["names that hash alike", "names that hash apart", "a cluster that has grown"],
+)
+@pytest.mark.parametrize("page", [page for page in GUIDES if page.stem not in OWN_PROCESS], ids=lambda page: page.stem)
+async def test_guide_holds_for_any_placement(page, groups, added, together, tmp_path, monkeypatch, capsys, caplog):
+    text = with_other_names(page.read_text(encoding="utf-8"), groups + added, together=together)
+    first, *others = BLOCK.finditer(text)
+    monkeypatch.chdir(tmp_path)
+    with running_broker(groups=groups) as broker:
+        monkeypatch.setenv("CORGI_CLUSTER", broker.servers)
+        program = tmp_path / "first_block.py"
+        program.write_text(retarget(first["code"], broker), encoding="utf-8")
+        async with corgi.connect() as mq:
+            if added:
+                await mq.nodes.set_groups(groups + added)
+            for _ in range(2):
+                await asyncio.to_thread(runpy.run_path, str(program), run_name="__main__")
+            await run_blocks(page, others, mq, broker)
+    output = capsys.readouterr().out
+    assert not [expected for expected in PRINTS.findall(text) if expected not in output], output
+    assert not re.search("happen to share|not to that of their key", caplog.text)
 
 
 async def test_django_guide_project_runs_its_task(

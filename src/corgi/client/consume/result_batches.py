@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from corgi.base.ids import TopicId
 from corgi.base.records import RecordFields, encode_batch
 from corgi.client.consume.delivered import Result
@@ -36,6 +38,14 @@ class ResultBatches:
     def parts(self) -> tuple[Part, ...]:
         batches = [*self._full, *[(first, records) for first, records, _ in self._filling.values()]]
         return tuple([_part(first, records) for first, records in batches])
+
+
+def pack(results: Iterable[Result]) -> tuple[Part, ...]:
+    """Return the batches for the results of one message."""
+    batches = ResultBatches()
+    for result in results:
+        batches.add(result)
+    return batches.parts()
 
 
 def _part(first: Result, records: list[RecordFields]) -> Part:

@@ -42,6 +42,7 @@ from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire import transaction_messages as t
+from corgi.wire.transaction_bounds import BATCHES_MAX
 
 logger = logging.getLogger("corgi.client")
 ATOMIC_BYTES_MAX = 16 * MIB  # buffered by one block
@@ -247,7 +248,7 @@ class AtomicBlocks:
             groups.add(int(route.groups[one.partition]))
         batches = await self._batches(items, groups)
         groups |= {batch.group for batch in batches}
-        two_phase = len(groups) > 1 or any(one.version < 0 for one in moved)
+        two_phase = len(groups) > 1 or len(batches) > BATCHES_MAX or any(one.version < 0 for one in moved)
         if not two_phase and batches and batches[0].route.info.settings.in_memory:
             self._warn_if_by_chance(batches)
         identity = self._identity(name, groups, two_phase=two_phase)

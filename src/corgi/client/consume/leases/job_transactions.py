@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import Result
 from corgi.client.consume.partitions.commit_transactions import LIFE_S, STEP_S
-from corgi.client.consume.result_batches import ResultBatches
+from corgi.client.consume.result_batches import pack
 from corgi.client.publish.transactions import OwnProducers, TwoPhases
 from corgi.client.transport.shell import Shell
 from corgi.wire.transaction_messages import Acknowledgement
@@ -36,10 +36,7 @@ class JobTransactions:
         Raises:
             CorgiError: After a retryable error or "outcome-unknown", the same call is safe.
         """
-        batches = ResultBatches()
-        for result in results:
-            batches.add(result)
-        parts = batches.parts()
+        parts = pack(results)
         groups = {home, *[part.group for part in parts]}
         identity = self._producers.take(groups)
         self.commits += 1

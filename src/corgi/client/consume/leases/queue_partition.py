@@ -17,13 +17,13 @@ from typing import Any, NamedTuple, Protocol, cast
 
 from corgi.base import legacy_settlements
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.base.ids import Offset, TopicId
+from corgi.base.ids import Offset
 from corgi.base.limits import HEADER_BYTES_MAX
-from corgi.base.records import encode_batch
 from corgi.base.retry_tracebacks import RetryTracebacks, group_tracebacks
 from corgi.base.settlements import Cause
 from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.consume.leases.held_messages import RESERVED, STARTED, HeldMessages, Lane, QueueMessage
+from corgi.client.consume.result_batches import pack
 from corgi.client.consume.tracebacks import traceback_in
 from corgi.client.core.links import Answer
 from corgi.client.core.queue_workers import WorkerSpec
@@ -336,14 +336,12 @@ class QueuePartition(HeldMessages):
 
     async def commit(self, message: Delivered[Any], results: Sequence[Result], dead_reason: str | None) -> bool:
         """Acknowledge one message atomically with its results. Return whether its lease lasted. Raises CorgiError."""
-        records: dict[tuple[TopicId, int], list[Any]] = {}
-        for result in results:
-            records.setdefault((result.topic, result.partition), []).append(result.fields)
-        batches = [encode_batch(fields) for fields in records.values()]
+        parts = pack(results)
+        batches = [part.batch for part in parts]
         offset, spec, term = Offset(message.offset), self.work.spec, self.work.term
         request = SettleMessages(
             spec.topic, spec.partition, spec.group, (offset,), (),
-            tuple([(*target, len(batch)) for target, batch in zip(records, batches, strict=True)]),
+            tuple([(*part.place, len(part.batch)) for part in parts]),
             worker=self._worker_name(),
             reasons=() if dead_reason is None else ((offset, dead_reason[:REASON_MAX]),), resets=self.work.resets,
             cause=Cause.CONSUMER,
