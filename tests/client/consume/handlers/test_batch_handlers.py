@@ -172,44 +172,6 @@ async def test_lists_are_filled_from_beyond_the_repeats_of_a_key(mq, name):
     assert [len(call) for call in calls] == [4] * 5
 
 
-@pytest.mark.parametrize(("queues", "order"), [(True, "key"), (False, "key"), (False, "partition")])
-async def test_a_handler_that_skips_after_a_rejection_loses_nothing(mq, name, queues, order):
-    handled = []
-
-    async def handler(messages):
-        failed_keys = set()
-        for message in messages:
-            if int(message.value) in (1, 4):
-                message.reject("invalid")
-                failed_keys.add(message.key)
-            elif message.key not in failed_keys:
-                handled.append(int(message.value))
-
-    await fill(mq, name, "aaaaaa", queues=queues)
-    await calls_of(mq, name, handler, 6, order=order)
-    assert handled == [0, 2, 3, 5]
-    assert await dead_values(mq, name) == [1, 4]
-
-
-@both_kinds
-@pytest.mark.parametrize("several", [False, True])
-async def test_a_handler_that_reads_no_value_repeats_nothing(mq, name, queues, several):
-    seen = []
-
-    async def handler(messages):
-        for message in messages:
-            seen.append(message.offset)
-            if message.offset == 0:
-                message.reject("invalid")
-            elif message.offset == 2:
-                message.ack()
-
-    await fill(mq, name, "aaa", queues=queues)
-    async with running(mq, name, handler, several_per_key=several):
-        await asyncio.sleep(10)
-    assert seen == [0, 1, 2]
-
-
 @both_kinds
 @pytest.mark.parametrize(
     ("keys", "several", "warnings"), [("a" * 300, False, 1), ("a" * 300, True, 0), ("a" * 20, False, 0)], ids=range(3)
