@@ -25,6 +25,7 @@ from corgi.contrib.outbox import messages
 from waiting import PATIENCE_S, eventually_sync
 
 PREFIX = os.environ["OUTBOX_PREFIX"]
+OTHER_CLIENTS = "backend_type = 'client backend' AND pid <> pg_backend_pid()"
 TIMEOUTS.update(dict.fromkeys(TIMEOUTS, PATIENCE_S))
 settings.configure(
     INSTALLED_APPS=["corgi.contrib.django", "corgi.contrib.django.outbox"],
@@ -108,6 +109,9 @@ def check_transactions(mq):
         assert finish(mq) == ["high", "low"]
         with suppress(exceptions.TaskResultDoesNotExist):
             raise AssertionError(note.get_result(dropped.id))
+        if connection.vendor == "postgresql":  # the relay, which sends the next task, has to connect again
+            with connection.cursor() as cursor:
+                cursor.execute(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {OTHER_CLIENTS}")
         transaction.set_autocommit(False)
         note.enqueue("manual transaction")
         transaction.commit()

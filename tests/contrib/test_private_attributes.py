@@ -99,6 +99,8 @@ def test_adapters_use_only_their_own_private_names():
 
 def test_adapters_override_no_private_name():
     for path in adapter_files():
+        if path.name == "models.py":  # it can be imported only in a project, and has only fields
+            continue
         parts = path.relative_to(CONTRIB).with_suffix("").parts
         module = ".".join(("corgi.contrib", *parts)).removesuffix(".__init__")
         for name, tree in classes_in(module).items():

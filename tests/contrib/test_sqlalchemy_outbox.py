@@ -17,6 +17,7 @@ from tests.contrib.conftest import results
 
 import corgi
 from corgi.contrib.outbox import messages
+from corgi.contrib.outbox.rows import Row
 from corgi.contrib.sqlalchemy import AsyncOutbox, Outbox, outbox_table
 from corgi.contrib.sqlalchemy.outbox_sql import Statements
 from waiting import PATIENCE_S, eventually_sync
@@ -123,6 +124,20 @@ def test_a_slow_transaction_keeps_its_message(mq, database, name, checked, level
         connection.execute(ORDER)
         assert list(mq.replay(name)) == []
     assert sent(mq, database, name) == [b"order"]
+
+
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
+def test_only_a_rollback_abandons_a_message(database, ending):
+    impatient = sa.create_engine(database.url.set(query={"timeout": "0.1"} if database.url.query else {}))
+    statements = Statements(impatient, TABLE)
+    with impatient.connect() as application, impatient.connect() as relay:
+        row = Row(f"{statements.ensure_identity(relay)}-1", "shop")
+        statements.add(application, row)
+        assert not statements.is_abandoned(relay, row.message_id)
+        getattr(application, ending)()
+        assert statements.is_abandoned(relay, row.message_id) == (ending == "rollback")
+    impatient.dispose()
+    assert count(database, TABLE) == 1 + (ending == "commit")
 
 
 @contextmanager
