@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 import corgi
@@ -67,3 +69,13 @@ async def test_open_messages_can_be_listed_and_settled(mq: corgi.Corgi, name: st
     assert (found.state, found.id) == ("prepared", prepared.id)
     await mq.settle(found, commit=False)
     assert not [one for one in await mq.transactions() if one.name == name]
+
+
+async def test_prepared_message_ends_with_its_topic(mq: corgi.Corgi) -> None:
+    for topic in ("deleted", "kept"):
+        await mq.topics.create(topic)
+    await mq.prepare("deleted", b"", producer="shop")
+    kept = await mq.prepare("kept", b"", producer="shop")
+    await mq.topics.delete("deleted")
+    await asyncio.sleep(5)
+    assert [one.id for one in await mq.transactions()] == [kept.id]

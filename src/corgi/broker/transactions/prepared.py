@@ -219,7 +219,7 @@ class Prepared:
             kept = None if stored is None else _decode(stored.body)
             waiting.pop(key, None)
             settled.pop(key, None)
-            if kept is not None and kept.settled:
+            if kept is not None and (kept.settled or not self._router.exists(kept.topic)):
                 settled[key] = self._host.clock.now() + REMEMBERED_MS / 1000
             elif kept is not None:
                 waiting[key] = kept
@@ -227,6 +227,15 @@ class Prepared:
             if key not in waiting:
                 self._asked.pop(key, None)
                 self._seen_at.pop(key, None)
+
+    def topics_deleted(self) -> None:
+        """Treat the messages of deleted topics as rolled back, because nobody can settle them."""
+        for group, waiting in self._waiting.items():
+            for key in [key for key, kept in waiting.items() if not self._router.exists(kept.topic)]:
+                del waiting[key]
+                self._asked.pop(key, None)
+                self._seen_at.pop(key, None)
+                self._settled[group][key] = self._host.clock.now()
 
     def next_deadline(self) -> float | None:
         asks = self._watchers and (self._query_at or any(self._waiting.values()))

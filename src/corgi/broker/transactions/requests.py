@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from operator import attrgetter
 
 from corgi.base.errors import OK
@@ -67,6 +67,11 @@ class TransactionRequests(Service):
             self.decisions.applied(group)
             self.prepared.applied(group)
             records.changed.clear()
+            self.wake()
+
+    def topics_changed(self, names: Collection[str]) -> None:
+        if any(name not in self._host.meta.topics.by_name for name in names):
+            self.prepared.topics_deleted()
             self.wake()
 
     def client_closed(self, client: ClientSession) -> None:
