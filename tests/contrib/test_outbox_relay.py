@@ -156,3 +156,13 @@ async def test_a_message_that_cannot_be_sent_is_reported(mq, table, caplog, caus
     async with relaying(mq, table):
         await asyncio.sleep(5)
     assert (table.rows, caplog.text.count(text)) == ([], 1)
+
+
+async def test_message_is_discarded_although_the_checks_have_ended(mq, table, monkeypatch):
+    monkeypatch.setattr(messages, "CHECK_LIMIT_MAX", 0)
+    monkeypatch.setattr(relay, "REVIEW_S", 20)
+    slow, _rolled_back = await prepare(mq, b"slow"), await prepare(mq, b"rolled back")
+    table.open.add(slow.message_id)
+    async with relaying(mq, table):
+        await asyncio.sleep(50)
+        assert [one.id for one in await mq.transactions()] == [slow.message_id]

@@ -123,7 +123,14 @@ def test_metrics_in_the_manual_exist() -> None:
     named = set(re.findall(r"`corgi_(\w+)`", prefix_list.sub("", text)))
     assert "voting" in named
     of_mirror = {family.name.removeprefix("corgi_") for family in MirrorMetrics(Totals()).collect()}
-    not_metrics = {"embedded", "checkpoints", "worker", "key", "dedup_id"}  # a fixture, table, command, task options
+    not_metrics = {
+        "embedded",
+        "checkpoints",
+        "outbox",
+        "worker",
+        "key",
+        "dedup_id",
+    }  # a fixture, tables, a command, options
     assert not {name.removesuffix("_total") for name in named} - {*METRICS, *not_metrics, *of_mirror}
 
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Hashable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Hashable, Sequence
+from contextlib import asynccontextmanager, suppress
 from math import inf
 
-from corgi import Check, Corgi, CorgiError
+from corgi import Check, Corgi, CorgiError, OpenTransaction
 from corgi._internal import history_of
 from corgi.contrib.outbox import messages
 from corgi.contrib.outbox.rows import Row, Table
@@ -22,6 +22,7 @@ PAGE_ROWS = 200  # that are sent at once
 POLL_S_MIN = 0.01  # after a publish or a send; the interval then doubles
 POLL_S_MAX = 1.0
 RETRY_S = 2.0  # before a lane whose message was refused is tried again
+REVIEW_S = 600.0  # between listings of the producer's prepared messages
 WARNING_INTERVAL_S = 60.0
 
 
@@ -46,7 +47,7 @@ class Relay:
 
     async def run(self) -> None:
         """Work until ``finish``, or until the client is closed. Failures are logged and retried."""
-        async with self._mq.answer(self._producer, self._answer):
+        async with self._mq.answer(self._producer, self._answer), self._reviewing():
             while not self._mq.closed:
                 self._expected.clear()
                 is_last = self._finishing
@@ -112,7 +113,28 @@ class Relay:
             self._warn("the cluster", error)
         return finished
 
-    async def _answer(self, check: Check) -> None:
+    @asynccontextmanager
+    async def _reviewing(self) -> AsyncIterator[None]:
+        review = asyncio.create_task(self._review_old_messages())
+        try:
+            yield
+        finally:
+            review.cancel()
+
+    async def _review_old_messages(self) -> None:
+        """Check the messages about which the cluster may have stopped asking, so that no operator has to guess."""
+        while True:
+            await asyncio.sleep(REVIEW_S)
+            try:
+                listed = await self._mq.transactions()
+            except CorgiError as error:
+                self._warn("the cluster", error)
+                continue
+            for message in listed:
+                if message.id and message.name == self._producer and message.age_ms >= REVIEW_S * 1000:
+                    await self._answer(message)
+
+    async def _answer(self, check: Check | OpenTransaction) -> None:
         """Roll back an abandoned message. Committing is left to ``_send_all``, which keeps the order."""
         try:
             if await self._table.is_abandoned(check.id):
