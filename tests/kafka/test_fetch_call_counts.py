@@ -33,7 +33,8 @@ def calls_per_fetch(topics: int, *, sessions: bool) -> int:
         consumer.client.send(FETCH, consumer.version, body)
         world.node.services.delivering.schedule.run(world.node.time)
     assert b"second" in partitions_of(consumer.receive())[names[1]].records
-    return sum(row.callcount for row in profile.getstats() if row.code.co_filename.startswith(SOURCE))
+    functions = [row for row in profile.getstats() if not isinstance(row.code, str)]  # 3.14 adds built-ins
+    return sum(row.callcount for row in functions if row.code.co_filename.startswith(SOURCE))
 
 
 @pytest.mark.parametrize("sessions", [False, True])

@@ -161,7 +161,8 @@ def test_large_batch_is_split_without_calls_for_each_message() -> None:
     assert profile.runcall(world.send, batch) == (0, -1)
     assert world.stored == (0, 4_000)
     sliced = ("in_order", "_next_record")  # they fill the release schedule, in steps
-    counts = [entry.callcount for entry in profile.getstats() if entry.code.co_name not in sliced]
+    functions = [entry for entry in profile.getstats() if not isinstance(entry.code, str)]  # 3.14 adds built-ins
+    counts = [entry.callcount for entry in functions if entry.code.co_name not in sliced]
     assert max(counts) < 2_000
 
 
