@@ -1,5 +1,6 @@
 """The pytest plugin, which provides the ``corgi_embedded`` fixture.
 
+    @pytest.mark.asyncio
     async def test_orders(corgi_embedded):
         async with corgi_embedded.connect() as mq:
             await mq.topics.create("orders")
@@ -11,7 +12,10 @@ new, empty broker. For Kafka clients, use ``corgi.testing.embedded.Broker``.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Sequence
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -54,3 +58,29 @@ def corgi_embedded() -> Iterator[RunningBroker]:
         thread.call(broker.stop)
     finally:
         thread.close()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Keep pytest from rewriting the assertions in Corgi's modules.
+
+    pytest rewrites every module of a distribution that has a plugin. It cannot use their installed bytecode then, so
+    importing the broker would take seconds.
+    """
+    finder = _PlainFinder()
+    sys.meta_path.insert(0, finder)
+
+    def remove() -> None:
+        if finder in sys.meta_path:
+            sys.meta_path.remove(finder)
+
+    early_config.add_cleanup(remove)
+
+
+class _PlainFinder:
+    """Finds Corgi's modules in the standard way, before pytest's import hook is asked."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name.startswith("corgi."):
+            return PathFinder.find_spec(name, path, target)
+        return None
