@@ -5,21 +5,30 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready-$(shell pwd -P | cksum | cut -d" " -f1)
 # A test that starts nodes often waits for them, so two cores need more than two workers.
 WORKERS = 3
+long: WORKERS = 4
 PYTEST_FLAGS ?= -n $(WORKERS) --dist worksteal
 # The supported interpreters, oldest first, as commands or paths.
 PYTHONS ?= python3.11 python3.12 python3.13 python3.14 python3.15
 export PYTHON
+# What `make pythons` runs on each of them.
+TARGETS = test
 # A part of `make campaign` starts no test after this time.
 MINUTES ?= 55
+# CI omits some suites and some releases (tools/rotation.py).
+SKIPPED_TESTS =
+SKIPPED_RELEASES =
+RUN_TESTS = $(BIN)/python -m pytest $(PYTEST_FLAGS) --slowest-modules=10 $(SKIPPED_TESTS)
+# One process first compiles the modules, or every worker would do it.
+COMPILE_TESTS = $(BIN)/python -m pytest --collect-only --quiet > /dev/null 2>&1
 # The same order of sets in every run. Only a campaign varies it.
-test check integration coverage: export PYTHONHASHSEED = 1
+test check fast long integration coverage: export PYTHONHASHSEED = 1
 # Each worker and each node that tests start would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test integration check pythons lint docs demo bench campaign contract compat containers clients coverage format lock lowest wheels release clean
+.PHONY: help venv test everything long integration check fast pythons lint docs demo bench campaign contract compat containers clients coverage format lock lowest wheels release clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -30,27 +39,36 @@ venv: $(READY) ## Create .venv, or bring it up to date
 # The checks run beside the tests.
 AWAIT_LINT = wait $$linting || { echo "make lint has failed; its messages are above the tests" >&2; exit 1; }; exit $$tested
 
-# One process first compiles the modules, or every worker would do it.
-test: WORKERS = 4
-test: $(READY) ## Run every check, and the tests that need only Python
+# `make test`, `make long` and `make integration` divide the tests among them (tests/suites/test_suite_division.py).
+test: $(READY) ## Run every check, the fast tests and one real pass through each capability, in five minutes
 	@$(MAKE) --no-print-directory lint & linting=$$!; \
-	$(BIN)/python -m pytest --collect-only --quiet > /dev/null 2>&1; \
-	$(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not integration and not extended"; tested=$$?; \
+	$(COMPILE_TESTS) -m "smoke or not long and not integration and not extended"; \
+	$(RUN_TESTS) -m "smoke or not long and not integration and not extended"; tested=$$?; \
 	$(AWAIT_LINT)
 
+everything: ## Run make test, long, compat and integration, with no suite left out
+	@$(MAKE) --no-print-directory --keep-going test long compat integration
+
+long: $(READY) ## Run the long tests, which need only Python
+	@$(COMPILE_TESTS) || true
+	$(RUN_TESTS) -m "long and not smoke and not integration and not extended" $(ARGS)
+
 integration: $(READY) ## Run the extended tests and those that need other programs, and list what to install
-	$(BIN)/python -m pytest $(PYTEST_FLAGS) -m "integration or extended" $(ARGS)
+	PATH="$$PATH:$(CURDIR)/.programs/bin" $(RUN_TESTS) -m "integration or extended" $(ARGS)
 
 check: $(READY) ## Run every check and the fast tests, in two minutes: for each commit
 	@$(MAKE) --no-print-directory lint & linting=$$!; \
-	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long and not integration and not extended"; tested=$$?; \
+	$(MAKE) --no-print-directory fast; tested=$$?; \
 	$(AWAIT_LINT)
 
-pythons: ## Run make test on each of PYTHONS
+fast: $(READY) ## Run only the fast tests, with fewer random cases
+	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long and not integration and not extended" $(ARGS)
+
+pythons: ## Run make test on each of PYTHONS, or more: make pythons TARGETS="test long"
 	@for python in $(PYTHONS); do "$$python" --version || exit; done
 	@for python in $(PYTHONS); do \
 	    version=$$("$$python" -c 'import platform; print(platform.python_version())'); \
-	    $(MAKE) --no-print-directory test PYTHON="$$python" VENV=build/venv-$$version || exit; \
+	    $(MAKE) --no-print-directory $(TARGETS) PYTHON="$$python" VENV=build/venv-$$version || exit; \
 	done
 
 lint: $(READY) ## Run every check that runs no code: style, types, imports
@@ -76,7 +94,7 @@ contract: $(READY) ## Run every framework's workers through every fault: make co
 	CONTRACT=$${CONTRACT:-all} $(BIN)/python -m pytest -qs -p no:randomly tests/contract $(ARGS)
 
 compat: $(READY) ## Run the programs of earlier releases, if they are beside the checkout
-	@sh tools/check-releases.sh $(BIN) ../shared/compat
+	@SKIPPED_RELEASES="$(SKIPPED_RELEASES)" sh tools/check-releases.sh $(BIN) ../shared/compat
 
 containers: ## Build the image and run the systemd unit, without a container engine
 	sh tools/check-containers.sh $(ARGS)

@@ -15,6 +15,7 @@ pytest_plugins = [
     "corgi.testing.plugin",
     "suites.alone",
     "suites.contained_errors",
+    "suites.durations",
     "suites.isolation",
     "suites.journal",
     "suites.requirements",

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Run the maintainers' programs and data of every release, in the folder $2, against the environment whose bin is $1.
-# Every check.py in that folder or directly below it is a check.
+# Every check.py in that folder or directly below it is a check. SKIPPED_RELEASES lists the folders to omit.
 #
 # A check picks free ports some time before its nodes listen on them, so another check could take one. Two run at
 # once only if each can have a loopback interface of its own, in a network namespace.
@@ -11,7 +11,7 @@ checks=$2
 
 if [ ! -d "$checks" ]; then
     echo "SKIPPED: the programs of earlier releases were not run, because $checks does not exist."
-    echo "make test still opens data of every format version, and compares the public names (tests/stored)."
+    echo "make long still opens data of every format version, and compares the public names (tests/stored)."
     exit 0
 fi
 
@@ -52,6 +52,10 @@ if [ -z "$programs" ]; then
     echo "FAILED: $checks has no checks" >&2
     exit 1
 fi
+
+for release in ${SKIPPED_RELEASES:-}; do
+    programs=$(echo "$programs" | grep -vxF "$release/check.py")
+done
 
 if isolated_python -c pass 2>/dev/null; then
     python=isolated_python

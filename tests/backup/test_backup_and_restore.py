@@ -69,6 +69,7 @@ def take(cluster: ProcessCluster, *words: object) -> dict[str, Any]:
     return document
 
 
+@pytest.mark.smoke("backup")
 def test_an_incremental_backup_restores_and_a_lost_disk_rejoins(source: ProcessCluster, tmp_path: Path) -> None:
     store = tmp_path / "store"
     first = take(source, store)

@@ -97,6 +97,7 @@ def test_eta_waits_in_the_cluster_until_it_is_run_now(app: Celery, servers: str,
     assert result.get(PATIENCE_S) == form
 
 
+@pytest.mark.smoke("celery")
 def test_chains_groups_and_chords(app: Celery) -> None:
     add, echo, fail = (app.tasks[name] for name in ("add", "echo", "fail"))
     assert (add.s(1, 2) | add.s(3)).delay().get(PATIENCE_S) == 6

@@ -45,6 +45,7 @@ def test_librdkafka_publishes_and_reads(cluster: ProcessCluster, topic: str, cod
     assert by_key(read_by_confluent(cluster.kafka, topic, 3)) == by_key(keys_of())
 
 
+@pytest.mark.smoke("kafka client")
 async def test_librdkafka_and_the_sdk_read_each_others_messages(cluster: ProcessCluster, topic: str) -> None:
     async with connect(cluster.native) as mq:
         await mq.topics.create(topic, partitions=3)

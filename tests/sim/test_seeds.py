@@ -196,6 +196,7 @@ CURRENT = {"default": Options(), "short": Options(short=True)}
 
 
 @pytest.mark.parametrize("seed", FAILED_ONCE)
+@pytest.mark.smoke("simulator")
 def test_formerly_failing_seed_passes(seed: str) -> None:
     number, _, how = seed.partition("+")
     run(int(number), 1, recorded_options(int(number), how))

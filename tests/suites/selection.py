@@ -1,4 +1,4 @@
-"""Which tests run, and in which order: the markers ``long`` and ``campaign``."""
+"""Which tests run, and in which order: the markers ``long``, ``smoke`` and ``campaign``."""
 
 import os
 import re
@@ -9,14 +9,24 @@ import pytest
 from effort import CAMPAIGN
 
 LONG_MODULE = re.compile(rb"^pytestmark = \[?\s*pytest\.mark\.long\b", re.MULTILINE)
-WITHOUT_LONG = re.compile(r"not long( and not \w+)*")
+WITHOUT_LONG = re.compile(r"(?P<smoke>smoke or )?not long( and not \w+)*")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import a module whose tests would all be deselected as long. Imports take much of `make check`."""
-    if WITHOUT_LONG.fullmatch(config.option.markexpr) and collection_path.match("test_*.py"):
-        return True if LONG_MODULE.search(collection_path.read_bytes()) else None
-    return None
+    selection = WITHOUT_LONG.fullmatch(config.option.markexpr)
+    if selection is None or not collection_path.match("test_*.py"):
+        return None
+    source = collection_path.read_bytes()
+    if selection["smoke"] and b"mark.smoke" in source:
+        return None
+    return True if LONG_MODULE.search(source) else None
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    markers = {marker.name for marker in item.iter_markers()}
+    if "smoke" in markers and markers & {"campaign", "extended", "integration"}:
+        raise pytest.UsageError(f"{item.nodeid}: a smoke test cannot be a campaign, extended or integration test")
 
 
 @pytest.hookimpl(trylast=True)  # runs after the tests are shuffled

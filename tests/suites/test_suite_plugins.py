@@ -124,6 +124,22 @@ def test_only_a_campaign_has_fresh_seeds(checkout: Path) -> None:
     assert fresh_examples[:10] != examples[:10]
 
 
+def test_only_long_modules_with_a_smoke_test_are_imported(checkout: Path) -> None:
+    long_module = "import pytest\npytestmark = pytest.mark.long\n"
+    (checkout / "test_other.py").write_text(f"{long_module}raise AssertionError")
+    tests = "@pytest.mark.smoke('tls')\ndef test_chosen(): pass\ndef test_long(): pass"
+    (checkout / "test_sample.py").write_text(long_module + tests)
+    outcomes, _ = run(checkout, "-m", "smoke or not long and not integration")
+    assert outcomes == {"test_chosen": "PASSED"}
+
+
+def test_slowest_modules_are_listed(checkout: Path) -> None:
+    (checkout / "test_sample.py").write_text("def test_quick(): pass")
+    (checkout / "test_other.py").write_text("def test_quick(): pass")
+    _, output = run(checkout, "-p", "suites.durations", "--slowest-modules=1")
+    assert len(re.findall(r"\d s  test_\w+\.py\n", output)) == 1
+
+
 def test_missing_release_checks_are_reported(tmp_path: Path) -> None:
     command = ["sh", TESTS.parent / "tools/check-releases.sh", Path(sys.executable).parent]
     missing = subprocess.run([*command, tmp_path / "absent"], capture_output=True, text=True, check=True)
@@ -142,3 +158,7 @@ def test_release_checks_are_found_and_all_run(tmp_path: Path) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (1, "FAILED: broken/check.py\n")
     assert done.stdout.count("ran with --corgi") == 2
+
+    environment = os.environ | {"SKIPPED_RELEASES": "broken first"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    assert re.findall(r"\w+/check.py", done.stdout) == ["added/check.py"]

@@ -144,6 +144,7 @@ async def test_a_node_that_missed_a_join_learns_of_it_from_the_new_node(tmp_path
         await cluster.linked()
 
 
+@pytest.mark.smoke("tls")
 async def test_the_ca_is_rotated_under_load_without_a_restart(tmp_path: Path) -> None:
     async def guard() -> int:
         words = ["cluster", "tls", "--ca", str(cluster.pki.path), "--profile", str(profile), "-c", cluster.servers]

@@ -96,6 +96,7 @@ async def busiest_leader(mq: corgi.Corgi, topic: str) -> int:
     return max(leaders, key=lambda node: (node != 0, leaders[node]))
 
 
+@pytest.mark.smoke("killed leader")
 async def test_client_survives_a_killed_leader(real_mq: corgi.Corgi, cluster: ProcessCluster, name: str) -> None:
     await real_mq.topics.create(name, partitions=PARTITIONS)
     victim = await busiest_leader(real_mq, name)
