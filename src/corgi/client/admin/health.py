@@ -59,13 +59,24 @@ async def check_health(mq: Cluster, *, links_s: float = LINKS_S) -> dict[str, An
     nodes = await linked_nodes(mq, links_s)
     replies = await mq.status()
     known = survey_level(nodes, replies)["level"] >= levels.REPLICA_SETS
-    return survey(mq.cluster, nodes, replies, await _plan(mq) if known and _meta_has_majority(replies) else None)
+    if not (known and _meta_has_majority(replies)):
+        return survey(mq.cluster, nodes, replies)
+    plan = await _plan(mq)
+    return survey(mq.cluster, nodes, replies, plan, plan_failed=plan is None)
 
 
 def survey(
-    cluster: str, nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: Plan | None = None
+    cluster: str,
+    nodes: Sequence[NodeDescription],
+    replies: list[StatusReply],
+    plan: Plan | None = None,
+    *,
+    plan_failed: bool = False,
 ) -> dict[str, Any]:
-    """Combine the status replies of the nodes into one report with a list of problems."""
+    """Combine the status replies of the nodes into one report with a list of problems.
+
+    ``plan_failed``: the request for the plan has failed. Only the plan says how many replicas a Paxos group needs.
+    """
     import msgspec
 
     by_node: dict[int, StatusReply] = {reply.node: reply for reply in replies}
@@ -73,6 +84,9 @@ def survey(
     reports = [_node(node, by_node.get(node.node), groups) for node in nodes]
     problems = _founding_problems(reports, groups) + _problems(reports, nodes_out_of_files(replies))
     problems += _group_problems(reports, groups, replies)
+    if plan_failed:
+        text = "the replica plan could not be read, so a replica may be missing: try again, or see corgi cluster plan"
+        problems.append(Finding("replicas-unknown", text))
     level = survey_level(nodes, replies)
     noted = min((row["noted"] for row in level["nodes"]), default=levels.FIRST)
     if level["level"] == levels.FIRST < noted:  # a new cluster, or a node with a new disk that has applied nothing yet

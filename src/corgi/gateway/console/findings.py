@@ -23,6 +23,7 @@ _REMEDIES = {
     "offsets-lost": "Restore these messages from a backup, or have consumers resume after them.",
     "no-leader": "A leader is elected as soon as a majority of the replicas is running.",
     "replica-missing": "Start the missing node, or drain it so that its replicas are rebuilt elsewhere.",
+    "replicas-unknown": "Reload the page. If this persists, check the leader of Paxos group 0.",
     "topics-frozen": "Move the clients to the promoted cluster, or undo the freeze: corgi mirror unfreeze",
     "spool-in-use": "Start the missing nodes. The messages are then stored in their topics.",
 }
