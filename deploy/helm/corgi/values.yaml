@@ -111,7 +111,7 @@ backup:
   location: ""  # s3://BUCKET/PREFIX, or a folder below /backups
   secretName: ""  # a Secret with the AWS_* variables
   claimName: ""  # a PersistentVolumeClaim to mount at /backups
-  # How many backups to keep. 0 keeps all.
+  # How many backups to keep. 0 keeps all. Before it deletes one, the job downloads and verifies the newest.
   keep: 14
   # Further options of `corgi backup`, such as [--max-pause, "500"].
   extraArgs: []
