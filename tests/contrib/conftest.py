@@ -104,6 +104,7 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[sa.Engine
     metadata.drop_all(made)
     with made.begin() as connection:
         connection.execute(sa.text("DROP TABLE IF EXISTS corgi_checkpoints"))
+        connection.execute(sa.text("DROP TABLE IF EXISTS corgi_checkpoints_history"))
     metadata.create_all(made)
     yield made
     made.dispose()

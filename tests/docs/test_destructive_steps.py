@@ -25,6 +25,7 @@ TESTS = {
     "corgi backup verify": "test_damage_is_found",
     "corgi backup restore": "test_a_damaged_backup_replaces_nothing",
     "corgi cluster recover": "test_a_cluster_is_recovered_from_one_disk",
+    "Database.run": "test_offset_of_lost_messages_is_refused_until_it_is_set",
     "corgi node safe-to-delete DATA": "test_old_data_is_needed_until_a_restored_cluster_is_resumed",
     "corgi server --accept-loss": "test_lost_votes_are_not_accepted_where_others_know_them",
     "The older release": "test_a_folder_keeps_its_feature_level_and_older_releases_refuse_it",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import error_text
@@ -41,6 +41,10 @@ class Store(Protocol):
 
     Both methods raise ``StoreTroubleError`` for transient errors, and CorgiError "consumer-fenced" if the partition
     has been claimed with a higher owner epoch.
+
+    A store may also have the methods `async offset_history(unit) -> str` and `async set_offset_history(unit, history)`.
+    They read and write one text for each partition, which is "" at first. A run then refuses an offset that a restore
+    or a recovery of the cluster may have given to other messages, until the text is "" again.
     """
 
     @property
@@ -64,6 +68,15 @@ class Store(Protocol):
             CorgiError: "checkpoint-moved" if the stored offset is past the first message.
         """
         ...
+
+
+@runtime_checkable
+class HistoryStore(Protocol):
+    """The optional methods of a ``Store``, which record the history of the cluster that each offset belongs to."""
+
+    async def offset_history(self, unit: LocalUnit) -> str: ...
+
+    async def set_offset_history(self, unit: LocalUnit, history: str) -> None: ...
 
 
 class LocalStatistics(NamedTuple):

@@ -28,6 +28,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from corgi import Corgi, CorgiError, Delivered, Topic
 from corgi._internal import between
+from corgi.contrib.sqlalchemy.offset_histories import OffsetHistories
 from corgi.integration import (
     NAME_MAX,
     NOT_BEGUN,
@@ -99,14 +100,16 @@ class Database:
             sa.Column("owner_epoch", sa.BigInteger, nullable=False),
             sa.Column("next_offset", sa.BigInteger, nullable=False),
         )
+        self._histories = OffsetHistories(engine, self.table)
 
     def create_table(self) -> None:
-        """Create the checkpoint table if it does not exist. `run` calls this."""
+        """Create the checkpoint table and its history table if they do not exist. `run` calls this."""
         try:
             self.table.metadata.create_all(self.engine)
         except DBAPIError:
             if not sa.inspect(self.engine).has_table(self.table.name):
                 raise  # otherwise another consumer has just created it
+        self._histories.create_table()
 
     def checkpoints(self, group: str) -> list[StoredCheckpoint]:
         """Return the offsets that this database stores for a consumer group.
@@ -124,7 +127,7 @@ class Database:
             return [StoredCheckpoint(*row) for row in rows]
 
     def set_offset(self, group: str, topic: str, partition: int, offset: int) -> int:
-        """Set the offset at which a stopped consumer group resumes.
+        """Set the offset at which a stopped consumer group resumes, also after a restore or a recovery.
 
         Args:
             group: The consumer group's name.
@@ -138,7 +141,9 @@ class Database:
         t = self.table.c
         where = (t.consumer_group == group) & (t.topic == topic) & (t.partition_number == partition)
         with self.engine.begin() as connection:
-            return connection.execute(sa.update(self.table).where(where).values(next_offset=offset)).rowcount
+            changed = connection.execute(sa.update(self.table).where(where).values(next_offset=offset)).rowcount
+        self._histories.forget(consumer_group=group, topic=topic, partition_number=partition)
+        return changed
 
     def forget(self, group: str) -> int:
         """Delete the offsets of a consumer group that was deleted in the cluster.
@@ -150,7 +155,9 @@ class Database:
             The number of rows deleted.
         """
         with self.engine.begin() as connection:
-            return connection.execute(sa.delete(self.table).where(self.table.c.consumer_group == group)).rowcount
+            deleted = connection.execute(sa.delete(self.table).where(self.table.c.consumer_group == group)).rowcount
+        self._histories.forget(consumer_group=group)
+        return deleted
 
     async def run(
         self,
@@ -194,7 +201,8 @@ class Database:
             The totals of the run, after a graceful shutdown.
 
         Raises:
-            CorgiError: As for `Corgi.run`. Permanent database errors are raised unchanged.
+            CorgiError: As for `Corgi.run`, and `cluster-replaced` for an offset that a restore or a recovery may have
+                given to other messages. Permanent database errors are raised unchanged.
         """
         given: object = handler
         if not callable(given) or inspect.iscoroutinefunction(handler):
@@ -234,6 +242,7 @@ class _Store:
         self.concurrency = database.concurrency
         self._engine = database.engine
         self._table = database.table
+        self._histories = database._histories
         self._handler = future_safe(handler)
         self._topic = topic
         self._pool = ThreadPoolExecutor(database.concurrency, thread_name_prefix="corgi-database")
@@ -247,6 +256,20 @@ class _Store:
 
     async def claim(self, unit: LocalUnit, owner_epoch: int) -> int:
         return await self.in_thread(lambda: self._claim(unit, owner_epoch))
+
+    async def offset_history(self, unit: LocalUnit) -> str:
+        return await self._with_histories(partial(self._histories.read, unit))
+
+    async def set_offset_history(self, unit: LocalUnit, history: str) -> None:
+        await self._with_histories(partial(self._histories.write, unit, history))
+
+    async def _with_histories(self, work: Callable[[], T]) -> T:
+        try:
+            return await self.in_thread(work)
+        except Exception as error:
+            if _is_transient(error) or isinstance(error, IntegrityError):  # the previous owner has inserted the row
+                raise StoreTroubleError(str(error)) from error
+            raise
 
     async def act(
         self, unit: LocalUnit, owner_epoch: int, messages: Sequence[Delivered[bytes]], next_offset: int

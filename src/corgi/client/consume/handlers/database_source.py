@@ -43,7 +43,7 @@ from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.retry_policy import error_text
 from corgi.client.consume.source import AttemptWithdrawn, SourceStatistics
-from corgi.client.consume.store import NOT_BEGUN, HandlerFailedError, LocalUnit, Store, StoreTroubleError
+from corgi.client.consume.store import NOT_BEGUN, HandlerFailedError, HistoryStore, LocalUnit, Store, StoreTroubleError
 from corgi.client.consume.verdicts import Decision
 from corgi.client.core.subscriber import Start
 from corgi.client.trace.context import follow_trace
@@ -375,10 +375,31 @@ class DatabaseSource:
 
     async def _claim(self, unit: AssignedUnit) -> int:
         offset = await self._store.claim(self._identity(unit), unit.owner_epoch)
+        await self._check_history(unit, offset)
         if offset == NOT_BEGUN:
             offset = await self._initial_offset(unit)
             await self._store.act(self._identity(unit), unit.owner_epoch, (), offset)
         return offset
+
+    async def _check_history(self, unit: AssignedUnit, offset: int) -> None:
+        """Record the cluster's history in the store, or raise "cluster-replaced" if the offset may skip messages.
+
+        1. The store's offset is 100, and a recovery keeps only the messages up to 90.
+        2. New messages take the offsets 90 to 120, so the end of the partition shows nothing.
+
+        The committed offset is in the same log as the messages, so all messages below it have survived.
+        """
+        store, identity, history = self._store, self._identity(unit), self._shell.core.routing.history
+        if not (history and isinstance(store, HistoryStore)):
+            return
+        stored = await store.offset_history(identity)
+        if stored == history:
+            return
+        if stored:
+            [cursor] = (await ask_for(self._shell, Cursors(identity.group, (unit.key,)), CursorsReply)).cursors
+            if offset > (committed := max(0, cursor.offset)):
+                raise _outdated_offset(identity, offset, committed)
+        await store.set_offset_history(identity, history)
 
     async def _initial_offset(self, unit: AssignedUnit) -> int:
         start = self._member.options.start
@@ -396,6 +417,17 @@ class DatabaseSource:
     def _identity(self, unit: AssignedUnit) -> LocalUnit:
         routing, member = self._shell.core.routing, self._member.options.member
         return LocalUnit(routing.cluster, member.group, unit.topic, int(unit.topic_id), unit.partition)
+
+
+def _outdated_offset(unit: LocalUnit, offset: int, committed: int) -> CorgiError:
+    return CorgiError(
+        "cluster-replaced",
+        f"the database has offset {offset} of {unit.topic}/{unit.partition} from before the cluster was restored or "
+        f"recovered, and the offsets from {committed} on may now belong to other messages",
+        hint=f"call database.set_offset({unit.group!r}, {unit.topic!r}, {unit.partition}, OFFSET) with the partition's "
+        f"end right after the restore or recovery, or with {offset} if that is lower; {committed} skips nothing, but "
+        "can repeat messages",
+    )
 
 
 def _size(message: Delivered[Any]) -> int:

@@ -1,0 +1,92 @@
+"""The table that records to which history of the cluster each stored offset belongs (ADR 32).
+
+It is apart from the checkpoint table, which earlier releases have created and still use. A database user who may not
+create or use it gets a warning, and no protection.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError, IdentifierError, ProgrammingError
+
+from corgi.integration import LocalUnit
+
+logger = logging.getLogger("corgi.contrib.sqlalchemy")
+_COPIED_COLUMNS = ("cluster", "consumer_group", "topic_id", "partition_number", "topic")
+
+
+class OffsetHistories:
+    """One row for each row of a checkpoint table. An offset without a row is trusted."""
+
+    def __init__(self, engine: sa.Engine, checkpoints: sa.Table) -> None:
+        self._engine = engine
+        self._is_usable = True
+        columns = [
+            sa.Column(one.name, one.type, primary_key=one.primary_key, nullable=False, autoincrement=False)
+            for one in map(checkpoints.c.__getitem__, _COPIED_COLUMNS)
+        ]
+        history = sa.Column("history", sa.String(32), nullable=False)
+        self._table = sa.Table(f"{checkpoints.name}_history", sa.MetaData(), *columns, history)
+
+    def create_table(self) -> None:
+        """Create the table if it does not exist, and find out whether this user may use it."""
+        try:
+            self._table.metadata.create_all(self._engine)
+        except (DBAPIError, IdentifierError) as error:
+            if not self._exists():  # otherwise another consumer has just created it
+                self._give_up(error)
+                return
+        self._is_usable = True
+
+    def read(self, unit: LocalUnit) -> str:
+        """Return the history of a partition's offset, or "" if it is unknown."""
+        if not self._is_usable:
+            return ""
+        try:
+            with self._engine.connect() as connection:
+                return str(connection.scalar(sa.select(self._table.c.history).filter_by(**_key(unit))) or "")
+        except ProgrammingError as error:
+            self._give_up(error)
+            return ""
+
+    def write(self, unit: LocalUnit, history: str) -> None:
+        if not self._is_usable:
+            return
+        try:
+            with self._engine.begin() as connection:
+                connection.execute(sa.delete(self._table).filter_by(**_key(unit)))
+                connection.execute(sa.insert(self._table).values(**_key(unit), topic=unit.topic, history=history))
+        except ProgrammingError as error:
+            self._give_up(error)
+
+    def forget(self, **columns: str | int) -> None:
+        """Delete the rows with these values, so that their offsets are trusted."""
+        if not self._exists():
+            return
+        try:
+            with self._engine.begin() as connection:
+                connection.execute(sa.delete(self._table).filter_by(**columns))
+        except ProgrammingError as error:
+            self._give_up(error)
+
+    def _exists(self) -> bool:
+        return sa.inspect(self._engine).has_table(self._table.name)
+
+    def _give_up(self, error: Exception) -> None:
+        self._is_usable = False
+        logger.warning(
+            "the table %s cannot be used, so offsets from before a restore or recovery of the cluster are not "
+            "detected; call database.create_table() as a user who may, and grant access to the table: %s",
+            self._table.name, error,
+        )  # fmt: skip
+
+
+def _key(unit: LocalUnit) -> dict[str, str | int]:
+    return {
+        "cluster": unit.cluster,
+        "consumer_group": unit.group,
+        "topic_id": unit.topic_id,
+        "partition_number": unit.partition,
+    }
