@@ -37,6 +37,7 @@ from corgi.wire.trace_messages import (
     RecordTraceReply,
     TraceMessages,
 )
+from retry_topic_support import create_apart, run_until_retried
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
@@ -183,6 +184,14 @@ async def test_a_password_change_can_end_all_other_sessions(broker: Broker, admi
         await admin.users.set_password("admin", "third", end_sessions=True)
         assert {(await refusal(one.whoami())).code for one in (old, by_token)} == {"authentication-failed"}
     assert await admin.tokens.list() == []
+
+
+async def test_consumer_needs_no_further_rights_for_a_distant_retry_topic(admin: corgi.Corgi, login: Login) -> None:
+    group = await create_apart(admin)
+    reader = await login(group, consume="orders")
+    await run_until_retried(reader, group)
+    assert await admin.topics.offsets(f"orders.retry.{group}") == {0: 2}  # the record and a transaction's marker
+    assert await admin.users.denials() == []
 
 
 async def test_kafka_records_only_real_denials_and_marks_letters(

@@ -1,9 +1,10 @@
 """Writing failed messages to a consumer group's dead-letter topic or retry topic.
 
 Both topics are created on first use, colocated with their input, so that storing the copy and acknowledging the
-original is one atomic command. The topic may also exist already, with any settings. If the two writes cannot be atomic
-there, the copy is published first. A dead letter then has a deduplication ID, so a crash in between does not repeat it.
-A retry record has none, because it must be written again after the consumer group was reset.
+original is one atomic command. The topic may also exist already, with any settings and in any Paxos group. A retry
+record then takes a two-phase commit. Otherwise the copy is published first. A dead letter then has a deduplication ID,
+so a crash in between does not repeat it. A retry record has none, because it must be written again after the consumer
+group was reset.
 
 The record format is in ``corgi.base.dead_letters``.
 """

@@ -231,7 +231,8 @@ class FailureHandler:
         """
         backoff = Backoff(*WRITE_BACKOFF_S, self._shell.chance)
         failure, published = final_failure(message.offset, message.attempt, reason, delay_s), False
-        at_leader = self.reject_at_leader if delay_s is None else None
+        is_retry = delay_s is not None
+        at_leader = None if is_retry else self.reject_at_leader
         while leases.holds(message):
             try:
                 if published or at_leader is None or not await at_leader(message, reason):
@@ -240,7 +241,7 @@ class FailureHandler:
                         result = await self._writer.place(message, topic, fields)
                         if not leases.holds(message):
                             break
-                        if leases.stores_results and self._can_be_atomic(message, result):
+                        if leases.stores_results and self._can_be_atomic(message, topic, result, is_retry=is_retry):
                             results.append(result)
                         else:
                             await self._writer.publish(message, topic, result)
@@ -257,11 +258,15 @@ class FailureHandler:
         if then is not None:
             then()
 
-    def _can_be_atomic(self, message: Delivered[Any], result: Result) -> bool:
-        source = self._shell.core.routing.topics.get(message.topic)
+    def _can_be_atomic(self, message: Delivered[Any], topic: str, result: Result, *, is_retry: bool) -> bool:
+        """A dead letter needs no two phases, because its deduplication ID keeps a crash from repeating it."""
+        routing = self._shell.core.routing
+        source, target = routing.topics.get(message.topic), routing.topics.get(topic)
+        if source is None or target is None:
+            return False
+        is_beside = source.groups[message.partition : message.partition + 1] == (result.group,)
         return (
-            source is not None
-            and source.groups[message.partition : message.partition + 1] == (result.group,)
+            (is_beside or (is_retry and not routing.two_phase_obstacle((source, target))))
             and fits(result.fields, min(result.batch_bytes_max, BATCH_BYTES_MAX))
             and self._shell.loop.time() >= self._separate_until
         )

@@ -23,6 +23,7 @@ from corgi.wire.transaction_messages import Checkpoint
 
 LIFE_S = 10.0
 STEP_S = 10.0
+REFUSALS = frozenset(("invalid-record", "record-too-large", "permission-denied", "unknown-topic"))
 
 
 class CommitTransactions:
@@ -33,8 +34,13 @@ class CommitTransactions:
         self._two_phases = TwoPhases(shell)
         self._producers = OwnProducers(shell)
 
-    async def store(self, group: str, member: str, home: int, commit: InFlightCommit) -> CorgiError | None:
-        """Store a commit, or return the reason why it was not stored. ``home`` is the unit's Paxos group."""
+    async def store(
+        self, group: str, member: str, home: int, commit: InFlightCommit, *, refusable: bool = False
+    ) -> CorgiError | None:
+        """Store a commit, or return the reason why it was not stored. ``home`` is the unit's Paxos group.
+
+        ``refusable``: the caller has another way to store the results, so a refusal is not reported as worth a retry.
+        """
         groups = {home, *(part.group for part in commit.parts)}
         identity = self._producers.take(groups)
         entry = commit.entry
@@ -57,12 +63,20 @@ class CommitTransactions:
         except CorgiError as error:
             if identity.id < 0:
                 return error  # the producer was never initialized, so nothing was written
-            return await self._outcome(identity, group, member, home, entry, error)
+            return await self._outcome(identity, group, member, home, entry, error, refusable=refusable)
         self._producers.give_back(identity)
         return None
 
     async def _outcome(
-        self, identity: Identity, group: str, member: str, home: int, entry: CommitEntry, error: CorgiError
+        self,
+        identity: Identity,
+        group: str,
+        member: str,
+        home: int,
+        entry: CommitEntry,
+        error: CorgiError,
+        *,
+        refusable: bool,
     ) -> CorgiError | None:
         """Determine the outcome of a transaction that ended with ``error``."""
         backoff = Backoff(0.05, 1.0, self._shell.chance)
@@ -81,7 +95,8 @@ class CommitTransactions:
                 return CorgiError("consumer-fenced", "the unit has been reassigned to another consumer")
             if cursor.version == entry.version:
                 self._producers.give_back(identity)
-                return error if error.retryable else CorgiError("outcome-unknown", str(error))
+                is_refused = refusable and error.code in REFUSALS
+                return error if error.retryable or is_refused else CorgiError("outcome-unknown", str(error))
             if (cursor.version, cursor.offset, cursor.ranges) == (entry.version + 1, entry.offset, entry.ranges):
                 self._producers.give_back(identity)
                 return None
