@@ -2,11 +2,13 @@
 
 import asyncio
 from collections import Counter
+from unittest import mock
 
 import pytest
 
 import corgi
 from corgi import CorgiError
+from corgi.client.consume.dead_letters import DeadLetterWriter
 from queue_transaction_support import GROUP, run_until_drained
 from virtual_cluster import VirtualCluster
 
@@ -49,6 +51,27 @@ async def one_timer_id_everywhere(mq):
     return [timer.duplicate for timer in timers]
 
 
+async def publish_with_each_key(mq, name):
+    return [await mq.publish("orders", name.encode(), key=key, delay="5s", timer_id=name) for key in KEYS]
+
+
+async def one_timer_id_with_several_keys(mq):
+    await create(mq, delays=True)
+    timers = await publish_with_each_key(mq, "same") + await publish_with_each_key(mq, "same")
+    await asyncio.sleep(10)
+    return [timer.duplicate for timer in timers]
+
+
+async def cancellations_of_a_shared_timer_id(mq):
+    await create(mq, delays=True)
+    await publish_with_each_key(mq, "by name")
+    first, *_ = await publish_with_each_key(mq, "by id")
+    outcomes = [await outcome_of(mq.timers.cancel("by name", topic="orders")) for _ in range(2)]
+    outcomes += [await outcome_of(first.cancel()) for _ in range(2)]
+    await asyncio.sleep(10)
+    return outcomes
+
+
 async def one_schedule_name_everywhere(mq):
     await create(mq)
     for topic in TOPICS:
@@ -56,6 +79,21 @@ async def one_schedule_name_everywhere(mq):
             await mq.schedules.put("same", topic, b"", key=key, cron="* * * * *")
     await asyncio.sleep(61)
     return [len(await mq.schedules.list(topic)) for topic in TOPICS]
+
+
+async def prepare_and_commit(mq, topic, **options):
+    prepared = await mq.prepare(topic, b"", producer="shop", id="same", timestamp=0, **options)
+    await prepared.commit()
+
+
+async def one_prepared_id_everywhere(mq):
+    await create(mq)
+    return [await outcome_of(prepare_and_commit(mq, topic, key=key)) for topic in TOPICS for key in KEYS]
+
+
+async def prepared_id_without_a_key(mq):
+    await create(mq)
+    return [await outcome_of(prepare_and_commit(mq, "orders")) for _ in range(8)]
 
 
 async def publish_to_each(mq, count, **options):
@@ -116,6 +154,29 @@ async def result_that_is_too_large(mq):
     return await outcome_of(run_until_drained(mq, inflate, "orders"))
 
 
+async def crash_while_moving_to_an_existing_retry_topic(mq):
+    await create(mq, partitions=1)
+    retries = f"orders.retry.{GROUP}"
+    await mq.topics.create(retries, partitions=1)
+    await mq.publish("orders", b"")
+
+    async def fail(_):
+        raise ValueError
+
+    async def publish_and_crash(*args, **options):
+        await publish(*args, **options)
+        await asyncio.Event().wait()
+
+    publish = DeadLetterWriter.publish
+    with mock.patch.object(DeadLetterWriter, "publish", publish_and_crash):
+        for _ in range(2):
+            stop = asyncio.Event()
+            asyncio.get_running_loop().call_later(5, stop.set)
+            options = {"retry": "topic", "order": "none", "backoff": "1h", "backoff_max": "1h"}
+            await mq.run(fail, "orders", group=GROUP, start="earliest", stop=stop, **options)
+    return len([message async for message in mq.replay(retries)])
+
+
 def run(program, groups):
     async def observe():
         async with corgi.connect(cluster.servers) as mq:
@@ -130,7 +191,11 @@ def run(program, groups):
     [
         one_dedup_id_everywhere,
         one_timer_id_everywhere,
+        one_timer_id_with_several_keys,
+        cancellations_of_a_shared_timer_id,
         one_schedule_name_everywhere,
+        one_prepared_id_everywhere,
+        prepared_id_without_a_key,
         wide_block,
         block_beyond_the_limit_of_partitions,
         block_with_a_delay_header,
@@ -138,6 +203,7 @@ def run(program, groups):
         block_with_a_stale_checkpoint,
         results_above_one_batch,
         result_that_is_too_large,
+        crash_while_moving_to_an_existing_retry_topic,
     ],
 )
 def test_outcome_does_not_depend_on_the_paxos_groups(program):

@@ -5,6 +5,7 @@ from contextlib import suppress
 from corgi import CorgiError
 from corgi.mirror.partition import Partition
 from corgi.mirror.target import Target
+from corgi.state.timer_keys import public_id
 from waiting import PATIENCE_S, eventually
 
 NEVER = "0 0 29 2 *"
@@ -24,7 +25,9 @@ def job_state_of(broker, name="jobs"):
         group: (list(one.open_ranges(0, end)), {at: tried.attempts for at, tried in one.tries.entries()}, one.controls)
         for group, one in machine.settled.by_partition.get((topic, 0), {}).items()
     }
-    timers = sorted((id_[-3:], one.due_ms) for id_, one in machine.timers.by_id.items() if one.topic == topic)
+    timers = sorted(
+        (public_id(key)[-3:], one.due_ms) for key, one in machine.timers.by_id.items() if one.topic == topic
+    )
     schedules = {one.name: (one.cron, one.batch) for one in machine.schedules.by_key.values() if one.topic == topic}
     ids = sorted(row[:28] for _, row in filter(None, machine.dedup_ids.freeze().portable(machine.elapsed_ms)))
     return end, sets, timers, schedules, ids

@@ -19,6 +19,7 @@ MESSAGES = 300
 KEYS = 7
 DONE = 120  # messages that the group "worker" has handled
 PREFIXES = ("snapshot", "log")
+NAMED_PARTITIONS = 9  # more than the Paxos groups
 FUTURE = datetime(2200, 1, 1, tzinfo=UTC)
 PASSWORD = "stored-password"
 GROUP = "workers"
@@ -421,12 +422,24 @@ async def write_level_7(mq, prefix):
     await committed.publish(topic, b"key", value=b"committed", acknowledgements=(first,))
     await committed.commit()
     await OpenTransaction(mq, life_s=900).publish(topic, b"key", value=b"open")
+    await mq.topics.create(f"{prefix}-named", partitions=NAMED_PARTITIONS, delays=True)
+    assert not any(timer.duplicate for timer in await _name_timer_in_each_partition(mq, f"{prefix}-named"))
+    for partition in range(NAMED_PARTITIONS):
+        await mq.prepare(f"{prefix}-named", b"", producer=prefix, partition=partition, id=f"{prefix}-same")
 
 
 async def check_level_7(mq, prefix):
     topic = f"{prefix}-transacted"
     assert [(await mq.queues.stats(topic, group=group)).ready for group in (GROUP, "new")] == [1, 2]
     assert [message.value for message in await mq.queues.peek(topic, "key", group=GROUP)] == [b"committed"]
+    assert [one.id for one in await mq.transactions()].count(f"{prefix}-same") == NAMED_PARTITIONS
+    assert (await mq.timers.list(f"{prefix}-named")).total == NAMED_PARTITIONS
+    assert all(timer.duplicate for timer in await _name_timer_in_each_partition(mq, f"{prefix}-named"))
+
+
+async def _name_timer_in_each_partition(mq, topic):
+    partitions = range(NAMED_PARTITIONS)
+    return [await mq.publish(topic, b"", partition=one, deliver_at=FUTURE, timer_id="same") for one in partitions]
 
 
 async def _consume_one(mq, topic):

@@ -99,6 +99,8 @@ EMPTY_CLAIMS = Level(6)  # a claim without records lets an unknown producer begi
 
 # Level 7, release 0.7.0
 QUEUE_TRANSACTIONS = Level(7)  # topics with queues take part in two-phase transactions
+PARTITION_TIMER_NAMES = Level(7)  # the name of a timer applies to one partition
+PARTITION_PREPARED_IDS = Level(7)  # the id of a prepared message applies to one partition
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

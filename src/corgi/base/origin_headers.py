@@ -13,7 +13,11 @@ TIMER = "corgi-timer"  # a timer has held this task, so it is due, whatever time
 
 TIMER_NAME_BYTES_MAX = 54
 _NAMED = b"\0name\0"  # followed by the topic id, because the timers of all topics in a Paxos group share one table
-_NAME_AT = len(_NAMED) + 4
+_TOPIC_AT = len(_NAMED)
+_NAME_AT = _TOPIC_AT + 4
+# Set in the first byte of the topic id if the id means the timer of one partition (``state.timer_keys``). Released SDKs
+# take the name from a fixed position, so the two forms can differ nowhere else.
+_OF_PARTITION = 0x80
 
 
 def describe_origin(headers: Iterable[Header]) -> str:
@@ -38,6 +42,28 @@ def named_timer_id(topic: int, name: bytes) -> bytes:
 
 def is_named(timer_id: bytes) -> bool:
     return timer_id.startswith(_NAMED)
+
+
+def is_partition_id(timer_id: bytes) -> bool:
+    """Return whether an id means the named timer of one partition, and not those of a whole topic."""
+    return is_named(timer_id) and len(timer_id) > _NAME_AT and bool(timer_id[_TOPIC_AT] & _OF_PARTITION)
+
+
+def as_partition_id(timer_id: bytes) -> bytes:
+    """Return the form of a named timer's id that means one partition."""
+    first = bytes([byte | _OF_PARTITION for byte in timer_id[_TOPIC_AT : _TOPIC_AT + 1]])
+    return _NAMED + first + timer_id[_TOPIC_AT + 1 :]
+
+
+def as_topic_id(timer_id: bytes) -> bytes:
+    """Return the form of a named timer's id that ``named_timer_id`` builds."""
+    first = bytes([byte & ~_OF_PARTITION for byte in timer_id[_TOPIC_AT : _TOPIC_AT + 1]])
+    return _NAMED + first + timer_id[_TOPIC_AT + 1 :]
+
+
+def timer_topic(timer_id: bytes) -> int:
+    """Return the topic id in the id of a named timer."""
+    return int.from_bytes(as_topic_id(timer_id)[_TOPIC_AT:_NAME_AT], "big")
 
 
 def timer_name(timer_id: bytes) -> bytes | None:

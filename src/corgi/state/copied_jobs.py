@@ -33,6 +33,7 @@ from corgi.state.outcomes import AppendResult
 from corgi.state.retry_table import Try
 from corgi.state.schedules import Schedule
 from corgi.state.settled import Settled, SettledKey
+from corgi.state.timer_keys import is_topic_key, partition_key
 from corgi.state.timer_table import Timer
 
 _LENGTH = struct.Struct(">I")
@@ -205,11 +206,13 @@ def _copy_timers(state: GroupState, log: PartitionLog, value: Buffer, at: int, l
         if replaced is not None and _is_abandoned(state, replaced):
             replaced = None
         places = {(one.topic, one.partition) for one in (timer, replaced) if one is not None}
-        if not 1 <= len(id_) <= timers.ID_BYTES_MAX or not places <= {(log.topic, log.partition)}:
+        if not timers.is_valid_key(id_) or not places <= {(log.topic, log.partition)}:
             raise CorgiError("invalid-argument")
         changes.append((id_, timer))
     if not changes:
         raise CorgiError("invalid-argument")
+    if state.level >= levels.PARTITION_TIMER_NAMES:
+        _check_keys(changes, log.partition)
     versions = _TIMER_VERSIONS if state.level >= levels.EARLY_PROGRESS else 1
     added = sum(timer is not None and id_ not in pending for id_, timer in changes)
     if len(pending) + added > versions * timers.TIMERS_MAX:
@@ -222,6 +225,17 @@ def _copy_timers(state: GroupState, log: PartitionLog, value: Buffer, at: int, l
     state.work += len(changes)
     for id_, timer in changes:
         state.timers.copy(id_, timer)
+
+
+def _check_keys(changes: Sequence[tuple[bytes, Timer | None]], partition: int) -> None:
+    """Raise CorgiError "unsettled" for a batch that was encoded before feature level 7 and has named timers.
+
+    A later batch has a topic's key only to end that timer, beside the change of the partition's key.
+    """
+    keys = {key for key, _ in changes}
+    for key, timer in changes:
+        if is_topic_key(key) and (timer is not None or partition_key(key, partition) not in keys):
+            raise CorgiError("unsettled")
 
 
 def _check_not_ended(state: GroupState, ids: Sequence[bytes]) -> None:

@@ -33,6 +33,7 @@ from corgi.state.group_state import GroupState
 from corgi.state.retry_table import Try, is_member
 from corgi.state.schedules import Schedule, ScheduleKey
 from corgi.state.settled import FULL, PIECE, PIECE_BITS, Settled, ranges_of
+from corgi.state.timer_keys import public_id
 from corgi.state.timer_table import FrozenTimers, Timer, TimerTable
 
 Place: TypeAlias = tuple[TopicId, int]
@@ -85,7 +86,7 @@ def changes(
 
 
 def copied_timer(id_: bytes, due_ms: int = job_state.ENDED, batch: bytes = b"") -> CopiedTimer:
-    name = timer_name(id_)
+    name = timer_name(public_id(id_))
     return CopiedTimer(id_ if name is None else name, name is not None, due_ms, batch)
 
 

@@ -10,7 +10,7 @@ cancellation came too late.
 
 An id that the application has named (``base.origin_headers``) is not remembered, so it can be used again at once. A
 deduplication claim protects its request against retries instead, and the TIMERS_AT guard protects its successor
-against a late release or cancellation.
+against a late release or cancellation. From feature level 7 a name applies to one partition (``timer_keys``).
 
 A client may send many timers for one key at once, and retries can reorder them. Each record can therefore name its
 predecessor. It is refused unless the predecessor was stored first and is not due later.
@@ -37,6 +37,7 @@ from corgi.base.levels import Level
 from corgi.base.origin_headers import is_named
 from corgi.base.records import Header, encode_batch, read_batch
 from corgi.state.timer_history import Ended, TimerHistory
+from corgi.state.timer_keys import is_topic_key, name_holders, public_id
 from corgi.state.timer_parts import POSITION_BYTES, part_ids
 from corgi.state.timer_table import Timer, TimerTable, firing_key
 
@@ -84,6 +85,10 @@ def encode_ended(ids: Iterable[bytes], timestamp_ms: int, *, cancelled: bool) ->
 def encode_split(timers: Iterable[tuple[bytes, int]], timestamp_ms: int) -> bytes:
     """Return the batch for `__delay` that splits timers, given their ids and how many messages each has."""
     return encode_batch([(id_, None, ((_PARTS, count.to_bytes(4, "big")),), timestamp_ms) for id_, count in timers])
+
+
+def is_valid_key(key: bytes) -> bool:
+    return 0 < len(key) <= ID_BYTES_MAX or 0 < len(public_id(key)) <= ID_BYTES_MAX
 
 
 def is_splittable(id_: bytes) -> bool:
@@ -167,7 +172,7 @@ class Timers:
         started = 0
         for offset, record in enumerate(read_batch(batch), base_offset):
             id_, value = record.key or b"", record.value
-            if not 1 <= len(id_) <= ID_BYTES_MAX or (value is not None and len(value) < _HEAD.size):
+            if not is_valid_key(id_) or (value is not None and len(value) < _HEAD.size):
                 raise CorgiError("invalid-argument", "a record of __delay is not a valid timer")
             pending = id_ in self.by_id
             if id_ in changes or id_ in parts or (not pending if value is None else pending or id_ in self.history):
@@ -178,6 +183,8 @@ class Timers:
                 if record.headers and level >= levels.SPLIT_TIMERS:
                     started += self._stage_parts(id_, part_count(record), changes, parts)
                 continue
+            if level >= levels.PARTITION_TIMER_NAMES and is_named(id_):
+                self._check_name(id_)
             due_ms, topic, partition = _HEAD.unpack_from(value)
             if record.headers and level >= levels.ORDERED_TIMERS:
                 self._check_predecessor(record.headers, due_ms)
@@ -255,6 +262,12 @@ class Timers:
             self.added.append(firing_key(id_, timer))
         else:
             self.renewed = True
+
+    def _check_name(self, key: bytes) -> None:
+        if is_topic_key(key):
+            raise CorgiError("unsettled", "the timer was named under an earlier feature level")
+        if name_holders(self.by_id, key):
+            raise CorgiError("unsettled", "the timer exists already")
 
     def _check_predecessor(self, headers: Iterable[Header], due_ms: int) -> None:
         for name, id_ in headers:

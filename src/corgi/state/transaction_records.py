@@ -20,7 +20,7 @@ from corgi.base.records import decode_batch, encode_batch
 
 TRANSACTION = b"t"  # first byte of the key of a transactional id
 PREPARED = b"p"  # first byte of the key of a prepared message
-NAME_BYTES_MAX = 1_000
+NAME_BYTES_MAX = 1_004  # of a key: the kind, 249 characters, and the partition of a prepared message
 BODY_BYTES_MAX = BATCH_BYTES_MAX - 64 * KIB
 RECORDS_MAX = 100_000  # per Paxos group
 BYTES_MAX = 64 * MIB  # per Paxos group, because prepared messages are held in memory

@@ -23,7 +23,7 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
         token: Random, and the same for all attempts of one call. It is the id of a timer without a name.
         dedup_id: Refuses other calls with this ID in this partition for ``window_ms``.
         due_ms: The due time of a delayed message. If it is -1, ``delay_ms`` applies, unless that is -1 too.
-        timer_name: Refuses other calls with this name while the timer is pending.
+        timer_name: Refuses other calls with this name in this partition while the timer is pending.
     """
 
     TYPE: ClassVar[int] = 108

@@ -8,6 +8,7 @@ import pytest
 
 import corgi
 from corgi import CorgiError
+from corgi.base import levels
 
 
 async def first(mq: corgi.Corgi, topic: str, count: int = 1) -> list[bytes]:
@@ -30,6 +31,22 @@ async def test_prepared_message_is_visible_after_commit(mq: corgi.Corgi, name: s
         await prepared.rollback()
     assert ended.value.code == "transaction-ended"
     assert await first(mq, name, 2) == [b"now", b"later"]
+
+
+@pytest.mark.virtual_cluster(groups=1)
+@pytest.mark.parametrize("is_earlier", [True, False])
+async def test_id_applies_to_one_partition_across_the_activation(mq, name, monkeypatch, is_earlier) -> None:
+    """Without ``is_earlier``, the repetition reaches a node that has yet to learn of the level."""
+
+    async def prepare(partition, *, is_active):
+        monkeypatch.setattr(levels, "PARTITION_PREPARED_IDS", levels.NEWEST + (not is_active))
+        return await mq.prepare(name, b"", producer=name, partition=partition, id="\U0001f415" * 249, timestamp=0)
+
+    await mq.topics.create(name, partitions=2)
+    await prepare(0, is_active=not is_earlier)
+    messages = [await prepare(0, is_active=is_earlier), await prepare(1, is_active=True)]
+    assert [one.id for one in await mq.transactions()] == [one.id for one in messages]
+    assert [(await one.commit()).offset for one in messages * 2] == [0, 0, -1, -1]
 
 
 async def test_prepared_message_is_gone_after_rollback(mq: corgi.Corgi, name: str) -> None:

@@ -10,7 +10,6 @@ from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId
-from corgi.base.origin_headers import named_timer_id
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import on_topic
@@ -30,6 +29,7 @@ from corgi.broker.service.waits import write
 from corgi.state.data_records import data_record
 from corgi.state.dedup import ID_BYTES, Claim, Freed, Published, portable_key
 from corgi.state.outcomes import Outcome
+from corgi.state.timer_keys import is_topic_key, new_key, public_id
 from corgi.state.timers import encode_timer
 from corgi.wire.dedup_messages import FreeDedupId, FreeDedupIdReply, PublishOnce, PublishOnceReply
 
@@ -60,7 +60,9 @@ class Deduplication(Service):
         check_repeatable(self._host, route.group, message.repeat_until_ms)
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
         claim = Claim(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
-        named = named_timer_id(message.topic, message.timer_name) if message.timer_name else b""
+        named = b""
+        if message.timer_name:
+            named = new_key(message.topic, message.partition, message.timer_name, self._host.groups[route.group].level)
         if due_ms < 0:
             body = encode_data([(message.topic, message.partition, payload)], records=[data_record(claim)])
         else:
@@ -90,19 +92,29 @@ class Deduplication(Service):
             keys = claim.id + (claim.portable if is_portable else b"")
             first = await self._queries.query_one(PUBLISHED, group, keys, wait_s)
         elif outcome.error == UNSETTLED and named and outcome.appends:
-            pending = await self._queries.query_one(TIMER, group, named, wait_s)
-            if pending is not None and pending.due_ms is not None:
-                first = Published(b"", -1, -1, pending.due_ms)
+            named, first = await self._name_holder(group, named, wait_s)
         else:
             raise error_from_number(outcome.error, outcome.detail)
         if first is None:  # it has expired or fired meanwhile, and a retry will succeed
             raise CorgiError("unsettled")
         return self._reply(message, named, first)
 
+    async def _name_holder(self, group: GroupId, key: bytes, wait_s: float) -> tuple[bytes, Published | None]:
+        """Return the key and the result of the pending timer that has this key's name."""
+        status = await self._queries.query_one(TIMER, group, key, wait_s)
+        if status is None:
+            return key, None
+        if status.holders is None:
+            return key, None if status.due_ms is None else Published(b"", -1, -1, status.due_ms)
+        if is_topic_key(key) or not status.holders:  # the first: this node has yet to learn of feature level 7
+            return key, None
+        holder = status.holders[0]
+        return holder.key, Published(b"", -1, -1, holder.due_ms)
+
     def _reply(self, message: PublishOnce, named: bytes, first: Published) -> PublishOnceReply:
         duplicate = first.token != message.token
         self._host.count("messages_deduplicated", duplicate)
-        timer = b"" if first.due_ms < 0 else named or first.token
+        timer = b"" if first.due_ms < 0 else public_id(named) or first.token
         return PublishOnceReply(OK, "", duplicate, first.offset, first.timestamp_ms, timer, first.due_ms)
 
     @handles(

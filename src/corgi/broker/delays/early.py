@@ -34,6 +34,7 @@ from corgi.broker.service.timer_messages import TimerMessages
 from corgi.broker.service.validation import check_not_mirrored
 from corgi.broker.service.waits import barrier, write
 from corgi.state.commands import guard_timers_at
+from corgi.state.timer_keys import current_key
 from corgi.state.timer_table import NamedTimer
 from corgi.state.timers import encode_ended
 from corgi.wire.steering_messages import FireTimers, FireTimersReply
@@ -134,7 +135,7 @@ def _refusal(group: PaxosGroup) -> CorgiError | None:
 
 def _named(group: PaxosGroup, message: FireTimers) -> list[NamedTimer]:
     """Return the timer that a request names, if it is pending in the request's topic."""
-    id_ = message.id or b""
+    id_ = current_key(group.machine.timers.by_id, message.id or b"", message.partition)
     timer = group.machine.timers.by_id.get(id_) if id_ else None
     return [] if timer is None or timer.topic != message.topic else [(id_, timer)]
 

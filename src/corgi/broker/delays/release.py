@@ -35,6 +35,7 @@ from corgi.broker.service.timer_messages import TimerMessages
 from corgi.delivery.values import Values
 from corgi.state.commands import guard_producer_at, guard_timers_at
 from corgi.state.outcomes import Outcome
+from corgi.state.timer_keys import public_id
 from corgi.state.timer_table import Timer, due_ms_of, firing_key, id_of
 from corgi.state.timers import encode_ended
 
@@ -240,7 +241,7 @@ class Release(Service):
         topic = self._host.meta.topics.by_id.get(timer.topic)
         name = timer.topic if topic is None else topic.name
         text = f"the delayed messages of {name} wait, because it refuses one of them ({BY_NUMBER[error].code})"
-        remedy = f"raise its max_batch_bytes, or cancel the timer {name}/{timer.partition}/{id_.hex()}"
+        remedy = f"raise its max_batch_bytes, or cancel the timer {name}/{timer.partition}/{public_id(id_).hex()}"
         self._host.note("timer-refused", group.id, f"{text}: {remedy}")
 
     def _submit(self, group: PaxosGroup, term: _Term, keys: dict[bytes, bytes], batches: Batches, now_ms: int) -> None:

@@ -18,7 +18,15 @@ from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_num
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
-from corgi.base.origin_headers import is_named, named_timer_id, timer_name
+from corgi.base.origin_headers import (
+    as_partition_id,
+    as_topic_id,
+    is_named,
+    is_partition_id,
+    named_timer_id,
+    timer_name,
+    timer_topic,
+)
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
@@ -41,6 +49,7 @@ from corgi.state.commands import guard_timers_at
 from corgi.state.data_records import request_claim
 from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, Claim
 from corgi.state.outcomes import Outcome
+from corgi.state.timer_keys import key_of, name_holders, public_id
 from corgi.state.timer_table import id_of
 from corgi.state.timers import encode_ended, encode_timer
 from corgi.wire import delay_messages as d
@@ -130,7 +139,7 @@ class DelayRequests(Service):
         if not is_named(message.id):
             return self._cancel_unnamed(client, message, place.group)
         message = self._with_own_id(message)
-        if not message.id.startswith(named_timer_id(message.topic, b"")):
+        if not as_topic_id(message.id).startswith(named_timer_id(message.topic, b"")):
             raise CorgiError("timer-over", "the timer belongs to another topic")
         self._host.require_level(self._host.groups[place.group].level, levels.DATA_RECORDS, "named timers")
         return self._cancel_named(message, place.group)
@@ -160,36 +169,54 @@ class DelayRequests(Service):
         """Translate the id of a named timer that was started in the primary, before this topic was promoted."""
         primary = mirrors.primary_topic_id(self._host.meta.topics.by_id[message.topic].config)
         name = timer_name(message.id) or b""
-        if primary is None or message.id != named_timer_id(primary, name):
+        if primary is None or as_topic_id(message.id) != named_timer_id(primary, name):
             return message
-        return msgspec.structs.replace(message, id=named_timer_id(message.topic, name))
+        own = named_timer_id(message.topic, name)
+        return msgspec.structs.replace(message, id=as_partition_id(own) if is_partition_id(message.id) else own)
 
     async def _cancel_named(self, message: d.CancelTimer, group: GroupId) -> d.CancelTimerReply:
-        """Cancel the timer at one offset only. A claim remembers that for a minute, for repeated requests."""
+        """Cancel the timers up to one offset only. A claim remembers that for a minute, for repeated requests.
+
+        A topic's id means all timers with the name in this Paxos group, because SDKs send one request to each group.
+        """
+        key = key_of(message.id, message.partition)
+        pending = await self._pending_with_name(group, key, timeout_s(message.timeout_ms))
         offset = Offset(message.offset)
         if message.find or offset < 0:
-            timer = await self._queries.query_one(TIMER, group, message.id, timeout_s(message.timeout_ms))
-            if timer is None or timer.offset is None:
+            if not pending:
                 raise CorgiError("timer-over")
-            offset = timer.offset
+            offset = max(pending.values())
         if message.find:
             return d.CancelTimerReply(OK, "", offset)
-        await self._notices.write_for_timers(group, message.topic, [message.id], CANCELLED, before=offset + 1)
-        outcome = await self._end_named(message, group, offset, claim=True)
+        timers = {holder: at for holder, at in pending.items() if at <= offset}
+        timers = timers or {key: offset}  # its guard fails, and the claim shows whether the request is a repetition
+        await self._notices.write_for_timers(group, message.topic, timers, CANCELLED, before=offset + 1)
+        outcome = await self._end_named(message, group, timers, offset, claim=True)
         if outcome.error == _CLAIMS_FULL:
-            outcome = await self._end_named(message, group, offset, claim=False)
+            outcome = await self._end_named(message, group, timers, offset, claim=False)
+        if outcome.error == UNSETTLED and len(timers) > 1:
+            raise CorgiError("unsettled", "one of the timers has just ended")
         if outcome.error == UNSETTLED:
             raise CorgiError("timer-over")
         if outcome.error not in (OK, _DUPLICATE):
             raise error_from_number(outcome.error)
         return d.CancelTimerReply(OK, "")
 
-    def _end_named(self, message: d.CancelTimer, group: GroupId, offset: Offset, *, claim: bool) -> Future[Outcome]:
-        ended = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
+    async def _pending_with_name(self, group: GroupId, key: bytes, wait_s: float) -> dict[bytes, Offset]:
+        """Return the offsets in `__delay` of the pending timers that have a key's name, by their own keys."""
+        status = await self._queries.query_one(TIMER, group, key, wait_s)
+        if status is not None and status.holders is not None:
+            return {holder.key: holder.offset for holder in status.holders}
+        return {} if status is None or status.offset is None else {key: status.offset}
+
+    def _end_named(
+        self, message: d.CancelTimer, group: GroupId, timers: dict[bytes, Offset], offset: Offset, *, claim: bool
+    ) -> Future[Outcome]:
+        ended = encode_ended(timers, self._host.wall_ms(), cancelled=True)
         claim_id = blake2b(b"cancel/%d/%b" % (offset, message.id), digest_size=ID_BYTES).digest()
         level = self._host.groups[group].level
         records = [request_claim(Claim(claim_id, bytes(TOKEN_BYTES), 0), level)] if claim else []
-        body = encode_data([(DELAY, int(group), ended)], [guard_timers_at([(message.id, offset)])], records)
+        body = encode_data([(DELAY, int(group), ended)], [guard_timers_at(list(timers.items()))], records)
         wait_s = timeout_s(message.timeout_ms)
         return submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
 
@@ -241,7 +268,7 @@ def _timers(group: PaxosGroup, asked: TimerQuery) -> Iterator[TimerPage | None]:
         if found is not None:
             key, timer = found
             position = b"" if asked.after is None else key
-            first.append(d.TimerInfo(id_of(key), timer.topic, timer.partition, timer.due_ms, position))
+            first.append(d.TimerInfo(public_id(id_of(key)), timer.topic, timer.partition, timer.due_ms, position))
             if len(first) >= asked.limit:
                 break
         yield None
@@ -252,23 +279,44 @@ def _order(one: d.TimerInfo) -> tuple[bytes, int]:
     return one.position, one.due_ms
 
 
+class NameHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A pending named timer."""
+
+    key: bytes
+    offset: Offset
+    due_ms: int
+
+
 class TimerStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The status of one timer. All but ``cancelled`` are None if it has ended. Older nodes omit the last two."""
+    """The status of one timer. All but ``cancelled`` are None if it has ended. Older nodes omit the last three.
+
+    From feature level 7, ``holders`` has the result of ``name_holders`` for a named timer.
+    """
 
     due_ms: int | None
     cancelled: bool
     topic: TopicId | None = None
     offset: Offset | None = None
+    holders: tuple[NameHolder, ...] | None = None
 
 
 def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus]:
     timers = group.machine.timers
     pending = timers.by_id.get(id_)
     cancelled = bool(timers.history.cancelled(id_))
+    holders = _holders(group, id_)
     if pending is None:
-        yield TimerStatus(None, cancelled)
+        yield TimerStatus(None, cancelled, holders=holders)
     else:
-        yield TimerStatus(pending.due_ms, cancelled, pending.topic, pending.offset)
+        yield TimerStatus(pending.due_ms, cancelled, pending.topic, pending.offset, holders)
+
+
+def _holders(group: PaxosGroup, key: bytes) -> tuple[NameHolder, ...] | None:
+    if not (is_partition_id(key) or (is_named(key) and group.level >= levels.PARTITION_TIMER_NAMES)):
+        return None
+    partitions = group.machine.held.get(TopicId(timer_topic(key)), ())
+    found = name_holders(group.machine.timers.by_id, key, partitions)
+    return tuple([NameHolder(holder, timer.offset, timer.due_ms) for holder, timer in found])
 
 
 TIMER = QueryKind(14, bytes, TimerStatus, _timer)

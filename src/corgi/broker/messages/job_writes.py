@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.job_state import CopiedSchedule, CopiedTimer, GroupControls, Item, JobEntry
 from corgi.base.limits import COMMAND_BYTES_MAX, HEADER_BYTES_MAX
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named, named_timer_id
+from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import check_controls
 from corgi.base.records import encode_batch, read_batch
@@ -25,13 +25,14 @@ from corgi.broker.messages import rules
 from corgi.broker.messages.mirrors import reply_to_write
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_plain_batch
 from corgi.broker.service.waits import submit
 from corgi.state.copied_jobs import encode_copied_jobs
+from corgi.state.timer_keys import is_topic_key, name_holders, new_key
 from corgi.state.timers import timer_record
 from corgi.wire.job_state_messages import WriteJobState
 from corgi.wire.mirror_messages import WriteMirrorReply
@@ -67,7 +68,7 @@ class JobWrites(Service):
         for name in filter(None, {job_state.group_of(item) for entry in entries for item in entry.items}):
             if not permits(client, "WriteJobState", Operation.READ, Kind.GROUP, name):
                 raise CorgiError("permission-denied", f"Read on the consumer group {name!r} is required")
-        batches = [self._timer_batch(entry) for entry in entries]
+        batches = [self._timer_batch(self._host.groups[group], entry) for entry in entries]
         if any(batches):
             self._router.to_publish(*message.partitions[0])
         stored = [self._stored(client, entry, len(batch)) for entry, batch in zip(entries, batches, strict=True)]
@@ -82,14 +83,16 @@ class JobWrites(Service):
         )
         return reply_to_write(command)
 
-    def _timer_batch(self, entry: JobEntry) -> bytes:
+    def _timer_batch(self, group: PaxosGroup, entry: JobEntry) -> bytes:
         """Return the entry's timers as a batch for `__delay`, or no bytes if it has none."""
         topic, now_ms = TopicId(entry.topic), self._host.wall_ms()
         records: dict[bytes, tuple[bytes, bytes | None, tuple[()], int]] = {}
         for timer in [item for item in entry.items if isinstance(item, CopiedTimer)]:
             if len(timer.id) > TIMER_NAME_BYTES_MAX if timer.named else is_named(timer.id):
                 raise CorgiError("invalid-argument", "a timer has an invalid id")
-            id_ = named_timer_id(topic, timer.id) if timer.named else timer.id
+            id_ = new_key(topic, entry.partition, timer.id, group.level) if timer.named else timer.id
+            if timer.named and not is_topic_key(id_):
+                records.update({key: (key, None, (), now_ms) for key in _earlier_keys(group, id_)})
             records.pop(id_, None)
             if timer.due_ms == job_state.ENDED:
                 records[id_] = (id_, None, (), now_ms)
@@ -116,6 +119,16 @@ class JobWrites(Service):
         same_name = None if is_restricted(client) else self._owners.owner_named(item.owner)
         owner = same_name or self._owners.owner_for(client, topic) or Owner("", 0)
         return replace(item, owner=owner.user, owner_version=owner.version)
+
+
+def _earlier_keys(group: PaxosGroup, key: bytes) -> list[bytes]:
+    """Return the key of the partition's timer with this name, if that is from before feature level 7.
+
+    No such timer starts any more, so a replica that lags can only return one that has ended, which is harmless.
+    """
+    if not group.held:
+        raise CorgiError("not-leader", "another node leads the partition")
+    return [holder for holder, _ in name_holders(group.machine.timers.by_id, key) if holder != key]
 
 
 def _decoded(message: WriteJobState, payload: memoryview) -> list[JobEntry]:

@@ -26,6 +26,7 @@ from corgi.broker.service.waits import end_of_iteration, submit
 from corgi.delivery.ports import ReadValue
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled
+from corgi.state.timer_keys import public_id
 from corgi.state.timer_parts import position_of
 from corgi.state.timers import head_of, message_of
 from corgi.state.topics import Topic
@@ -111,7 +112,7 @@ class EndNotices:
             if record is None or value is None or head_of(value)[1] != topic:
                 continue
             due_ms, _, partition = head_of(value)
-            job_id = f"{writer.source.name}/{partition}/{id_.hex()}"
+            job_id = f"{writer.source.name}/{partition}/{public_id(id_).hex()}"
             for job in messages.of(id_, record):
                 await writer.add(job, job_id, due_ms=due_ms)
         await writer.flush()

@@ -18,6 +18,7 @@ from corgi.broker.trace.filters import in_time, matches, may_match
 from corgi.broker.trace.jobs import READ_BATCHES_MAX, Job, pick, read_one, read_some
 from corgi.broker.trace.search import Scan
 from corgi.state.index import PartitionLog
+from corgi.state.timer_keys import current_key, public_id
 from corgi.state.timer_parts import part_ids, whole_id_of
 from corgi.state.timers import head_of, is_cancellation, message_count, message_of, part_count
 from corgi.wire.trace_messages import EventInfo, FindMessages, FindMessagesReply, TraceInfo
@@ -28,6 +29,8 @@ ENDS_MAX = 20_000  # tombstones that one request remembers
 def find_timers(group: PaxosGroup, request: FindMessages) -> Job[FindMessagesReply]:
     """Search the timers of a partition backwards, by the time at which they were scheduled."""
     log = group.machine.partitions[DELAY, int(group.id)]
+    if request.timer is not None:
+        request = replace(request, timer=current_key(group.machine.timers.by_id, request.timer, request.partition))
     pending = None if request.timer is None else group.machine.timers.by_id.get(request.timer)
     if pending is not None:
         stored = yield from read_one(group, log, pending.offset)
@@ -143,7 +146,8 @@ def _traces(request: FindMessages, timer: DecodedRecord) -> list[TraceInfo]:
     value = timer.value or b""
     events = (EventInfo(timer.timestamp, "scheduled", again=head_of(value)[0]),)
     records = [record for record in iter_batch(message_of(value), checked=True) if matches(request, record)]
-    return [TraceInfo(-1, record_info(record), events, timer=timer.key or b"") for record in records[-request.limit :]]
+    id_ = public_id(timer.key or b"")
+    return [TraceInfo(-1, record_info(record), events, timer=id_) for record in records[-request.limit :]]
 
 
 def _part_traces(request: FindMessages, timer: DecodedRecord) -> list[TraceInfo]:

@@ -36,6 +36,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
 from corgi.broker.service.waits import Deadline, write
 from corgi.broker.transactions import rules
+from corgi.broker.transactions.prepared_keys import prepared_id, prepared_keys
 from corgi.broker.transactions.queries import RECORD, WAITING, PreparedMessage, Unfinished
 from corgi.broker.transactions.records import unless_overtaken
 from corgi.state.commands import guard_record_at
@@ -64,10 +65,19 @@ class PreparedRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     settled: int = 0
 
 
+class _Place(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The first fields of a record, which can be decoded without copying its batch."""
+
+    producer: str
+    topic: TopicId
+    partition: int
+
+
 COMMITTED = 1
 ROLLED_BACK = 2
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(PreparedRecord).decode
+_decode_place = msgspec.msgpack.Decoder(_Place).decode
 
 
 class Prepared:
@@ -110,23 +120,36 @@ class Prepared:
         return self._store(place.group, message, kept)
 
     async def _store(self, group: GroupId, message: t.Prepare, record: PreparedRecord) -> t.PrepareReply:
-        key = PREPARED + message.id.encode()
+        key, other_key = self._keys(group, message)
         batch = encode_record(key, _encode(record), self._host.wall_ms())
-        body = encode_data([(TRANSACTIONS, int(group), batch)], [guard_record_at(key, ABSENT)])
         patience_s = timeout_s(message.timeout_ms)
-        written = self._write(group, body, patience_s)
-        if await unless_overtaken(written):
-            if self._is_handed_over(group, message):
-                # The freeze has overtaken it. Its producer will not settle it, and the promotion would wait for that.
-                version = written.result().appends[0].base_offset
-                rollback = _settling(group, key, record, version, self._host.wall_ms(), commit=False)
-                await unless_overtaken(self._write(group, rollback, patience_s))
-                raise CorgiError("topic-frozen")
-        else:  # the ID exists: a retry, or a different message
+        other_version = ABSENT
+        while True:
+            guards = [guard_record_at(key, ABSENT), guard_record_at(other_key, other_version)]
+            written = self._write(group, encode_data([(TRANSACTIONS, int(group), batch)], guards), patience_s)
+            if await unless_overtaken(written):
+                break
             stored = await self._queries.query_one(RECORD, group, key, patience_s)
+            if stored is None:
+                stored = await self._queries.query_one(RECORD, group, other_key, patience_s)
+                version = ABSENT if stored is None else stored.version
+                if not _is_in_partition(stored, message) and version != other_version:
+                    other_version = version  # a message of another partition, from before feature level 7
+                    continue
+            # The ID exists: a retry, or a different message.
             if stored is None or msgspec.structs.replace(_decode(stored.body), since_ms=record.since_ms) != record:
                 raise CorgiError("unknown-transaction", "another message was prepared under this id")
+            return t.PrepareReply(OK, "")
+        if self._is_handed_over(group, message):
+            # The freeze has overtaken it. Its producer will not settle it, and the promotion would wait for that.
+            version = written.result().appends[0].base_offset
+            rollback = _settling(group, key, record, version, self._host.wall_ms(), commit=False)
+            await unless_overtaken(self._write(group, rollback, patience_s))
+            raise CorgiError("topic-frozen")
         return t.PrepareReply(OK, "")
+
+    def _keys(self, group: GroupId, message: t.Prepare | t.Settle) -> tuple[bytes, bytes]:
+        return prepared_keys(message.id, message.topic, message.partition, self._host.groups[group].level)
 
     def _write(self, group: GroupId, body: bytes, remaining_s: float) -> Future[Outcome]:
         return write(self._host, group, CommandKind.DATA, body, timeout_s=remaining_s, fence=Unfenced.GUARDED)
@@ -146,13 +169,11 @@ class Prepared:
     async def _settle(
         self, client: ClientSession, message: t.Settle, group: GroupId, deadline: Deadline
     ) -> t.SettleReply:
-        key = PREPARED + message.id.encode()
+        key, _ = self._keys(group, message)
         stored = await self._read_unconfirmed(group, key, deadline)
         while True:
-            if stored is None:
-                stored = await self._queries.query_one(RECORD, group, key, deadline.remaining_s)
-            if stored is None:
-                raise CorgiError("unknown-transaction")
+            if stored is None or not _is_in_partition(stored, message):
+                key, stored = await self._read(group, message, deadline)
             record = _decode(stored.body)
             _check_settling(client, message, record)
             if record.settled:
@@ -166,6 +187,14 @@ class Prepared:
             return t.SettleReply(OK, "", NO_OFFSET, -1)
         outcome = written.result()
         return t.SettleReply(OK, "", outcome.appends[0].base_offset, outcome.timestamp_ms)
+
+    async def _read(self, group: GroupId, message: t.Settle, deadline: Deadline) -> tuple[bytes, StoredRecord]:
+        """Return the key and the current record of a message. Raises CorgiError "unknown-transaction"."""
+        for key in self._keys(group, message):
+            stored = await self._queries.query_one(RECORD, group, key, deadline.remaining_s)
+            if stored is not None and _is_in_partition(stored, message):
+                return key, stored
+        raise CorgiError("unknown-transaction")
 
     async def _read_unconfirmed(self, group: GroupId, key: bytes, deadline: Deadline) -> StoredRecord | None:
         """Return a record without waiting for a barrier, or None if that is not possible."""
@@ -185,7 +214,8 @@ class Prepared:
         for one in unfinished:
             found = one.prepared
             if found is not None:
-                age_ms = max(now_ms - found.since_ms, self._age_ms(PREPARED + found.id.encode(), found.age_ms))
+                keys = prepared_keys(found.id, found.topic, found.partition)
+                age_ms = max(now_ms - found.since_ms, *[self._age_ms(key, found.age_ms) for key in keys])
                 where = ((found.topic, found.partition),)
                 yield t.TransactionInfo(found.producer, "prepared", age_ms, 0, where, id=found.id)
 
@@ -279,7 +309,7 @@ class Prepared:
             self._set_remote(group, list(results.all()))
 
     def _set_remote(self, group: GroupId, messages: list[PreparedMessage]) -> None:
-        waiting = {PREPARED + one.id.encode(): _as_record(one) for one in messages}
+        waiting = {prepared_keys(one.id, one.topic, one.partition)[0]: _as_record(one) for one in messages}
         for key in self._remote.pop(group, ()):
             if key not in waiting and key not in self._waiting[group]:
                 self._asked.pop(key, None)
@@ -323,7 +353,7 @@ class Prepared:
         if clients:
             self._host.count("prepared_checks")
             client = clients[round_ % len(clients)]
-            what = t.CheckBack(kept.producer, key[1:].decode(), kept.topic, kept.partition, age_ms, round_)
+            what = t.CheckBack(kept.producer, prepared_id(key), kept.topic, kept.partition, age_ms, round_)
             client.push(what, ())
 
     def _forget(self, group: PaxosGroup, now: float, now_ms: int) -> None:
@@ -341,10 +371,15 @@ class Prepared:
 NO_OFFSET = Offset(-1)
 
 
+def _is_in_partition(stored: StoredRecord | None, message: t.Prepare | t.Settle) -> bool:
+    if stored is None:
+        return False
+    record = _decode_place(stored.body)
+    return (record.topic, record.partition) == (message.topic, message.partition)
+
+
 def _check_settling(client: ClientSession, message: t.Settle, record: PreparedRecord) -> None:
     """Raise CorgiError unless the client may settle this record, or has settled it in the same way."""
-    if (record.topic, record.partition) != (message.topic, message.partition):
-        raise CorgiError("unknown-transaction")
     if not permits(client, "Settle", Operation.WRITE, Kind.TRANSACTIONAL_ID, record.producer):
         raise CorgiError("permission-denied", "the user lacks the permission write on the producer name")
     if message.commit and record.settled == ROLLED_BACK:

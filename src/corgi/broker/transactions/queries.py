@@ -10,6 +10,7 @@ import msgspec
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
+from corgi.broker.transactions.prepared_keys import prepared_id
 from corgi.broker.transactions.record_format import Phase, TransactionState, decode, key_of
 from corgi.state.transaction_records import PREPARED, TRANSACTION, StoredRecord
 
@@ -84,10 +85,9 @@ _kept = msgspec.msgpack.Decoder(_PreparedHeader).decode
 
 def _unfinished(group: PaxosGroup, _: None) -> Iterator[Unfinished | None]:
     for key, stored in list(group.machine.transaction_records.by_key.items()):
-        name = key[1:].decode()
         if key[:1] == TRANSACTION:
             decided = decode(stored.body)
-            yield None if decided.state == Phase.DONE else Unfinished(name, decided)
+            yield None if decided.state == Phase.DONE else Unfinished(key[1:].decode(), decided)
         else:
             message = _unsettled(group, key, stored)
             yield None if message is None else Unfinished(prepared=message)
@@ -98,7 +98,7 @@ def _unsettled(group: PaxosGroup, key: bytes, stored: StoredRecord) -> PreparedM
     if kept.settled:
         return None
     times = kept.since_ms, kept.check_ms, kept.check_limit, group.machine.elapsed_ms - stored.log_time_ms
-    return PreparedMessage(key[1:].decode(), kept.producer, kept.topic, kept.partition, *times)
+    return PreparedMessage(prepared_id(key), kept.producer, kept.topic, kept.partition, *times)
 
 
 def _waiting(group: PaxosGroup, producers: list[str]) -> Iterator[PreparedMessage | None]:

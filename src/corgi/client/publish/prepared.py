@@ -35,6 +35,7 @@ from corgi.client.messages import Receipt
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Key, Value
 from corgi.client.trace.context import with_current_trace
+from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, error_in, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire import transaction_messages as t
@@ -161,6 +162,8 @@ class PreparedMessages:
         """See ``Corgi.prepare``."""
         check_ms = int(seconds(check_after, "check_after") * 1000)
         draft = await self.draft(topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition)
+        if id and key is None and partition is None:  # a repeated call must find the first
+            draft = draft._replace(partition=partition_of_id(draft.route, str(id).encode(errors="replace"), None, None))
         return await self.store(draft, id or self._shell.token() + self._shell.token(), producer, check_ms, checks)
 
     async def draft(

@@ -7,10 +7,11 @@ from datetime import datetime, timedelta
 
 import msgspec
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named, named_timer_id, timer_name
+from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, as_partition_id, is_named, named_timer_id, timer_name
 from corgi.base.records import Header, encode_batch
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
@@ -24,7 +25,7 @@ from corgi.client.arguments import (
     short_id,
     topic_name,
 )
-from corgi.client.core.routing import choose_partition
+from corgi.client.core.routing import TopicRoute, choose_partition
 from corgi.client.pages import Page, bad_cursor
 from corgi.client.publish.timer_order import LaneEntry, Lanes
 from corgi.client.transport.requests import ask_for, route_of
@@ -183,6 +184,7 @@ class Timers:
 
         Args:
             id: The `id` of the message's timer or, with `topic`, the `timer_id` that it was published with.
+                That cancels every pending message with the name, whatever its key.
             topic: The topic of a message that was published with a `timer_id`.
 
         Raises:
@@ -200,7 +202,7 @@ class Timers:
         cancelled = False
         for partition in partitions.values():
             try:
-                await self.cancel(timer_id(topic, partition, named_timer_id(route.topic, name)))
+                await _cancel(self._shell, route, partition, named_timer_id(route.topic, name))
                 cancelled = True
             except CorgiError as error:
                 if error.code != "timer-over":
@@ -271,9 +273,15 @@ async def cancel_timer(shell: Shell, id_: str) -> None:
     route = await route_of(shell, topic)
     if partition >= route.partitions:
         raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
-    message = CancelTimer(name, route.topic, partition, audited=True)
+    if is_named(name) and shell.core.routing.level >= levels.PARTITION_TIMER_NAMES:
+        name = as_partition_id(name)  # an id from an earlier level would also mean the timers of other partitions
+    await _cancel(shell, route, partition, name)
+
+
+async def _cancel(shell: Shell, route: TopicRoute, partition: int, id_: bytes) -> None:
+    message = CancelTimer(id_, route.topic, partition, audited=True)
     group = int(route.groups[partition])
-    if is_named(name):
+    if is_named(id_):
         find = msgspec.structs.replace(message, find=True)
         found = await ask_for(shell, find, CancelTimerReply, group=group)
         message = msgspec.structs.replace(message, offset=found.offset)

@@ -64,6 +64,7 @@ class TransactionApi(Publisher):
         Args:
             producer: The name under which clients `answer` for the message if it is not settled.
             id: The message's identifier, generated if empty. Preparing the same message and id twice stores it once.
+                It applies to one partition, which it selects if there is no key.
             check_after: The time before the first check, and between checks.
             checks: The maximum number of checks.
 

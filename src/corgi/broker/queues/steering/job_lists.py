@@ -25,6 +25,7 @@ from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.settled import NO_WAIT, Settled, Try
+from corgi.state.timer_keys import current_key
 from corgi.state.timers import Timers
 from corgi.wire.steering_messages import CheckTimers, CheckTimersReply, JobInfo, ListJobs, ListJobsReply
 
@@ -53,7 +54,8 @@ class JobLists(Service):
         async with self._led.leading(message.topic, message.partition) as part:
             await self._led.barrier(part)
             timers = self._host.groups[part.group].machine.timers
-            return CheckTimersReply(OK, "", tuple([_timer_state(timers, message.topic, id_) for id_ in message.ids]))
+            keys = [current_key(timers.by_id, id_, message.partition) for id_ in message.ids]
+            return CheckTimersReply(OK, "", tuple([_timer_state(timers, message.topic, key) for key in keys]))
 
     def _page(self, consumers: GroupConsumers, message: ListJobs) -> tuple[tuple[JobInfo, ...], Offset]:
         """Return the jobs, and the offset at which the next page starts."""

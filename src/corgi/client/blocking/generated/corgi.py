@@ -406,6 +406,7 @@ class CorgiForwarders:
         Args:
             producer: The name under which clients `answer` for the message if it is not settled.
             id: The message's identifier, generated if empty. Preparing the same message and id twice stores it once.
+                It applies to one partition, which it selects if there is no key.
             check_after: The time before the first check, and between checks.
             checks: The maximum number of checks.
 

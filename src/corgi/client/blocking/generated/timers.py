@@ -18,6 +18,7 @@ class TimersForwarders:
 
         Args:
             id: The `id` of the message's timer or, with `topic`, the `timer_id` that it was published with.
+                That cancels every pending message with the name, whatever its key.
             topic: The topic of a message that was published with a `timer_id`.
 
         Raises:
