@@ -133,7 +133,9 @@ def _serve(channel: socket.socket) -> None:
         importlib.import_module(name)
     for name in PROGRAMS[1:]:
         del sys.modules[name]  # it runs again as __main__
+    gc.collect()
     gc.freeze()
+    _skip_first_unfreeze()
     channel.send(b"1")
     while True:
         content, descriptors, _, _ = socket.recv_fds(channel, REQUEST_BYTES_MAX, 4)
@@ -149,6 +151,19 @@ def _serve(channel: socket.socket) -> None:
             return
         for descriptor in descriptors:  # the reply ends only now that the caller has adopted the process
             os.close(descriptor)
+
+
+def _skip_first_unfreeze() -> None:
+    """Keep the preloaded modules out of the full collection with which a node starts.
+
+    They hold no garbage, and scanning them would copy all their pages into each forked process.
+    """
+    unfreeze = gc.unfreeze
+
+    def restore() -> None:
+        gc.unfreeze = unfreeze
+
+    gc.unfreeze = restore
 
 
 def _become(request: Mapping[str, Any], descriptors: list[int]) -> None:

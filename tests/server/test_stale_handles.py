@@ -78,6 +78,11 @@ class Story:
             await self.mq.topics.delete(topic)
         await self._create()
 
+    async def expect(self, change: str) -> None:
+        """Prepare for ``change``. Only a recovery needs a copy of the disk, which costs a restart."""
+        if change == "recover":
+            await self.keep_disk()
+
     async def change(self, name: str) -> None:
         await getattr(self, name)()
 
@@ -106,7 +111,6 @@ async def story(tmp_path: Path) -> AsyncIterator[Story]:
         story = Story(cluster, tmp_path)
         try:
             await story.begin()
-            await story.keep_disk()
             yield story
         finally:
             await story.end()
@@ -128,6 +132,7 @@ async def code_of(awaitable: Any) -> str:
 
 @every_change
 async def test_old_receipts_settle_nothing(story: Story, change: str) -> None:
+    await story.expect(change)
     receipt = await story.lease(b"old")
     await story.change(change)
     await story.mq.publish("jobs", b"new", key="k")
@@ -151,6 +156,7 @@ async def test_receipt_of_0_4_settles_its_lease_after_a_recovery(story: Story) -
 
 
 async def test_old_http_receipt_is_refused(story: Story) -> None:
+    await story.keep_disk()
     await story.mq.publish("jobs", b"old", key="k")
     async with gateway_for(story.servers) as (_, http):
         received = await http.post("/v1/topics/jobs/receive", params={"group": "app", "lease": "1h"})
@@ -185,6 +191,7 @@ async def test_old_sqs_handle_deletes_nothing(story: Story) -> None:
 
 @pytest.mark.parametrize("change", ["recover", "recreate"])
 async def test_message_in_flight_cannot_be_acknowledged(story: Story, change: str) -> None:
+    await story.expect(change)
     await story.mq.publish("jobs", b"old", key="k")
     async with story.mq.receiver("jobs", group="app") as receiver:
         [old] = await receiver.receive(timeout=PATIENCE_S)
@@ -258,6 +265,7 @@ async def test_kafka_consumer_skips_nothing_after_a_recovery(story: Story, proto
 
 @every_change
 async def test_old_timer_id_cancels_nothing(story: Story, change: str) -> None:
+    await story.expect(change)
     old = await story.mq.publish("jobs", b"old", key="k", delay="1h")
     await story.change(change)
     new = await story.mq.publish("jobs", b"new", key="k", delay="1h")
@@ -270,6 +278,7 @@ async def test_old_timer_id_cancels_nothing(story: Story, change: str) -> None:
 
 @pytest.mark.parametrize("change", ["recover", "recreate"])
 async def test_old_prepared_message_commits_nothing(story: Story, change: str) -> None:
+    await story.expect(change)
     old = await story.mq.prepare("events", b"old", producer="shop")
     await story.change(change)
     await story.mq.prepare("events", b"new", producer="shop")
@@ -281,17 +290,18 @@ async def test_old_prepared_message_commits_nothing(story: Story, change: str) -
 
 
 @pytest.mark.parametrize("change", ["recover", "recreate"])
-@pytest.mark.parametrize("name", ["", "shop"])
-async def test_producers_start_their_sequences_again(story: Story, change: str, name: str) -> None:
+async def test_producers_start_their_sequences_again(story: Story, change: str) -> None:
     async def publish(value: bytes) -> None:
         await story.mq.publish("events", value)
-        async with story.mq.atomic(name=name) as tx:
-            tx.publish("events", value)
+        for name in ("", "shop"):
+            async with story.mq.atomic(name=name) as tx:
+                tx.publish("events", value)
 
+    await story.expect(change)
     await publish(b"old")
     await story.change(change)
     await publish(b"new")
-    assert await story.events() == [b"new", b"new"]
+    assert await story.events() == [b"new"] * 3
 
 
 async def test_named_producer_does_not_share_its_epoch_with_a_successor(story: Story) -> None:
@@ -336,6 +346,7 @@ async def test_open_transaction_does_not_commit_its_old_offset(story: Story) -> 
             await story.recover()
             await story.mq.publish("events", b"new")
 
+    await story.keep_disk()
     await story.mq.publish("events", b"old")
     assert await code_of(process()) == "cluster-replaced"
 
@@ -349,6 +360,7 @@ async def test_replay_does_not_continue_with_other_messages(story: Story, change
         for _ in range(5):
             await story.mq.publish("events", value * 600_000)
 
+    await story.expect(change)
     await publish(b"o")
     messages = aiter(story.mq.replay("events"))
     await anext(messages)
@@ -364,6 +376,7 @@ async def test_replay_does_not_continue_with_other_messages(story: Story, change
 
 @every_change
 async def test_old_http_cursor_skips_nothing(story: Story, change: str) -> None:
+    await story.expect(change)
     await story.mq.publish("events", b"old")
     async with gateway_for(story.servers) as (_, http):
         cursor = (await http.get("/v1/topics/events/messages")).raise_for_status().json()["cursor"]
@@ -388,6 +401,7 @@ async def test_old_page_token_only_continues_the_list(story: Story) -> None:
 
 async def test_plain_offset_names_another_message_after_a_recovery(story: Story) -> None:
     """The recovery guide documents this limit."""
+    await story.keep_disk()
     old = await story.mq.publish("events", b"old")
     await story.recover()
     await story.mq.publish("events", b"new")
