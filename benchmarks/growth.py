@@ -27,7 +27,8 @@ from corgi.state.index import PartitionLog
 from corgi.state.partition_transactions import PartitionTransactions
 from corgi.state.producers import Producer
 from corgi.state.retry_table import RetryTable, Try
-from corgi.state.settled import Settled, Settlement, settle
+from corgi.state.settled import Settled, settle
+from corgi.state.settlement_records import Settlement
 from corgi.state.timer_table import Timer, TimerTable
 from corgi.state.trace_notes import HistoryRecord
 

@@ -62,6 +62,7 @@ from corgi.log.snapshot import (
     encode_section,
     read_sections,
 )
+from corgi.paxos import catalog, node_messages
 from corgi.paxos import messages as p
 from corgi.runtime.folder import Folder
 from corgi.server.config import load
@@ -70,7 +71,8 @@ from corgi.server.provisioning import parse_invitation
 from corgi.sim.world import SimClock, World
 from corgi.state.commands import encode_partition_open
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 from corgi.state.topics import TopicRecord, encode_topic_record
 from corgi.wire import messages as m
 from corgi.wire.client_session import CallerSession
@@ -191,7 +193,7 @@ def peer_streams() -> list[bytes]:
     entries = ((Slot(1), Ballot(1 << 16 | 2), len(one)), (Slot(3), Ballot(2 << 16 | 2), len(one)))
     rumours = tuple([Rumour(NodeId(about), 9, status, NodeId(2)) for about in (1, 3) for status in Status])
     return [
-        frames(*[(p.Gossip(Packet(kind, 1, 7, NodeId(3), rumours), 5, 5, True), b"") for kind in Kind]),
+        frames(*[(node_messages.Gossip(Packet(kind, 1, 7, NodeId(3), rumours), 5, 5, True), b"") for kind in Kind]),
         frames((p.Prepare(group, ballot, Slot(1)), b""), (p.Accept(group, ballot, Slot(1), Slot(0)), one)),
         frames(
             (p.Promise(group, ballot, Slot(0), entries), one + one), (p.Refuse(group, ballot, ballot, Slot(0)), b"")
@@ -204,7 +206,10 @@ def peer_streams() -> list[bytes]:
         frames((p.Recall(b"i" * 16, ((0, ballot, 5),), 100), b""), (p.Remembered(True, ""), b"")),
         frames((p.Rejoin(group, 77), b""), (p.Rejoined(group, 77, ballot, Slot(4)), b"")),
         frames((p.LeaderLives(group, ballot, ballot), b""), (p.Handover(group, ballot), b"")),
-        frames((p.Question(1, group, 3, 1000, False), b"\x91\x02"), (p.Answer(1, part=0), b"\xdd\0\0\0\0")),
+        frames(
+            (node_messages.Question(1, group, 3, 1000, False), b"\x91\x02"),
+            (node_messages.Answer(1, part=0), b"\xdd\0\0\0\0"),
+        ),
     ]
 
 
@@ -224,7 +229,7 @@ def node() -> Node:
 
 def hear(data: bytes) -> None:
     """Process a peer's bytes as a node does, including their effects."""
-    receiver, codec, one = Receiver(Scratch()), Codec(p.PEER_TYPES), node()
+    receiver, codec, one = Receiver(Scratch()), Codec(catalog.PEER_TYPES), node()
     one.start()
     one.peer_connected(NodeId(2), b"j" * 16)
     for frame in receiver.feed(data):

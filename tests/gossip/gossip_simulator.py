@@ -16,7 +16,7 @@ from corgi.base.ids import NodeId
 from corgi.base.limits import HEARTBEAT_S
 from corgi.gossip.membership import Membership
 from corgi.gossip.probes import PROBE_S
-from corgi.paxos.messages import Gossip
+from corgi.paxos.node_messages import Gossip
 from corgi.sim.world import WALL_AT_ZERO_MS, World
 from corgi.wire.frame import encode_frame
 

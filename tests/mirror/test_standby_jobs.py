@@ -21,7 +21,7 @@ from corgi.mirror.opening import open_source
 from corgi.mirror.plan import Selection, pattern
 from corgi.mirror.target import Target
 from corgi.server.job_samples import job_samples
-from corgi.state.settled import SettledKey
+from corgi.state.settlement_records import SettledKey
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long

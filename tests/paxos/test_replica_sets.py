@@ -13,7 +13,8 @@ from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Slot, make_ballot,
 from corgi.base.records import encode_batch
 from corgi.base.replica_sets import ReplicaSet, changed, encode_change, may_change_set
 from corgi.broker.node.paxos_host import PaxosHost
-from corgi.paxos.messages import Accept, Accepted, Learned, ReadSlot, ReadSlots
+from corgi.paxos.messages import Accept, Accepted, Learned
+from corgi.paxos.node_messages import ReadSlot, ReadSlots
 from corgi.paxos.quorum import Members
 from corgi.state.commands import encode_partition_open
 from corgi.state.machine import Machine

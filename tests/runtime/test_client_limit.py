@@ -20,7 +20,7 @@ import corgi
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.log.record import DATA_FROM, LogIdentity
-from corgi.paxos.messages import PeerHello
+from corgi.paxos.node_messages import PeerHello
 from corgi.runtime import client_limit as limit_module
 from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.net import Listener

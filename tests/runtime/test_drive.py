@@ -21,7 +21,7 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId
 from corgi.base.limits import KIB
 from corgi.base.ports import ClientSession, LogRecord, RecordKind
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import Heartbeat
+from corgi.paxos.node_messages import Heartbeat
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver, FolderWriter
 from corgi.runtime.durable import replace_file

@@ -24,7 +24,7 @@ from corgi.base.limits import (
 )
 from corgi.base.ports import ClientSession
 from corgi.broker.messages.produce import Pausable
-from corgi.paxos.messages import PeerHello
+from corgi.paxos.node_messages import PeerHello
 from corgi.runtime import listening, net
 from corgi.runtime.connection import FRAMES_PER_TURN, FrameConnection, Hold
 from corgi.runtime.net import Listener

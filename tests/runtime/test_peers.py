@@ -14,7 +14,9 @@ from corgi.base.gossip import Kind, Packet
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import PEER_VERSION, Accept, Commit, Gossip, Heartbeat, HeartbeatReply, PeerHello, PeerMessage
+from corgi.paxos.catalog import PEER_VERSION
+from corgi.paxos.messages import Accept, Commit, PeerMessage
+from corgi.paxos.node_messages import Gossip, Heartbeat, HeartbeatReply, PeerHello
 from corgi.runtime import peer_dialer
 from corgi.runtime import peers as peers_module
 from corgi.runtime.handshake import BEAT, DATA, check_hello, make_hello

@@ -13,7 +13,7 @@ from corgi.base import errors, levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.broker.membership.moves import ReplicaMover
-from corgi.paxos.messages import Announce
+from corgi.paxos.node_messages import Announce
 from corgi.state.nodes import GroupPlacement, placement_change
 
 pytestmark = pytest.mark.long

@@ -24,19 +24,8 @@ from corgi.broker.recovery.unsynced_votes import A_HOLE
 from corgi.broker.recovery.witness import Witness
 from corgi.log.record import NO_GROUP
 from corgi.paxos.leader import Candidate
-from corgi.paxos.messages import (
-    Accept,
-    Accepted,
-    Commit,
-    Handover,
-    Heartbeat,
-    Lead,
-    LeaderLives,
-    Learned,
-    Promise,
-    Recall,
-    Remembered,
-)
+from corgi.paxos.messages import Accept, Accepted, Commit, Handover, LeaderLives, Learned, Promise, Recall, Remembered
+from corgi.paxos.node_messages import Heartbeat, Lead
 from corgi.paxos.quorum import Members
 from corgi.paxos.replica import Replica
 from corgi.sim.cluster import Cluster, ClusterOptions

@@ -19,7 +19,7 @@ from corgi.broker.recovery import snapshot_install as installs
 from corgi.broker.recovery.snapshot_install import ASK_AGAIN_S, SnapshotInstaller
 from corgi.broker.storage import segment_rewriting
 from corgi.broker.storage.segment_rewriting import SegmentRewriter
-from corgi.paxos.messages import AskSnapshot, SnapshotPart
+from corgi.paxos.node_messages import AskSnapshot, SnapshotPart
 from corgi.sim.snapshots import SimSnapshots
 from corgi.wire.messages import CreateTopic
 

@@ -10,7 +10,8 @@ import pytest
 from corgi.base.command import Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.log.record import DATA_FROM, LogIdentity
-from corgi.paxos.messages import Accepted, Heartbeat, PeerMessage
+from corgi.paxos.messages import Accepted, PeerMessage
+from corgi.paxos.node_messages import Heartbeat
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.disk import SECTOR, SimDisk, Write
 from corgi.sim.network import NetworkOptions, SimNetwork, Trouble

@@ -6,7 +6,7 @@ from state_values import GROUPS
 
 from corgi.base.ids import GroupId
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Restorer
+from corgi.state.snapshot_restore import Restorer
 
 
 def joined(sections: list[tuple[int, list[bytes]]]) -> list[tuple[int, bytes]]:

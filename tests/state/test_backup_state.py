@@ -12,7 +12,8 @@ from corgi.state.backups import CUTS_MAX, NO_BACKUPS, Barrier, encode_barrier
 from corgi.state.commands import encode_partition_open
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 
 FIRST, SECOND = (CommandKind.CUT, encode_barrier(7, second=False)), (CommandKind.CUT, encode_barrier(7, second=True))
 OPEN = (CommandKind.PARTITION_OPEN, encode_partition_open(FIRST_USER_TOPIC, [0], 1, {}))

@@ -18,7 +18,8 @@ from corgi.base.records import encode_batch
 from corgi.state import consumer_groups, cursors, settled
 from corgi.state.commands import CursorGuard, encode_log_start, encode_partition_close
 from corgi.state.cursors import CheckpointKey, CheckpointRecord, Cursor, CursorKey, Cursors, encode_checkpoint
-from corgi.state.settled import PIECE, Settled, SettledKey, Settlement, encode_settlement, ranges_of, settle
+from corgi.state.settled import PIECE, Settled, ranges_of, settle
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 KEY, SET = CursorKey("app", TOPIC, 0, 0), SettledKey("app", TOPIC, 0)
 pack = msgspec.msgpack.encode

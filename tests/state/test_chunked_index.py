@@ -16,7 +16,8 @@ from corgi.state import blocks, index
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
 from corgi.state.partition_transactions import PartitionTransactions
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 from effort import cases
 
 

@@ -26,7 +26,8 @@ from corgi.state.compaction import (
 )
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine, Outcome
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 from timed_values import value_at
 
 CONFIG = {"cleanup": "compact", "delete_retention_ms": "1000"}

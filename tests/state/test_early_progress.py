@@ -18,7 +18,8 @@ from corgi.state.copied_jobs import encode_copied_jobs
 from corgi.state.cursors import CursorKey
 from corgi.state.fingerprint import fingerprint
 from corgi.state.mirrored import encode_mirrored
-from corgi.state.settled import PIECE, SettledKey
+from corgi.state.settled import PIECE
+from corgi.state.settlement_records import SettledKey
 from corgi.state.snapshot import Capture
 
 END = 3 * PIECE

@@ -10,7 +10,8 @@ from corgi.base.limits import CLOCK_HOLD_S
 from corgi.state.commands import encode_epoch, encode_feature_level, encode_log_time
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 
 START_MS = 1_700_000_000_000
 YEAR_MS = 365 * 86_400_000

@@ -23,7 +23,8 @@ from corgi.state.job_changes import set_changes
 from corgi.state.mirror_state import MirrorState
 from corgi.state.mirrored import encode_mirrored
 from corgi.state.packed_table import PackedTable
-from corgi.state.settled import PIECE, Settled, SettledKey, Settlement, ranges_of, settle
+from corgi.state.settled import PIECE, Settled, ranges_of, settle
+from corgi.state.settlement_records import SettledKey, Settlement
 from corgi.state.snapshot import Capture
 
 END = 4 * PIECE

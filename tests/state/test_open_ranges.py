@@ -2,7 +2,8 @@
 
 import pytest
 
-from corgi.state.settled import PIECE, Settled, Settlement, settle
+from corgi.state.settled import PIECE, Settled, settle
+from corgi.state.settlement_records import Settlement
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,8 @@ from corgi.state.commands import encode_feature_level, guard_producer_at
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
 from corgi.state.producer_names import encode_name, key_of
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 
 
 class Names(Driver):

@@ -13,7 +13,8 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
 from corgi.state.commands import encode_log_start, encode_partition_open
 from corgi.state.reclaim import Rewrite, SettledByAll, encode_reclaim
-from corgi.state.settled import PIECE, Settled, SettledKey, Settlement, encode_settlement, settle
+from corgi.state.settled import PIECE, Settled, settle
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 
 class Partition(RestartingDriver):

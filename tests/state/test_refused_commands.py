@@ -22,7 +22,7 @@ from corgi.base.job_state import RETRY, JobEntry, Retries
 from corgi.base.mirrors import CopiedCursor, MirrorEntry
 from corgi.base.records import encode_batch
 from corgi.mirror.batches import empty_batch
-from corgi.state import directory, settled, timers, topics, transaction_records
+from corgi.state import directory, settled, settlement_records, timers, topics, transaction_records
 from corgi.state.catalog import Catalog, Update
 from corgi.state.commands import GuardKind, encode_feature_level, encode_partition_open, guard_timers_at
 from corgi.state.compaction import Compacted, apply_compacted, encode_compacted
@@ -34,7 +34,8 @@ from corgi.state.offloading import apply_offloaded, apply_ownership
 from corgi.state.packed_table import BucketRun, PackedTable
 from corgi.state.rules import apply_atomic, apply_rule
 from corgi.state.settings import check_copy_change, check_mirror_change
-from corgi.state.snapshot import Capture, SectionKind
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_sections import SectionKind
 from corgi.state.spooled import apply_spooled
 from corgi.state.topics import TopicRecord, encode_topic_record
 from corgi.state.trace_notes import read_history
@@ -236,19 +237,21 @@ def test_a_spooled_batch_for_a_closed_partition_is_not_stored() -> None:
     assert code(result.error) == "partition-not-open"
 
 
-def settlement(one: settled.Settlement) -> bytes:
-    return encode_data([(CHECKPOINTS, 3, settled.encode_settlement(settled.SettledKey("g", TOPIC, 0), one, 1))])
+def settlement(one: settlement_records.Settlement) -> bytes:
+    return encode_data(
+        [(CHECKPOINTS, 3, settlement_records.encode_settlement(settlement_records.SettledKey("g", TOPIC, 0), one, 1))]
+    )
 
 
 def test_a_lock_holder_cannot_settle_beyond_the_end() -> None:
     driver = new_driver({"queues": "true"})
-    beyond = settled.Settlement(done=((0, 1),), holder=1 << 16, if_locked=True)
+    beyond = settlement_records.Settlement(done=((0, 1),), holder=1 << 16, if_locked=True)
     assert refusal(driver, settlement(beyond)) == "offset-out-of-range"
 
 
 def test_a_standby_refuses_settlements_below_the_level_of_its_own_groups() -> None:
     driver = new_driver(MIRRORED | {"queues": "true"}, level=levels.STANDBY_OWN_GROUPS - 1)
-    assert refusal(driver, settlement(settled.Settlement(reset=0))) == "topic-mirrored"
+    assert refusal(driver, settlement(settlement_records.Settlement(reset=0))) == "topic-mirrored"
 
 
 def test_a_writable_topic_cannot_become_a_copy() -> None:

@@ -15,19 +15,10 @@ from corgi.base.settlements import Cause
 from corgi.state.commands import encode_feature_level, encode_partition_open
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
-from corgi.state.settled import (
-    FEW_RANGES,
-    FULL,
-    LEVEL_2_TRIES_MAX,
-    PIECE,
-    Settled,
-    SettledKey,
-    Settlement,
-    Try,
-    encode_settlement,
-    settle,
-)
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.settled import FEW_RANGES, FULL, LEVEL_2_TRIES_MAX, PIECE, Settled, Try, settle
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 
 pytestmark = pytest.mark.long
 

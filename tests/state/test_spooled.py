@@ -13,7 +13,8 @@ from corgi.base.records import encode_batch, restamped
 from corgi.state.commands import encode_producers_expired
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 from corgi.state.spooled import HOLES_MAX
 
 PRODUCER = 7

@@ -19,7 +19,8 @@ from corgi.state.blocks import BLOCK_BATCHES
 from corgi.state.commands import encode_feature_level, encode_log_start
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, SectionKind
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_sections import SectionKind
 
 pytestmark = pytest.mark.long
 

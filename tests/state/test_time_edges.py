@@ -14,7 +14,7 @@ from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 from corgi.state.commands import encode_log_time
 from corgi.state.dedup import Claim, DedupIds
 from corgi.state.retry_table import NO_RETRIES, Try, is_member
-from corgi.state.settled import SettledKey, Settlement, encode_settlement
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 from corgi.state.timeline import MARK_MS, MARKS_MAX, Timeline
 
 DAY_MS = 86_400_000

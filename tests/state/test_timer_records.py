@@ -21,7 +21,9 @@ from corgi.state.fingerprint import fingerprint
 from corgi.state.legacy_log_time import set_time_back
 from corgi.state.machine import Machine
 from corgi.state.retry_horizon import TICK_MS, TICKS
-from corgi.state.snapshot import Capture, Restorer, SectionKind
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
+from corgi.state.snapshot_sections import SectionKind
 from corgi.state.timer_table import Timer
 from corgi.state.timers import encode_ended, encode_timer, message_of
 from whole_node import lines

@@ -13,8 +13,10 @@ from corgi.base.ids import CHECKPOINTS
 from corgi.base.records import encode_batch, restamped
 from corgi.state import queue_transaction_snapshot, transaction_rules
 from corgi.state.commands import encode_log_start, encode_partition_close
-from corgi.state.settled import PIECE, SettledKey, Settlement, encode_settlement
-from corgi.state.snapshot import Capture, SectionKind
+from corgi.state.settled import PIECE
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_sections import SectionKind
 from corgi.state.transaction_rules import Acknowledgement, encode_transaction_open
 from effort import cases
 

@@ -15,7 +15,8 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.node_names import default_name, invited_name
 from corgi.client.corgi import Connecting
-from corgi.paxos.messages import PEER_VERSION, PeerHello
+from corgi.paxos.catalog import PEER_VERSION
+from corgi.paxos.node_messages import PeerHello
 from corgi.runtime.drive import Driver
 from corgi.runtime.folder import IDENTITY, Folder
 from corgi.server.assemble import Mode, assemble, open_folder, peer_addresses

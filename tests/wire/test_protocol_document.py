@@ -19,7 +19,7 @@ from corgi.base.topic_settings import PUBLIC
 from corgi.broker.messages import fetch
 from corgi.broker.service import bounds
 from corgi.delivery import limits as delivery_limits
-from corgi.paxos.messages import PEER_TYPES
+from corgi.paxos.catalog import PEER_TYPES
 from corgi.runtime import net
 from corgi.state.settings import check_settings
 from corgi.wire import delay_messages as d

@@ -18,7 +18,7 @@ from corgi.base.limits import GROUPS_MAX, MEMORY_GROUPS_MAX
 from corgi.base.objects import is_object
 from corgi.log.snapshot import decode_header, read_sections
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Restorer
+from corgi.state.snapshot_restore import Restorer
 
 FORMAT = 1
 MANIFESTS = "backups"

@@ -28,7 +28,8 @@ from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
 from corgi.paxos.founding import Founding
-from corgi.paxos.messages import Heartbeat, PeerMessage
+from corgi.paxos.messages import PeerMessage
+from corgi.paxos.node_messages import Heartbeat
 from corgi.runtime.bounded_wait import BoundedWait
 from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.clock import MonotonicClock, system_random

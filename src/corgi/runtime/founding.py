@@ -11,7 +11,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.paxos.founding import Founding
-from corgi.paxos.messages import PeerHello
+from corgi.paxos.node_messages import PeerHello
 from corgi.runtime.handshake import FOUND
 
 POLL_MIN_S = 0.02

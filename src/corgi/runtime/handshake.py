@@ -10,7 +10,8 @@ from corgi.base.ids import NodeId
 from corgi.base.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.base.levels import Level
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import PEER_VERSION, PeerHello
+from corgi.paxos.catalog import PEER_VERSION
+from corgi.paxos.node_messages import PeerHello
 from corgi.wire.session import common_version
 
 DATA = "data"

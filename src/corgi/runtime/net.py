@@ -29,7 +29,7 @@ from corgi.base.limits import (
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.users.guard import Guard
 from corgi.broker.users.service import Users
-from corgi.paxos.messages import PeerHello
+from corgi.paxos.node_messages import PeerHello
 from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.connection import FrameConnection, Hold
 from corgi.runtime.listening import STALL_S, Listening, StallTimer

@@ -19,7 +19,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.client.transport.dialing import Connector, hand_to_loop
-from corgi.paxos.messages import Knock, PeerHello
+from corgi.paxos.node_messages import Knock, PeerHello
 from corgi.runtime.connection import FrameConnection
 from corgi.runtime.handshake import FOUND, KNOCK, PURPOSES
 from corgi.runtime.peer_end import OUTPUT_MAX, LinkTable, PeerEnd

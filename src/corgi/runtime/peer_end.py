@@ -31,7 +31,9 @@ from corgi.base.limits import FRAME_BYTES_MAX, MIB
 from corgi.base.ports import Message
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import PEER_TYPES, Accept, Accepted, Heartbeat, Knock, PeerHello, PeerMessage, Round
+from corgi.paxos.catalog import PEER_TYPES
+from corgi.paxos.messages import Accept, Accepted, PeerMessage, Round
+from corgi.paxos.node_messages import Heartbeat, Knock, PeerHello
 from corgi.runtime.connection import FrameConnection
 from corgi.runtime.founding import FoundingDriver
 from corgi.runtime.handshake import FOUND, KNOCK, check_hello

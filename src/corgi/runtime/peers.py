@@ -25,7 +25,7 @@ from corgi.base.ports import Message
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
 from corgi.paxos.founding import Founding
-from corgi.paxos.messages import Gossip, Heartbeat, PeerHello
+from corgi.paxos.node_messages import Gossip, Heartbeat, PeerHello
 from corgi.runtime.connection import FrameConnection
 from corgi.runtime.founding import FoundingDriver
 from corgi.runtime.handshake import DATA, FOUND, KNOCK, make_hello, same_process

@@ -20,7 +20,8 @@ from math import log
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
-from corgi.paxos.messages import Gossip, Heartbeat, PeerMessage
+from corgi.paxos.messages import PeerMessage
+from corgi.paxos.node_messages import Gossip, Heartbeat
 from corgi.sim.process import Process
 from corgi.sim.rounds import messages_in
 from corgi.sim.world import World

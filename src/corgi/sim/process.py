@@ -25,7 +25,8 @@ from corgi.base.ports import FaultyRecord, Hole, LogRecord, Message, RecordKind,
 from corgi.broker.groups.group import Group
 from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import Accepted, Gossip, Heartbeat, PeerMessage, Rejoined
+from corgi.paxos.messages import Accepted, PeerMessage, Rejoined
+from corgi.paxos.node_messages import Gossip, Heartbeat
 from corgi.runtime.node_timer import LATE_S
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.elapsed_time import ElapsedTimeCheck

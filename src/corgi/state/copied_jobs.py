@@ -23,7 +23,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, Offset, TopicId
 from corgi.base.job_state import CopiedSchedule, DedupRows, GroupControls, Item, JobEntry, Progress, Reclaimed, Retries
 from corgi.base.records import read_batch
-from corgi.state import early_progress, timers
+from corgi.state import early_progress, settlement_records, timers
 from corgi.state import settled as sets
 from corgi.state.group_state import GroupState
 from corgi.state.index import PartitionLog
@@ -32,7 +32,8 @@ from corgi.state.mirrored import follow_start
 from corgi.state.outcomes import AppendResult
 from corgi.state.retry_table import Try
 from corgi.state.schedules import Schedule
-from corgi.state.settled import Settled, SettledKey
+from corgi.state.settled import Settled
+from corgi.state.settlement_records import SettledKey
 from corgi.state.timer_keys import is_topic_key, partition_key
 from corgi.state.timer_table import Timer
 
@@ -173,7 +174,7 @@ def copied_set(settled: Settled, item: Progress | Retries | GroupControls, end: 
     for offset, wait_ms, attempts, holder in job_state.RETRY.iter_unpack(item.rows):
         if offset >= end:
             raise CorgiError("offset-out-of-range")
-        not_before_ms = 0 if wait_ms < 0 else max(sets.NO_WAIT, elapsed_ms + wait_ms)
+        not_before_ms = 0 if wait_ms < 0 else max(settlement_records.NO_WAIT, elapsed_ms + wait_ms)
         valid_holder = holder if holder < 2 * _NUMBER_MAX else 0
         entries.append((offset, Try(not_before_ms, attempts, valid_holder, postponements.get(offset, 0))))
     table = settled.tries.without(item.cleared).updated(entries)

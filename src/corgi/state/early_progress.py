@@ -21,7 +21,8 @@ from corgi.state.group_state import GroupState
 from corgi.state.index import PartitionLog
 from corgi.state.mirror_state import EarlyJobs, EarlyOffsets, EarlySet, MirrorState, cursor_name
 from corgi.state.reclaim import piece_of
-from corgi.state.settled import FULL, NOTHING, Settled, SettledKey, assigned
+from corgi.state.settled import FULL, NOTHING, Settled, assigned
+from corgi.state.settlement_records import SettledKey
 
 BITMAP_BYTES_MAX = 8 * MIB  # per partition, whose snapshot section has them. The jobs of further pieces run again.
 

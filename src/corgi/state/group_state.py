@@ -54,7 +54,8 @@ from corgi.state.producers import Producer, judge
 from corgi.state.queue_transactions import QueueTransactions
 from corgi.state.retry_horizon import RetryHorizon
 from corgi.state.schedules import Schedules
-from corgi.state.settled import Settled, SettledKey, SettledSets, is_standby
+from corgi.state.settled import Settled, SettledSets, is_standby
+from corgi.state.settlement_records import SettledKey
 from corgi.state.store_ownership import NO_STORE_STATE
 from corgi.state.stored_objects import NO_OBJECTS
 from corgi.state.timeline import Timeline

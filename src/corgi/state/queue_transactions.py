@@ -23,7 +23,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.offset_ranges import Range, contains
 from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled, SettledKey, SettledSets, Settlement, settle, with_ranges
+from corgi.state.settled import Settled, SettledSets, settle, with_ranges
+from corgi.state.settlement_records import SettledKey, Settlement
 
 Partition = tuple[TopicId, int]
 

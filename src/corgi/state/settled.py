@@ -18,27 +18,29 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from operator import itemgetter
 from types import MappingProxyType
-from typing import Annotated, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
-import msgspec
-from msgspec import Meta
-
-from corgi.base import legacy_settlements, levels
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.offset_ranges import Range, contains, difference, ranges_of, union
-from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
-from corgi.base.records import encode_batch
-from corgi.base.retry_tracebacks import RetryTracebacks
+from corgi.base.queue_controls import NO_CONTROLS, Controls, changed_controls
 from corgi.base.settlements import Cause, Verdict
-from corgi.state.commands import Natural
-from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
 from corgi.state.index import PartitionLog
 from corgi.state.retry_table import NO_RETRIES, RetryTable, RunFields, Try, is_member
 from corgi.state.session_table import updated_sessions
+from corgi.state.settlement_records import (
+    NO_WAIT,
+    Leased,
+    SettledKey,
+    Settlement,
+    as_applied,
+    lease_runs,
+    leases_by_offset,
+)
 
-__all__ = ["Settled", "SettledKey", "SettledSets", "Settlement", "Try", "ranges_of"]
+__all__ = ["Settled", "SettledSets", "Try", "ranges_of"]
 
 PIECE_BITS = 16
 PIECE = 1 << PIECE_BITS
@@ -52,21 +54,9 @@ WORKERS_MAX = 50_000  # client sessions of one group in one partition
 LEVEL_2_TRIES_MAX = 10_000
 LEVEL_2_WORKERS_MAX = 1_000
 SETS_MAX = 10_000  # consumer groups of one partition
-SUSPECT = 0  # the deadline of a message whose worker died
-NO_WAIT = 1  # that of any other message that may be delivered at once
 UNNAMED_POSTPONEMENT = 1  # for clients of release 0.5.0, which send no ID
 RANGES_MAX = 10_000  # in one settlement
 NOTHING: Mapping[Any, Any] = MappingProxyType({})
-LEVEL_4_FIELDS = 15  # of a settlement; the later ones are written only if they are used
-LEVEL_5_FIELDS = 17
-
-Leased = tuple[int, int, int, int]  # the first offset of a run, its end, the deadline and the number of the attempt
-
-
-class SettledKey(NamedTuple):
-    group: str
-    topic: TopicId
-    partition: int
 
 
 class Settled(NamedTuple):
@@ -151,71 +141,6 @@ class Settled(NamedTuple):
         return end - start - done
 
 
-class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The value of a `__checkpoints` record that changes a settled set. A null value deletes the set.
-
-    Attributes:
-        done: Sorted half-open ranges of offsets to settle.
-        tries: (offset, not before, attempts) of messages that failed. A time of 0 marks a suspect. From level 4 on, an
-            entry with another time and no attempts removes the message from the retry table. From level 5 on, only the
-            time NO_WAIT does, and any other postpones the message.
-        reopened: Settled offsets to deliver again.
-        joined: Worker sessions to add, with their timeouts in ms.
-        left: Worker sessions to remove.
-        start: Where the group starts if it has no set yet; -1 means the log start.
-        once: Refuse the whole settlement if any offset in ``done`` is already settled.
-        given: ``leased``, message by message, as it is stored below level 5.
-        by: The name of the client that settled, for traces.
-        why: (offset, reason) for failed attempts and dead letters, for traces.
-        reset: If not -1, settle everything below this offset, reopen the rest and clear the retry table (level 3).
-        controls: A change of the group's pauses or limits (level 3).
-        holder: The consumer that holds the leases (level 4).
-        if_locked: Refuse the whole settlement unless each offset in ``done`` is settled, or locked for ``holder``.
-        resets: If not -1, refuse the whole settlement unless the group has been reset this often (level 4).
-        shift_ms: Stored deadlines are dates, which traces show. Adding this gives elapsed time (level 5).
-        leased: (first, end, deadline, attempt) of runs of messages with timed leases (level 5).
-        cause: A ``Cause``. Below level 6, it is stored only in ``by``; see ``base/legacy_settlements``.
-        verdicts: (offset, ``Verdict``) of the entries in ``tries`` that count no attempt: RELEASE or POSTPONE. Below
-            level 6, they are stored only in ``why``.
-        exact_by: Only in the stored form: the client's name, if ``by`` or ``why`` is in its old form (level 6).
-        cancelled: (offset, holder) of the session leases that this settlement cancels (level 6).
-        cancelled_over: Offsets whose cancelled session leases have ended (level 6).
-        keeps_leases: The timed leases of the messages in ``done`` last, as they do in a cancellation (level 6).
-        tracebacks: The tracebacks of the failed attempts in ``tries``, for lists of jobs (level 6).
-        postponements: (offset, ``Try.postponement``) of the entries in ``tries`` with the verdict POSTPONE (level 6).
-    """
-
-    done: tuple[tuple[Natural, Natural], ...] = ()
-    tries: tuple[tuple[Natural, Natural, Natural], ...] = ()
-    reopened: tuple[Natural, ...] = ()
-    joined: tuple[tuple[Annotated[str, Meta(min_length=1, max_length=NAME_MAX)], Natural], ...] = ()
-    left: tuple[str, ...] = ()
-    start: Annotated[int, Meta(ge=-1, le=2**63 - 1)] = -1
-    once: bool = False
-    given: tuple[tuple[Natural, Natural, Natural], ...] = ()
-    by: str = ""
-    why: tuple[tuple[Natural, str], ...] = ()
-    reset: Annotated[int, Meta(ge=-1, le=2**63 - 1)] = -1
-    controls: ControlChange | None = None
-    holder: Natural = 0
-    if_locked: bool = False
-    resets: int = -1
-    shift_ms: int = 0
-    leased: tuple[tuple[Natural, Natural, Natural, Natural], ...] = ()
-    cause: int = Cause.CONSUMER
-    verdicts: tuple[tuple[Natural, int], ...] = ()
-    exact_by: str | None = None
-    cancelled: tuple[tuple[Natural, Natural], ...] = ()
-    cancelled_over: tuple[Natural, ...] = ()
-    keeps_leases: bool = False
-    tracebacks: RetryTracebacks = ()
-    postponements: tuple[tuple[Natural, Natural], ...] = ()
-
-    @property
-    def has_deadlines(self) -> bool:
-        return bool(self.tries or self.given or self.leased)
-
-
 class Overtaken(NamedTuple):
     """The log start moved from ``first`` to ``end``, past messages that were unsettled in ``settled``."""
 
@@ -238,76 +163,6 @@ class Changes:
         self.reopened: deque[tuple[SettledKey, tuple[int, ...]]] = deque(maxlen=SETS_MAX)
         self.unlocked: deque[tuple[SettledKey, Settlement]] = deque(maxlen=SETS_MAX)  # settled with ``if_locked``
         self.overtaken: deque[Overtaken] = deque(maxlen=SETS_MAX)
-
-
-_encode = msgspec.msgpack.Encoder().encode
-_settlement = msgspec.msgpack.Decoder(Settlement).decode
-
-
-def encode_settlement(
-    key: SettledKey, settlement: Settlement | None, timestamp_ms: int, level: Level = levels.NEWEST
-) -> bytes:
-    """Return the batch to append to `__checkpoints/i`, where i is the partition's Paxos group. None deletes the set."""
-    name = _encode(CheckpointKey(SETTLEMENT, *key, 0))
-    value = None
-    if settlement is not None:
-        stored = legacy_settlements.encode_record(settlement)
-        fields = msgspec.structs.astuple(stored)
-        if (stored.exact_by is None and not stored.tracebacks) or level < levels.SETTLEMENT_FIELDS:
-            fields = fields[: LEVEL_5_FIELDS if stored.shift_ms or stored.leased else LEVEL_4_FIELDS]
-        value = _encode(fields)
-    return encode_batch([(name, value, (), timestamp_ms)])
-
-
-def lease_runs(settlement: Settlement) -> list[Leased]:
-    """Return the leases that a settlement grants, in either of their stored forms."""
-    return [*[(at, at + 1, until, attempt) for at, until, attempt in settlement.given], *settlement.leased]
-
-
-def stored_form(settlement: Settlement, level: Level, shift_ms: int) -> Settlement:
-    """Return a settlement as this level stores it. ``shift_ms`` is the elapsed time minus the date."""
-    if level < levels.LEASED_RUNS:
-        settlement = msgspec.structs.replace(settlement, given=_by_offset(lease_runs(settlement)), leased=())
-    if level < levels.ELAPSED_TIME:
-        return settlement
-    return msgspec.structs.replace(_shifted(settlement, -shift_ms), shift_ms=shift_ms)
-
-
-def read_settlement(value: bytes) -> Settlement | None:
-    """Decode a stored settlement, or return None if this release does not understand it."""
-    try:
-        settlement: Settlement = _settlement(value)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
-    return legacy_settlements.decode_record(settlement)
-
-
-def _as_applied(value: bytes, level: Level) -> Settlement:
-    """Decode a settlement with its deadlines in elapsed time, and without the fields that this level ignores."""
-    stored = read_settlement(value)
-    if stored is None:
-        raise CorgiError("invalid-argument", "the settlement cannot be decoded")
-    if not (stored.shift_ms or stored.leased):
-        return stored
-    if level < levels.LEASED_RUNS:
-        stored = msgspec.structs.replace(stored, leased=())
-    return _shifted(stored, stored.shift_ms) if level >= levels.ELAPSED_TIME else stored
-
-
-def _shifted(settlement: Settlement, by_ms: int) -> Settlement:
-    def moved(when: int) -> int:
-        return when if when <= NO_WAIT else max(when + by_ms, NO_WAIT)
-
-    return msgspec.structs.replace(
-        settlement,
-        tries=tuple([(at, moved(when), count) for at, when, count in settlement.tries]),
-        given=tuple([(at, moved(when), count) for at, when, count in settlement.given]),
-        leased=tuple([(first, end, moved(when), count) for first, end, when, count in settlement.leased]),
-    )
-
-
-def _by_offset(runs: Iterable[Leased]) -> tuple[tuple[int, int, int], ...]:
-    return tuple([(at, until, attempt) for first, end, until, attempt in runs for at in range(first, end)])
 
 
 def tries_max(level: Level) -> int:
@@ -407,7 +262,7 @@ class SettledSets:
         if value is None:
             self._stage_deletion(key, present)
             return None
-        settlement = _as_applied(value, level)
+        settlement = as_applied(value, level)
         if log is None:
             raise CorgiError("partition-not-open")
         if log.settings.compacted:
@@ -586,7 +441,7 @@ def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, ela
         return []
     done = () if settlement.cause == Cause.RETENTION else settlement.done
     released = {at for at, _, _ in settlement.tries}
-    renewed = {at: until for at, until, _ in _by_offset(lease_runs(settlement))}
+    renewed = {at: until for at, until, _ in leases_by_offset(lease_runs(settlement))}
     return [
         (at, lock._replace(not_before_ms=renewed.get(at, lock.not_before_ms)))
         for at, lock in takewhile(lambda entry: entry[0] < start, tries.locks(elapsed_ms))

@@ -15,7 +15,7 @@ from corgi.base.command import Buffer
 from corgi.base.records import encode_batch, read_batch
 from corgi.base.trace_records import CommitDetail, FailedAttempt
 from corgi.state.cursors import SETTLEMENT, CheckpointKey, CheckpointRecord, CursorKey
-from corgi.state.settled import Settlement
+from corgi.state.settlement_records import Settlement
 
 TRACE_NOTE = 3  # the key kind
 

@@ -41,7 +41,7 @@ from corgi.state.cursors import (
 )
 from corgi.state.freeze import check_not_frozen
 from corgi.state.queue_transactions import StagedAcknowledgement
-from corgi.state.settled import SettledKey
+from corgi.state.settlement_records import SettledKey
 
 if TYPE_CHECKING:
     from corgi.state.group_state import GroupState

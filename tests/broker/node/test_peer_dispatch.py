@@ -8,15 +8,21 @@ from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import GROUPS_MAX
 from corgi.broker.node.peer_dispatch import PeerDispatch
+from corgi.paxos import catalog, node_messages
 from corgi.paxos import messages as m
 from memory_cluster import Cluster
 
-OTHER_CONNECTIONS = {m.Heartbeat, m.HeartbeatReply, m.PeerHello, m.Knock}
+OTHER_CONNECTIONS = {
+    node_messages.Heartbeat,
+    node_messages.HeartbeatReply,
+    node_messages.PeerHello,
+    node_messages.Knock,
+}
 
 
 def test_every_data_message_has_a_handler() -> None:
     node = Cluster(groups=1).nodes[NodeId(1)]
-    assert {*node.peer_events.dispatch._handlers, m.Round} == set(m.PEER_TYPES.values()) - OTHER_CONNECTIONS
+    assert {*node.peer_events.dispatch._handlers, m.Round} == set(catalog.PEER_TYPES.values()) - OTHER_CONNECTIONS
 
 
 def test_two_parts_cannot_register_for_one_type() -> None:
@@ -30,7 +36,7 @@ def test_two_parts_cannot_register_for_one_type() -> None:
 @pytest.mark.parametrize("group", [GroupId(-1), GroupId(GROUPS_MAX)])
 def test_message_for_impossible_group_is_malformed(group: GroupId) -> None:
     node = Cluster(groups=1).nodes[NodeId(1)]
-    for message in m.Commit(group, Ballot(1), Slot(1)), m.ReadSlot(group, Slot(1)), m.Rejoin(group, 1):
+    for message in m.Commit(group, Ballot(1), Slot(1)), node_messages.ReadSlot(group, Slot(1)), m.Rejoin(group, 1):
         with pytest.raises(CorgiError, match="cannot exist"):
             node.peer_events.dispatch.received(NodeId(2), message, memoryview(b""))
 

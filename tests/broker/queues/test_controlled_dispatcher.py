@@ -18,7 +18,8 @@ from corgi.broker.queues.dispatch.queue_state import Queue
 from corgi.broker.queues.rate_shares import shares_of
 from corgi.broker.service.scopes import Kind, Scope, Scopes, Subject
 from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled, Settlement, settle
+from corgi.state.settled import Settled, settle
+from corgi.state.settlement_records import Settlement
 from effort import cases
 
 KEYS = (None, b"a", b"b", b"c")

@@ -15,7 +15,8 @@ from corgi.broker.queues.dispatch.queue_state import Queue
 from corgi.broker.queues.dispatch.scanner import KNOWN_MAX
 from corgi.broker.service.scopes import Kind, Scope, Scopes, Subject
 from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled, Settlement, ranges_of, settle
+from corgi.state.settled import Settled, ranges_of, settle
+from corgi.state.settlement_records import Settlement
 from effort import cases
 
 WALL_MS = 1_700_000_000_000

@@ -19,7 +19,8 @@ from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.broker.queues.dispatch.turns import Turns
 from corgi.broker.service.scopes import Kind, Scope, Scopes, Subject
 from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled, Settlement, ranges_of, settle
+from corgi.state.settled import Settled, ranges_of, settle
+from corgi.state.settlement_records import Settlement
 from corgi.wire.messages import Produce
 from corgi.wire.queue_messages import SettleMessages, Work, WorkEnded
 from effort import cases

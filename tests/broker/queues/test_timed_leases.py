@@ -12,7 +12,7 @@ from corgi.base.incarnation import history_id
 from corgi.base.queue_controls import ControlChange
 from corgi.broker.queues.settlement import leasing
 from corgi.state import settled
-from corgi.state.settled import Settlement
+from corgi.state.settlement_records import Settlement
 from corgi.wire.queue_messages import ControlQueues, CountQueues, SettleMessages, StillWorking, StopWork, Taken, Work
 
 pytestmark = pytest.mark.long

@@ -29,7 +29,7 @@ from corgi.delivery.turns import Turn
 from corgi.state.commands import encode_feature_level, encode_partition_open
 from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import SettledKey, Settlement, encode_settlement
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 from corgi.wire.queue_messages import (
     SettleMessages,
     SettleMessagesReply,

@@ -8,7 +8,7 @@ from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind, SnapshotName
 from corgi.base.records import encode_batch
 from corgi.broker.groups.group import Group
-from corgi.paxos.messages import Heartbeat
+from corgi.paxos.node_messages import Heartbeat
 from corgi.state.snapshot import Capture
 from memory_cluster import Cluster
 

@@ -11,7 +11,7 @@ from corgi.base.limits import KIB
 from corgi.base.ports import SnapshotName
 from corgi.broker.groups.values import Faulty
 from corgi.broker.storage.repair import ASK_RETRY_S, ASKED_BYTES_MAX, UNKNOWN_BYTES
-from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead, SnapshotOffer
+from corgi.paxos.node_messages import ReadSlot, ReadSlots, SlotRead, SlotsRead, SnapshotOffer
 from corgi.state.commands import encode_log_start
 from memory_cluster import Cluster
 

@@ -17,7 +17,8 @@ from corgi.state.compaction import Compacted, encode_compacted
 from corgi.state.fingerprint import fingerprint
 from corgi.state.index import Cleaned
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 from effort import cases
 from transacted_partition import RETENTION_S, Partition
 

@@ -24,8 +24,10 @@ from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
 from corgi.state.reclaim import Rewrite, encode_reclaim
 from corgi.state.settings import check_compatible, check_level, check_settings
-from corgi.state.settled import PIECE, SettledKey, Settlement, encode_settlement, ranges_of
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.settled import PIECE, ranges_of
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 from corgi.state.transaction_rules import encode_marker, encode_transaction_open
 from corgi.wire.messages import AlterTopic
 from effort import cases

@@ -11,7 +11,7 @@ from corgi.base.records import encode_batch
 from corgi.base.trace_records import CommitDetail
 from corgi.state.commands import Owner, encode_feature_level, encode_log_start, encode_owner, guard_producer_at
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.state.settled import SettledKey, Settlement, encode_settlement
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 from corgi.state.trace_notes import with_detail
 from corgi.wire.trace_messages import TraceInfo, TraceMessages
 from one_node import OneNode

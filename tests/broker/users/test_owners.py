@@ -25,7 +25,8 @@ from corgi.broker.access import letters
 from corgi.kafka.errors import Code
 from corgi.kafka.share import AcknowledgedPartition, AcknowledgedTopic, requested_partitions
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire import queue_messages as q

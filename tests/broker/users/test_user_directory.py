@@ -25,7 +25,8 @@ from corgi.server.config import check
 from corgi.state.directory import Change, changed
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 from corgi.wire import messages as m
 from corgi.wire import user_messages as u
 from corgi.wire.trace_messages import ReadEvents, RecordTrace

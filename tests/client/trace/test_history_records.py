@@ -9,7 +9,7 @@ from msgspec.inspect import IntType, StrType, TupleType, VarTupleType, type_info
 from corgi import Message
 from corgi.base.records import decode_batch
 from corgi.client.trace import history
-from corgi.state import cursors, settled, trace_notes
+from corgi.state import cursors, settlement_records, trace_notes
 
 
 def shape(kind: msgspec.inspect.Type) -> object:
@@ -30,7 +30,7 @@ def fields(struct: type) -> list[object]:
     [
         (history.CheckpointKey, cursors.CheckpointKey),
         (history.Checkpoint, trace_notes.DetailedCheckpoint),
-        (history.Settlement, settled.Settlement),
+        (history.Settlement, settlement_records.Settlement),
         (history.TraceNote, trace_notes.TraceNote),
     ],
 )

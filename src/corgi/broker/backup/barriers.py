@@ -19,7 +19,7 @@ from corgi.broker.backup.exports import Exports
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.group import Group
 from corgi.paxos.leader import Tenure
-from corgi.paxos.messages import CutReply, CutRequest, CutStep
+from corgi.paxos.node_messages import CutReply, CutRequest, CutStep
 from corgi.state.backups import encode_barrier
 from corgi.wire.backup_messages import PAUSE_MS_MAX
 

@@ -27,7 +27,7 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.service import Service
-from corgi.paxos.messages import CutReply, CutRequest
+from corgi.paxos.node_messages import CutReply, CutRequest
 from corgi.state.outcomes import Outcome
 from corgi.wire.backup_messages import (
     CutAccess,

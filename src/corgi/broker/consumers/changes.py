@@ -34,7 +34,7 @@ from corgi.broker.service.waits import barrier, stepwise, write
 from corgi.state.commands import Owner
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import SettledKey, Settlement, encode_settlement
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 COMMANDS_COST = 3  # step cost of the two commands per unit
 

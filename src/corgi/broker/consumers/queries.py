@@ -23,7 +23,7 @@ from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.queries import QueryResults
 from corgi.state.coordinators import kept_in
 from corgi.state.cursors import Cursor, CursorKey
-from corgi.state.settled import SettledKey
+from corgi.state.settlement_records import SettledKey
 
 HELD_PER_ROW = 50
 PARTITIONS_PER_ROW = 100

@@ -25,7 +25,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.standby import check_own_group
 from corgi.broker.service.waits import write
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import SettledKey, Settlement, encode_settlement
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 CONFIRM_S = 10.0
 

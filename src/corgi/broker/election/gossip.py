@@ -21,7 +21,7 @@ from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.timekeeper import Timekeeper
 from corgi.gossip.membership import Membership
 from corgi.gossip.probes import PROBE_S
-from corgi.paxos.messages import Gossip
+from corgi.paxos.node_messages import Gossip
 
 DELAY_S = 1.0  # the assumed limit on the age of a packet, which has no echo
 ROUNDS_VALID = 2  # a clock counts for as long as this many probes of every member take

@@ -25,7 +25,7 @@ from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.paxos.messages import Heartbeat, HeartbeatReply
+from corgi.paxos.node_messages import Heartbeat, HeartbeatReply
 
 CLOCK_VALID_S = 1.0  # for how long the clock in a heartbeat counts
 

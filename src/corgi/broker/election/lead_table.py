@@ -21,7 +21,7 @@ from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.peers.failure_detector import FailureDetector, PeerView
 from corgi.broker.recovery.unsynced_votes import MemoryDoubt
 from corgi.paxos.leader_view import UNHEARD
-from corgi.paxos.messages import Lead
+from corgi.paxos.node_messages import Lead
 
 
 class LeadTable:

@@ -12,7 +12,7 @@ from corgi.broker.groups.remote_outcomes import RemoteOutcomes
 from corgi.broker.groups.stopwatch import Stopwatch
 from corgi.broker.groups.values import Values
 from corgi.log.slots import SlotTable
-from corgi.paxos.messages import Announcement
+from corgi.paxos.node_messages import Announcement
 from corgi.paxos.quorum import NOBODY, Members
 from corgi.paxos.replica import Replica
 from corgi.state.machine import Machine

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from corgi.base.errors import UNSETTLED
 from corgi.base.ids import GroupId, NodeId, Offset, Origin, origin_node
-from corgi.paxos.messages import Outcomes
+from corgi.paxos.node_messages import Outcomes
 from corgi.state.machine import Machine
 from corgi.state.outcomes import AppendResult, Outcome
 

@@ -19,7 +19,7 @@ from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.paxos.messages import Announce, Announcement
+from corgi.paxos.node_messages import Announce, Announcement
 
 CHECK_S = 0.1
 REPEAT_MAX_S = 3.2

@@ -30,7 +30,7 @@ from corgi.broker.groups.group import Group
 from corgi.broker.membership.roster import Roster
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.messages import FeatureLevel
+from corgi.paxos.node_messages import FeatureLevel
 from corgi.state.commands import encode_feature_level
 from corgi.state.nodes import encode_changes, incarnation_change
 

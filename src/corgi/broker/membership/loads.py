@@ -20,7 +20,7 @@ from corgi.base.limits import GROUPS_MAX
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.group import Group
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.messages import GroupLoad, LoadReport
+from corgi.paxos.node_messages import GroupLoad, LoadReport
 
 SAMPLES = 30  # per smoothing time
 PEAK_WINDOW = 300  # in smoothing times: 25 hours by default

@@ -23,7 +23,7 @@ from corgi.broker.membership.roster import Roster
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.applier import Applier
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.messages import AskMeta, MetaUpdate
+from corgi.paxos.node_messages import AskMeta, MetaUpdate
 from corgi.state.catalog import Update
 from corgi.state.nodes import View
 

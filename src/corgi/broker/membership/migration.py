@@ -39,7 +39,8 @@ from corgi.broker.replication.applier import Applier
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.paxos.messages import Announce, Announcement, Learn
+from corgi.paxos.messages import Learn
+from corgi.paxos.node_messages import Announce, Announcement
 
 CHECK_S = 0.1
 

@@ -28,7 +28,7 @@ from corgi.broker.groups.group import Group
 from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.messages import CopyKept, KeepCopy
+from corgi.paxos.node_messages import CopyKept, KeepCopy
 
 OF_COPIES = GroupId(0xFFFD)  # the group field of a NODE record that holds promises, as (group, ballot)
 _NEW, _REPEATED = Slot(1), Slot(0)  # its slot field: whether it answers a request, or begins a segment

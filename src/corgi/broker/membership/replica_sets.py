@@ -26,7 +26,7 @@ from corgi.broker.membership.unpromised_copies import UnpromisedCopies
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.messages import CopyKept, KeepCopy
+from corgi.paxos.node_messages import CopyKept, KeepCopy
 
 LAG_SLOTS = 256  # allowed lag of a new member; heartbeats are a few milliseconds old
 REPEAT_S = 0.25  # between requests for a promise

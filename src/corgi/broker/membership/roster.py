@@ -21,7 +21,7 @@ from corgi.broker.membership.announcements import Announcements
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.storage.repair import Repairs
-from corgi.paxos.messages import PeerHello
+from corgi.paxos.node_messages import PeerHello
 from corgi.state.nodes import GroupPlacement, NodeRecord, View
 
 

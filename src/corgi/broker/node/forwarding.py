@@ -12,7 +12,8 @@ from corgi.broker.membership.meta_sync import MetaSync
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.messages import Forward, ForwardRefused, Outcomes
+from corgi.paxos.messages import Forward, ForwardRefused
+from corgi.paxos.node_messages import Outcomes
 
 EARLY_MAX = 256  # Outcomes messages that wait for a `__meta` update; beyond this, commands are forwarded again
 

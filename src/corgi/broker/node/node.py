@@ -67,7 +67,8 @@ from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.legacy_log_time import LogTimeCorrector
 from corgi.broker.time.ticks import Ticks
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.paxos.messages import PEER_VERSION, PeerMessage
+from corgi.paxos.catalog import PEER_VERSION
+from corgi.paxos.messages import PeerMessage
 from corgi.paxos.quorum import NOBODY, Members
 from corgi.paxos.replica import Replica
 from corgi.state.catalog import Catalog

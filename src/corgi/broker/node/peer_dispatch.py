@@ -14,18 +14,14 @@ from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.recovery.unsynced_votes import MemoryDoubt
 from corgi.broker.service.peer_handlers import PeerHandler, PeerReceiver
-from corgi.paxos.messages import (
+from corgi.paxos.messages import Forward, ForwardRefused, PeerMessage, Rejoin, Rejoined
+from corgi.paxos.node_messages import (
     AskSnapshot,
     CutReply,
-    Forward,
-    ForwardRefused,
     Outcomes,
-    PeerMessage,
     Question,
     ReadSlot,
     ReadSlots,
-    Rejoin,
-    Rejoined,
     SnapshotOffer,
     SnapshotPart,
 )

@@ -26,7 +26,8 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.service.peer_handlers import PeerReceiver
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.paxos.messages import Accept, Accepted, Gossip, Heartbeat, PeerMessage, Round
+from corgi.paxos.messages import Accept, Accepted, PeerMessage, Round
+from corgi.paxos.node_messages import Gossip, Heartbeat
 
 
 class PeerEvents:

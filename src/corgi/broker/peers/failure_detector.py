@@ -25,7 +25,7 @@ from corgi.base.ports import Clock
 from corgi.broker.peers.data_link import DataLink
 from corgi.broker.peers.stalls import Stalls
 from corgi.broker.peers.store_reach import StoreReach
-from corgi.paxos.messages import Gossip, Heartbeat, Lead, Vitals
+from corgi.paxos.node_messages import Gossip, Heartbeat, Lead, Vitals
 from corgi.paxos.quorum import Members
 from corgi.paxos.replica import Replica
 

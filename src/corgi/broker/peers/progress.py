@@ -28,7 +28,7 @@ from corgi.broker.peers.failure_detector import FailureDetector, PeerView
 from corgi.broker.peers.speed import Speedometer
 from corgi.broker.peers.stuck_proposals import StuckProposals
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.paxos.messages import LinkProbe, Vitals
+from corgi.paxos.node_messages import LinkProbe, Vitals
 
 CHECK_S = 0.1
 IDLE_CHECK_S = 0.5

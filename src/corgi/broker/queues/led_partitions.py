@@ -36,7 +36,8 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.standby import is_primary_group_in, refusal_of
 from corgi.broker.service.steps import STEP
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import RANGES_MAX, Changes, Settled, SettledKey, Settlement, tries_max
+from corgi.state.settled import RANGES_MAX, Changes, Settled, tries_max
+from corgi.state.settlement_records import SettledKey, Settlement
 
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers

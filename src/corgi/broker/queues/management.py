@@ -34,7 +34,8 @@ from corgi.broker.queues.timer_purge import purge_timers
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.settled import Settled, Settlement
+from corgi.state.settled import Settled
+from corgi.state.settlement_records import Settlement
 from corgi.wire import queue_messages as q
 
 PURGE_RANGES_MAX = 5_000  # of one request; each message in flight splits a range

@@ -41,7 +41,8 @@ from corgi.broker.service.service import Service
 from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import LOCKS_FACTOR, SettledKey, Settlement
+from corgi.state.settled import LOCKS_FACTOR
+from corgi.state.settlement_records import SettledKey, Settlement
 from corgi.wire.poll_messages import EndPoll, EndPollReply, Poll, PollReply
 
 REPLY_BYTES = 4 * MIB  # a reply ends with the batch that exceeds this

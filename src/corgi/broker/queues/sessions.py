@@ -36,7 +36,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP, in_steps
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import Settlement
+from corgi.state.settlement_records import Settlement
 from corgi.wire import queue_messages as q
 
 CLOSED_GRACE_S = 3.0  # a worker whose connection broke may attach on another one within this time

@@ -39,9 +39,10 @@ from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
 from corgi.log.slots import Run
 from corgi.log.snapshot import HEADER_BYTES, HOLDING, SLOTS, SectionReader, decode_header, decode_run
-from corgi.paxos.messages import AskSnapshot, Learn, SnapshotOffer, SnapshotPart
+from corgi.paxos.messages import Learn
+from corgi.paxos.node_messages import AskSnapshot, SnapshotOffer, SnapshotPart
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Restorer
+from corgi.state.snapshot_restore import Restorer
 
 PART_BYTES = 256 * KIB
 PARTS_MAX = 4  # in flight at once

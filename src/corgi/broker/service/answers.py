@@ -25,7 +25,8 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.service.steps import STEP
-from corgi.paxos.messages import Answer, PeerMessage, Question
+from corgi.paxos.messages import PeerMessage
+from corgi.paxos.node_messages import Answer, Question
 from corgi.state.outcomes import Outcome
 
 ANSWERING_MAX = 1_000  # concurrent queries per peer

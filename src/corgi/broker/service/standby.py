@@ -18,7 +18,7 @@ from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.patterns import compile_pattern
 from corgi.state.index import PartitionLog
-from corgi.state.settled import SettledKey
+from corgi.state.settlement_records import SettledKey
 
 PRIMARY_GROUP = (
     "the topic is a standby, so the jobs of this consumer group run in the primary cluster until it is promoted; to "

@@ -46,7 +46,7 @@ from corgi.broker.storage.guesses import Guess
 from corgi.broker.storage.snapshots import Snapshotter
 from corgi.log.slots import NO_CHECKSUM
 from corgi.paxos.acceptor import Vote
-from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead
+from corgi.paxos.node_messages import ReadSlot, ReadSlots, SlotRead, SlotsRead
 
 ASKS_MAX = 1024  # outstanding requested values
 ASKED_BYTES_MAX = 8 * MIB

@@ -48,7 +48,8 @@ from corgi.log.snapshot import (
     storable,
 )  # fmt: skip
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, Restorer
+from corgi.state.snapshot import Capture
+from corgi.state.snapshot_restore import Restorer
 
 PIECE_BYTES = 512 * KIB  # per write; limits the time spent in one iteration
 PIECE_SECTIONS = 64

@@ -22,7 +22,7 @@ from corgi.base.wake import NO_WAKE
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.time.readings import Reading, agree, bounds, latest_confirmed, latest_date
 from corgi.broker.time.steady_clock import SteadyClock
-from corgi.paxos.messages import Gossip, Heartbeat
+from corgi.paxos.node_messages import Gossip, Heartbeat
 
 JITTER_MS = 2  # between two readings of the wall clock and the monotonic clock
 MOVED_MS = 250  # a smaller change of an origin is drift or network delay

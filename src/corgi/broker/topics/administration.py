@@ -34,7 +34,7 @@ from corgi.broker.service.waits import Deadline, barrier, failure_of, result_or,
 from corgi.broker.topics.assignment import Candidate, assign, combined_loads
 from corgi.broker.topics.propagation import Propagation
 from corgi.broker.topics.reconciler import PartitionReconciler
-from corgi.paxos.messages import GroupLoad
+from corgi.paxos.node_messages import GroupLoad
 from corgi.state.cluster_settings import STORE_LOCATION, STORE_TARGET, topic_defaults
 from corgi.state.commands import guard_topic_absent, guard_topic_at
 from corgi.state.freeze import check_frozen_change

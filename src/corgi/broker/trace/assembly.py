@@ -21,7 +21,7 @@ from corgi.broker.trace.outcomes import Outcome, outcomes_of
 from corgi.broker.trace.provenance import Source, provenance_of, source_of
 from corgi.broker.trace.timeline import Timeline
 from corgi.state.index import PartitionLog
-from corgi.state.settled import Settlement
+from corgi.state.settlement_records import Settlement
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
 from corgi.wire.trace_messages import EventInfo, RecordInfo, TraceInfo
 

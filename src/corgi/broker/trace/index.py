@@ -21,7 +21,7 @@ from corgi.base.ids import GroupId, Offset, Slot
 from corgi.base.offset_ranges import Range, Ranges, committed, difference
 from corgi.state.cursors import CheckpointKey
 from corgi.state.index import PartitionLog
-from corgi.state.settled import Settlement, lease_runs
+from corgi.state.settlement_records import Settlement, lease_runs
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
 
 SEGMENT_POSTINGS = 8_192  # sorting them takes about a millisecond

@@ -18,7 +18,7 @@ from corgi.broker.service.host import PaxosGroup, log_in
 from corgi.broker.trace.jobs import Job, StoredBatch, read_some
 from corgi.broker.trace.links import Command, Result, command_in, sources_of
 from corgi.state.index import Entry
-from corgi.state.settled import Settlement
+from corgi.state.settlement_records import Settlement
 from corgi.state.trace_notes import DetailedCheckpoint
 
 

@@ -23,7 +23,7 @@ from corgi.base.queue_controls import Controls
 from corgi.base.settlements import BROKER_NAMES, Cause, Verdict, retry_kind, settled_kind, shown_name
 from corgi.base.trace_records import DEAD, DROPPED, CommitDetail, FailedAttempt
 from corgi.broker.trace.outcomes import Outcome
-from corgi.state.settled import Settlement, lease_runs
+from corgi.state.settlement_records import Settlement, lease_runs
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote
 from corgi.wire.trace_messages import EventInfo, RecordInfo
 

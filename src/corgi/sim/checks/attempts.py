@@ -17,7 +17,7 @@ from corgi.client.consume.received import Received
 from corgi.client.core.links import Answer
 from corgi.state.cursors import read_checkpoint
 from corgi.state.machine import Machine
-from corgi.state.settled import Settlement, lease_runs, read_settlement
+from corgi.state.settlement_records import Settlement, lease_runs, read_settlement
 from corgi.wire.messages import WireMessage
 from corgi.wire.poll_messages import Poll, PollReply
 from corgi.wire.queue_messages import SettleMessages

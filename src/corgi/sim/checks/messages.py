@@ -8,18 +8,8 @@ from corgi.base.command import Buffer, iter_commands, peek_command, split_comman
 from corgi.base.ids import Ballot, GroupId, NodeId, Origin, Slot, ballot_node, origin_node
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
 from corgi.base.replica_sets import may_change_set
-from corgi.paxos.messages import (
-    Accept,
-    Accepted,
-    Commit,
-    Forward,
-    Lead,
-    PeerMessage,
-    Prepare,
-    Promise,
-    Rejoined,
-    SlotRead,
-)
+from corgi.paxos.messages import Accept, Accepted, Commit, Forward, PeerMessage, Prepare, Promise, Rejoined
+from corgi.paxos.node_messages import Lead, SlotRead
 from corgi.sim.checks.findings import Findings, Focus, show
 from corgi.sim.checks.observed import ObservedProcess
 from corgi.sim.checks.votes import Votes

@@ -27,7 +27,8 @@ from corgi.sim.clients.share_members import ShareGroup
 from corgi.sim.clients.timed_topic import TimedTopic
 from corgi.sim.world import World
 from corgi.state.machine import Machine as StateMachine
-from corgi.state.settled import Settled, SettledKey
+from corgi.state.settled import Settled
+from corgi.state.settlement_records import SettledKey
 
 SHARE = 0.15  # of the seeds have queues
 QUIET_POLLS = 10  # a message that is due may still be on its way between two Paxos groups

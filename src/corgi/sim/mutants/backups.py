@@ -8,7 +8,7 @@ from dataclasses import replace
 from corgi.base.ids import NodeId
 from corgi.broker.backup.coordinator import CutCoordinator
 from corgi.broker.groups.values import Values
-from corgi.paxos.messages import CutReply, CutRequest, CutStep
+from corgi.paxos.node_messages import CutReply, CutRequest, CutStep
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 
 

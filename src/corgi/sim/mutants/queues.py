@@ -18,7 +18,8 @@ from corgi.broker.trace.index import Segment
 from corgi.client.core.queue_workers import Attachment, QueueWorkers
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state import settled
-from corgi.state.settled import Settled, Settlement
+from corgi.state.settled import Settled
+from corgi.state.settlement_records import Settlement
 from corgi.wire.queue_messages import Work
 
 

@@ -15,7 +15,7 @@ from corgi.sim.mutants.leases import charge
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.run import Options
 from corgi.state.dedup import Claim, DedupIds
-from corgi.state.settled import NO_WAIT
+from corgi.state.settlement_records import NO_WAIT
 from corgi.wire.steering_messages import CancelJobReply
 
 Patch = tuple[object, str, Callable[..., Any]]

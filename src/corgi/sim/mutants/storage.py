@@ -21,7 +21,7 @@ from corgi.log.recovery import Scan
 from corgi.log.writer import LogEnd
 from corgi.paxos.acceptor import Vote
 from corgi.paxos.leader import Candidate
-from corgi.paxos.messages import SlotRead
+from corgi.paxos.node_messages import SlotRead
 from corgi.sim.mutants.mutant import PLAIN, SAFETY, Mutant
 from corgi.sim.snapshots import SimSnapshots
 from corgi.state import compaction

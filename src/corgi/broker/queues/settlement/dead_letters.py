@@ -38,7 +38,8 @@ from corgi.state.commands import guard_producer_at
 from corgi.state.data_records import data_record
 from corgi.state.index import Entry, PartitionLog
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import NOTHING, SettledKey, Settlement, Try, encode_settlement, ranges_of
+from corgi.state.settled import NOTHING, Try, ranges_of
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 from corgi.state.topics import Topic
 from corgi.wire.messages import AlterTopic, CreateTopic, TopicReply
 from corgi.wire.queue_bounds import REASON_MAX

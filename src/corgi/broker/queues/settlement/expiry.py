@@ -21,7 +21,8 @@ from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import error_number_of
-from corgi.state.settled import Settlement, ranges_of
+from corgi.state.settled import ranges_of
+from corgi.state.settlement_records import Settlement
 
 COMMAND_MESSAGES_MAX = 2_000
 REASON = b"expired: no worker received it before its expiry time"

@@ -29,7 +29,8 @@ from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.retry_table import is_member
-from corgi.state.settled import NOTHING, RANGES_MAX, SUSPECT, Leased, Settlement, Try
+from corgi.state.settled import NOTHING, RANGES_MAX, Try
+from corgi.state.settlement_records import SUSPECT, Leased, Settlement
 from corgi.wire.queue_bounds import REASON_MAX
 
 EXPIRIES_AT_ONCE = 500  # for each consumer group and tick

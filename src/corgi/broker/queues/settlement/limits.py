@@ -35,7 +35,8 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import error_number_of
 from corgi.state.index import PartitionLog
 from corgi.state.reclaim import decided_end
-from corgi.state.settled import Settled, Settlement, ranges_of
+from corgi.state.settled import Settled, ranges_of
+from corgi.state.settlement_records import Settlement
 
 CHECK_S = 1.0
 COUNTED_PER_S = 1_000_000  # after counting more messages than this, the next count waits longer: 5 % of a core

@@ -15,7 +15,8 @@ from corgi.base.settlements import Cause
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.end_notices import EndNotices
-from corgi.state.settled import RANGES_MAX, Settlement
+from corgi.state.settled import RANGES_MAX
+from corgi.state.settlement_records import Settlement
 
 
 async def purge_leased(

@@ -9,7 +9,7 @@ from corgi.base.ids import CHECKPOINTS, GroupId
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.host import ServiceHost
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import SettledKey, Settlement, encode_settlement, stored_form
+from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement, stored_form
 
 SUBMIT_S = 5.0
 

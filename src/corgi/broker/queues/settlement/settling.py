@@ -57,15 +57,8 @@ from corgi.state.data_records import data_record
 from corgi.state.dedup import Claim
 from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import (
-    Settled,
-    SettledKey,
-    Settlement,
-    Try,
-    can_reopen,
-    ranges_of,
-    tries_max,
-)
+from corgi.state.settled import Settled, Try, can_reopen, ranges_of, tries_max
+from corgi.state.settlement_records import SettledKey, Settlement
 from corgi.wire.queue_bounds import DELAY_MS_MAX, REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 

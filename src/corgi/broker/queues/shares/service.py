@@ -51,7 +51,8 @@ from corgi.broker.service.group_settings import LOCKS_MAX, SETTINGS, ShareSettin
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
-from corgi.state.settled import NO_WAIT, SettledKey, Settlement, ranges_of
+from corgi.state.settled import ranges_of
+from corgi.state.settlement_records import NO_WAIT, SettledKey, Settlement
 
 SESSIONS_MAX = 2_000
 ACKNOWLEDGEMENTS_MAX = SETTINGS[LOCKS_MAX].maximum  # per partition and request: no member holds more messages

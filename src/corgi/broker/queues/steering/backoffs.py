@@ -23,7 +23,7 @@ from corgi.broker.queues.steering.cancellation import job_over
 from corgi.broker.queues.workers import continuing_worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.settled import NO_WAIT, Settlement
+from corgi.state.settlement_records import NO_WAIT, Settlement
 from corgi.wire.steering_messages import ExpediteJobs, ExpediteJobsReply
 
 EXPEDITED_MAX = 1_000  # entries of the retry table that one request examines

@@ -47,7 +47,7 @@ from corgi.state import dedup
 from corgi.state.commands import guard_producer_at
 from corgi.state.data_records import request_claim
 from corgi.state.dedup import Claim
-from corgi.state.settled import SettledKey, Settlement
+from corgi.state.settlement_records import SettledKey, Settlement
 from corgi.wire.steering_messages import CancelJob, CancelJobReply
 
 

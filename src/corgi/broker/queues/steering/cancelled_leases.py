@@ -15,7 +15,7 @@ from corgi.broker.queues.cancellation_marks import write_mark
 from corgi.broker.queues.dispatch.timed_leases import holder_number
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.workers import Worker
-from corgi.state.settled import Settlement
+from corgi.state.settlement_records import Settlement
 
 
 def record_lease(consumers: GroupConsumers, offset: Offset, cancellation: Settlement) -> Settlement:

@@ -24,7 +24,8 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.settled import NO_WAIT, Settled, Try
+from corgi.state.settled import Settled, Try
+from corgi.state.settlement_records import NO_WAIT
 from corgi.state.timer_keys import current_key
 from corgi.state.timers import Timers
 from corgi.wire.steering_messages import CheckTimers, CheckTimersReply, JobInfo, ListJobs, ListJobsReply
