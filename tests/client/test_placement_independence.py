@@ -177,12 +177,37 @@ async def crash_while_moving_to_an_existing_retry_topic(mq):
     return len([message async for message in mq.replay(retries)])
 
 
-def run(program, groups):
+async def run_once(mq, results):
+    """Handle one message of a plain topic exactly once."""
+    await mq.publish("orders", b"", key="a")
+    stop = asyncio.Event()
+
+    async def answer(_):
+        asyncio.get_running_loop().call_later(20, stop.set)
+        return results
+
+    run = mq.run(answer, "orders", group=GROUP, semantics="exactly_once", start="earliest", stop=stop)
+    return await outcome_of(run)
+
+
+async def result_of_a_plain_topic_that_is_too_large(mq):
+    await create(mq, max_batch_bytes=2_000)
+    return await run_once(mq, ("mail", bytes(3_000), "b"))
+
+
+async def wide_results_of_a_plain_topic(mq):
+    await create(mq, partitions=600)
+    return await run_once(mq, [corgi.Message(topic="mail", partition=number, value=b"") for number in range(600)])
+
+
+def run(program, groups, added=0, **options):
     async def observe():
         async with corgi.connect(cluster.servers) as mq:
+            if added:
+                await mq.nodes.set_groups(groups + added)
             return await program(mq), await contents(mq)
 
-    with VirtualCluster(groups=groups).running() as cluster:
+    with VirtualCluster(groups=groups, **options).running() as cluster:
         return cluster.run(observe())
 
 
@@ -203,8 +228,12 @@ def run(program, groups):
         block_with_a_stale_checkpoint,
         results_above_one_batch,
         result_that_is_too_large,
+        result_of_a_plain_topic_that_is_too_large,
+        wide_results_of_a_plain_topic,
         crash_while_moving_to_an_existing_retry_topic,
     ],
 )
 def test_outcome_does_not_depend_on_the_paxos_groups(program):
-    assert run(program, groups=1) == run(program, groups=7)
+    expected = run(program, groups=1)
+    assert run(program, groups=7) == expected
+    assert run(program, groups=2, added=3, nodes=3) == expected
