@@ -126,6 +126,7 @@ def test_metrics_in_the_manual_exist() -> None:
     not_metrics = {
         "embedded",
         "checkpoints",
+        "checkpoints_history",
         "outbox",
         "worker",
         "key",
