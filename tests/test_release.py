@@ -107,7 +107,7 @@ def test_start_renames_an_unreleased_section(ready: Path) -> None:
     assert (ready / CHANGELOG).read_text() == f"# Changelog\n\n## 8.0.0 (unreleased)\n\n{OPENING}{RELEASED}"
 
 
-@pytest.mark.parametrize("version", ["7.9.0", "7.8.1", "8.0", "v8.0.0"])
+@pytest.mark.parametrize("version", ["7.9.0", "7.9.1", "7.8.1", "8.0", "v8.0.0"])
 def test_start_refuses_an_old_or_malformed_version(root: Path, version: str) -> None:
     with pytest.raises(ReleaseError, match=version):
         release.start(root, version)

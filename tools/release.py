@@ -78,6 +78,9 @@ def start(root: Path, version: str) -> None:
     if _numbers(version) <= _numbers(released):
         raise ReleaseError(f"{version} is not above the last release, {released}", "choose a higher version")
     stated_versions(root)  # fails before any file is changed
+    is_patch = _numbers(version)[:2] == _numbers(released)[:2]
+    if is_patch and sections[0]["date"] == UNRELEASED and not feature_levels.is_newest_closed(root):
+        raise ReleaseError(f"{version} is a patch release, but a feature level is open", "choose a new minor version")
 
     for name, prefix in VERSION_LINES:
         _write(root, name, _version_pattern(prefix).sub(version, _read(root, name)))
@@ -91,7 +94,6 @@ def start(root: Path, version: str) -> None:
         changelog = changelog[: newest.start()] + section + changelog[newest.start() :]
         feature_levels.close_newest(root)
     _write(root, CHANGELOG, changelog)
-    is_patch = _numbers(version)[:2] == _numbers(released)[:2]
     if not is_patch and feature_levels.is_newest_closed(root):
         feature_levels.open_next(root, version)
 

@@ -81,8 +81,9 @@ def test_each_group_waits_for_exactly_its_committed_jobs(seed, monkeypatch):
             assert queue.settle(group, done=((offset, offset + 1),)) == "ok"
             done[group].add(offset)
         elif action == "reset":
-            assert queue.settle(group, reset=0) == "ok"
-            done[group].clear()
+            start = chance.choice((0, queue.log.end))
+            assert queue.settle(group, reset=start) == "ok"
+            done[group] = {offset for offset in committed if offset < start}
         elif action == "trim":
             queue.run(CommandKind.LOG_START, encode_log_start([(TOPIC, 0, queue.log.start + 2)]))
         elif action == "restart":

@@ -21,9 +21,9 @@ from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.offset_ranges import Range, contains
+from corgi.base.offset_ranges import Range, contains, difference
 from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled, SettledSets, settle, with_ranges
+from corgi.state.settled import Settled, SettledSets, settle, united, with_ranges, without_ranges
 from corgi.state.settlement_records import SettledKey, Settlement
 
 Partition = tuple[TopicId, int]
@@ -72,6 +72,14 @@ class QueueTransactions:
         if (log.topic, log.partition) not in self.undecided:
             return settled
         return with_ranges(settled, self.undecided_ranges(log))
+
+    def corrected(self, settled: Settled, log: PartitionLog) -> Settled:
+        """Return a new or reset set with the void offsets, and without undecided jobs, which are published later."""
+        if (void := self.void.get((log.topic, log.partition))) is not None:
+            settled = united(settled, void)
+        if undecided := difference(self.undecided_ranges(log), [(0, log.start)]):
+            settled = without_ranges(settled, undecided)
+        return settled
 
     def acknowledged_partitions(self) -> set[Partition]:
         """Return the partitions whose settled sets an open transaction may still change."""

@@ -183,7 +183,7 @@ def can_reopen(settled: Settled, offset: int, log: PartitionLog) -> bool:
 class OpenTransactions(Protocol):
     """What a settlement must respect of a Paxos group's transactions (``state/queue_transactions``)."""
 
-    void: dict[tuple[TopicId, int], Settled]
+    def corrected(self, settled: Settled, log: PartitionLog) -> Settled: ...
 
     def check_not_staged(self, key: SettledKey, ranges: Sequence[Range]) -> None: ...
 
@@ -272,10 +272,8 @@ class SettledSets:
         if settlement.once:
             transactions.check_not_staged(key, settlement.done)
         after = self._stage_settlement(key, present, settlement, log, level, elapsed_ms)
-        opens_offsets = present is None or settlement.reset >= 0 or settlement.reopened
-        if opens_offsets and (void := transactions.void.get((key.topic, key.partition))) is not None:
-            return united(after, void)
-        return after
+        is_redrawn = present is None or settlement.reset >= 0 or settlement.reopened
+        return transactions.corrected(after, log) if is_redrawn else after
 
     def _stage_settlement(
         self,
@@ -388,6 +386,18 @@ def with_ranges(settled: Settled, ranges: Iterable[Range], *, floor: int = 0) ->
     for first, end in ranges:
         _add(pieces, max(first, floor), end)
     return settled._replace(floor=_advance_floor(floor, pieces), pieces=pieces or NOTHING)
+
+
+def without_ranges(settled: Settled, ranges: Sequence[Range]) -> Settled:
+    """Return the set that lacks these ascending offsets."""
+    floor = Offset(min(settled.floor, ranges[0][0]))
+    pieces = dict(settled.pieces)
+    _add(pieces, floor, settled.floor)
+    removed: dict[int, int] = {}
+    for first, end in ranges:
+        _add(removed, first, end)
+    kept = {number: bits & ~removed[number] if number in removed else bits for number, bits in pieces.items()}
+    return settled._replace(floor=floor, pieces={number: bits for number, bits in kept.items() if bits} or NOTHING)
 
 
 def united(settled: Settled, other: Settled) -> Settled:

@@ -103,6 +103,28 @@ async def test_worker_that_succeeds_by_coincidence_continues_and_warns_once(mq, 
     assert "not to that of their key" in warning
 
 
+@pytest.mark.virtual_cluster(memory_groups=2)
+@pytest.mark.parametrize("together", [True, False])
+async def test_memory_topics_without_colocation_warn_or_fail(mq, caplog, together):
+    await mq.topics.create("orders", partitions=1, durability="memory")
+    payments = await create_placed(mq, "orders", together=together, durability="memory")
+    if together:
+        await pay_all(mq, payments)
+        [warning] = warnings_in(caplog)
+        assert "happen to share a Paxos group" in warning
+    else:
+        await mq.publish("orders", b"")
+        with pytest.raises(CorgiError, match="durability memory"):
+            await mq.run(
+                lambda _: (payments, b""),
+                "orders",
+                group=GROUP,
+                semantics="exactly_once",
+                start="earliest",
+                threads=False,
+            )
+
+
 @pytest.fixture
 def far(virtual_cluster, mq):
     """The name of a topic with queues in another Paxos group than "jobs", which has one job."""

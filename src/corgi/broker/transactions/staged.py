@@ -85,6 +85,8 @@ class StagedTransactions:
         """Coordinate one transaction. If this raises CorgiError, nothing was written."""
         batches: list[_Batch] = []
         position = 0
+        has_results = message.acknowledgements or message.checkpoints  # which drain a backlog, also with little memory
+        route_to = self._router.to_write if has_results else self._router.to_publish
         for topic, partition, length in message.batches:
             batch = payload[position : position + length]
             position += length
@@ -95,7 +97,7 @@ class StagedTransactions:
                 message.producer_epoch,
             ):
                 raise CorgiError("invalid-argument", "a batch must be transactional and have the producer's ID")
-            place = self._router.to_publish(topic, partition)
+            place = route_to(topic, partition)
             check_writable(place, batch)
             batches.append(_Batch(place.group, topic, partition, bytes(batch)))
         checkpoints = checkpoints_by_group(self._router, message.checkpoints)

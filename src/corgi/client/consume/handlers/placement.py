@@ -14,6 +14,7 @@ import logging
 from corgi.client.core.routing import Routing, TopicRoute
 
 logger = logging.getLogger("corgi.client")
+_UNKNOWN = "the cluster does not record whether these older or copied topics are colocated"
 
 
 class Placement:
@@ -25,6 +26,14 @@ class Placement:
 
     def partition(self, source: TopicRoute, input_partition: int, target: TopicRoute, key: bytes | None) -> int:
         """Return the partition of ``target`` for the result of a message in ``input_partition`` of ``source``."""
+        partition = self._choose(source, input_partition, target, key)
+        is_declared = partition == input_partition and source.is_colocated_with(target)
+        is_beside = target.groups[partition] == source.groups[input_partition]
+        if is_beside and not is_declared and source.info.settings.in_memory:
+            self._warn(source, target, "can be stored only because these memory topics happen to share a Paxos group")
+        return partition
+
+    def _choose(self, source: TopicRoute, input_partition: int, target: TopicRoute, key: bytes | None) -> int:
         group = source.groups[input_partition]
         is_beside = input_partition < target.partitions and target.groups[input_partition] == group
         if key is None:
@@ -35,22 +44,17 @@ class Placement:
         colocated = source.is_colocated_with(target)
         if colocated:
             return input_partition
-        if colocated is None:
-            self._warn(source, target, "the cluster does not record whether these older or copied topics are colocated")
-            return input_partition
-        if obstacle := self._routing.two_phase_obstacle((source, target)):
-            self._warn(source, target, obstacle)
-            return input_partition
-        return keyed
+        obstacle = _UNKNOWN if colocated is None else self._routing.two_phase_obstacle((source, target))
+        if not obstacle:
+            return keyed
+        self._warn(source, target, f"go to the partition of their input, and not to that of their key: {obstacle}")
+        return input_partition
 
-    def _warn(self, source: TopicRoute, target: TopicRoute, reason: str) -> None:
+    def _warn(self, source: TopicRoute, target: TopicRoute, problem: str) -> None:
         if (source.name, target.name) not in self._warned:
             self._warned.add((source.name, target.name))
-            logger.warning(
-                "results in %r go to the partition of their input in %r, and not to that of their key, because %s; "
-                "to choose, give each result a partition",
-                target.name, source.name, reason,
-            )  # fmt: skip
+            remedy = "create the topic with colocate_with, or give each result a partition"
+            logger.warning("the results of %r in %r %s; %s", source.name, target.name, problem, remedy)
 
 
 def _nearest(target: TopicRoute, group: int, input_partition: int) -> int:

@@ -13,13 +13,11 @@ from collections.abc import Sequence
 
 from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import Result
-from corgi.client.consume.partitions.commit_transactions import LIFE_S, STEP_S
+from corgi.client.consume.partitions.commit_transactions import INTERRUPTIONS, LIFE_S, STEP_S
 from corgi.client.consume.result_batches import pack
 from corgi.client.publish.transactions import OwnProducers, TwoPhases
 from corgi.client.transport.shell import Shell
 from corgi.wire.transaction_messages import Acknowledgement
-
-_INTERRUPTED = ("transaction-aborted", "transaction-ended", "transaction-fenced")  # by a timeout or a failover
 
 
 class JobTransactions:
@@ -47,7 +45,7 @@ class JobTransactions:
         except CorgiError as error:
             identity.id = -1
             self._producers.give_back(identity)
-            if error.code in _INTERRUPTED:
+            if error.code in INTERRUPTIONS:
                 raise CorgiError("outcome-unknown", error.message) from error
             if error.code != "checkpoint-moved":
                 raise

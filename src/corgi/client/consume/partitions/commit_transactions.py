@@ -23,7 +23,16 @@ from corgi.wire.transaction_messages import Checkpoint
 
 LIFE_S = 10.0
 STEP_S = 10.0
-REFUSALS = frozenset(("invalid-record", "record-too-large", "permission-denied", "unknown-topic"))
+# These errors concern one transaction or its producer, so another transaction with the same content can succeed.
+INTERRUPTIONS = frozenset(
+    (
+        "transaction-aborted",
+        "transaction-ended",
+        "transaction-fenced",
+        "producer-fenced",
+        "out-of-order-sequence",
+    )
+)
 
 
 class CommitTransactions:
@@ -34,13 +43,8 @@ class CommitTransactions:
         self._two_phases = TwoPhases(shell)
         self._producers = OwnProducers(shell)
 
-    async def store(
-        self, group: str, member: str, home: int, commit: InFlightCommit, *, refusable: bool = False
-    ) -> CorgiError | None:
-        """Store a commit, or return the reason why it was not stored. ``home`` is the unit's Paxos group.
-
-        ``refusable``: the caller has another way to store the results, so a refusal is not reported as worth a retry.
-        """
+    async def store(self, group: str, member: str, home: int, commit: InFlightCommit) -> CorgiError | None:
+        """Store a commit, or return the reason why it was not stored. ``home`` is the unit's Paxos group."""
         groups = {home, *(part.group for part in commit.parts)}
         identity = self._producers.take(groups)
         entry = commit.entry
@@ -63,20 +67,12 @@ class CommitTransactions:
         except CorgiError as error:
             if identity.id < 0:
                 return error  # the producer was never initialized, so nothing was written
-            return await self._outcome(identity, group, member, home, entry, error, refusable=refusable)
+            return await self._outcome(identity, group, member, home, entry, error)
         self._producers.give_back(identity)
         return None
 
     async def _outcome(
-        self,
-        identity: Identity,
-        group: str,
-        member: str,
-        home: int,
-        entry: CommitEntry,
-        error: CorgiError,
-        *,
-        refusable: bool,
+        self, identity: Identity, group: str, member: str, home: int, entry: CommitEntry, error: CorgiError
     ) -> CorgiError | None:
         """Determine the outcome of a transaction that ended with ``error``."""
         backoff = Backoff(0.05, 1.0, self._shell.chance)
@@ -95,8 +91,7 @@ class CommitTransactions:
                 return CorgiError("consumer-fenced", "the unit has been reassigned to another consumer")
             if cursor.version == entry.version:
                 self._producers.give_back(identity)
-                is_refused = refusable and error.code in REFUSALS
-                return error if error.retryable or is_refused else CorgiError("outcome-unknown", str(error))
+                return CorgiError("outcome-unknown", str(error)) if error.code in INTERRUPTIONS else error
             if (cursor.version, cursor.offset, cursor.ranges) == (entry.version + 1, entry.offset, entry.ranges):
                 self._producers.give_back(identity)
                 return None

@@ -12,6 +12,7 @@ from corgi.base.trace_records import HANDLED_RANGES_MAX, CommitDetail
 from corgi.client.consume.delivered import AssignedUnit, Checkpoint, Finished, InFlightCommit
 from corgi.client.consume.result_batches import ResultBatches, size_of
 from corgi.client.publish.transactions import PartitionKey
+from corgi.wire.group_bounds import RESULTS_MAX
 from corgi.wire.group_messages import CommitEntry
 
 RESULT_BYTES = 512 * KIB  # per commit, unless a single message has more
@@ -29,7 +30,7 @@ def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
         return None
     offset, ranges = checkpoint
     parts = load.parts()
-    two_phase = any(part.group != group for part in parts)
+    two_phase = len(parts) > RESULTS_MAX or any(part.group != group for part in parts)
     entry = CommitEntry(
         unit.topic_id,
         unit.partition,

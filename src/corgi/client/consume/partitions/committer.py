@@ -178,9 +178,7 @@ class Committer:
 
     async def _run_transaction(self, group: int, unit: AssignedUnit, commit: InFlightCommit) -> None:
         try:
-            outcome = await self._transactions.store(
-                self._group, self._member(), group, commit, refusable=unit.has_copies
-            )
+            outcome = await self._transactions.store(self._group, self._member(), group, commit)
             if outcome is None:
                 report_commit(self._shell, self._group, self._member(), group, commit.entry)
             self._conclude(unit, commit, outcome)
