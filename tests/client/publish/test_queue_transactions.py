@@ -7,6 +7,9 @@ import pytest
 import corgi
 from corgi import CorgiError
 from corgi.base import levels
+from corgi.broker.service import validation
+from corgi.client.admin import dead_letters
+from corgi.client.publish.atomic import AtomicBlocks
 from queue_transaction_support import GROUP, OpenTransaction, aborted, create_placed, ready, take_all
 from waiting import eventually
 
@@ -217,3 +220,24 @@ async def test_memory_topics_that_are_together_by_chance_cause_one_warning(mq, c
             tx.publish("fast", b"")
             tx.publish(other, b"")
     assert caplog.text.count("happen to share a Paxos group") == (not declared)
+
+
+async def test_interrupted_replay_to_a_distant_queue_publishes_nothing(mq, monkeypatch):
+    await mq.topics.create("jobs", partitions=2, queues=True)
+    await mq.publish("jobs", b"failed", key="a")
+    async with mq.receiver("jobs", group=GROUP) as receiver:
+        [job] = await receiver.receive(1, 5)
+        await job.reject()
+    monkeypatch.setattr(dead_letters, "_partition_for", lambda *_: 1 - job.partition)
+    monkeypatch.setattr(validation, "_check_queues", lambda *_, **__: None)  # as after the topic was recreated
+
+    async def fail(*_):
+        raise CorgiError("invalid-argument")
+
+    with monkeypatch.context() as interrupted:
+        interrupted.setattr(AtomicBlocks, "commit", fail)
+        with pytest.raises(CorgiError):
+            await mq.dead_letters("jobs", group=GROUP).replay()
+    assert await ready(mq, "jobs") == 0
+    await mq.dead_letters("jobs", group=GROUP).replay()
+    assert await take_all(mq, "jobs") == [b"failed"]

@@ -339,7 +339,7 @@ class DeadLetters:
 
     async def _republish(self, chunk: Sequence[DeadLetter], tx: Atomic, *, trust: bool) -> list[DeadLetter]:
         route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
-        two_phases = not any(one.queues or one.info.settings.in_memory for one in (route, dead))
+        two_phases = not self._shell.core.routing.two_phase_obstacle((route, dead))
         stored = await self._originals([letter for letter in chunk if letter.unverified or _omitted(letter)])
         failed = []
         for letter in chunk:

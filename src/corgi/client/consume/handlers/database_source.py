@@ -343,7 +343,8 @@ class DatabaseSource:
             raise CorgiError(
                 "invalid-argument",
                 f"{error.message}, but the cluster's latest owner epoch is {unit.owner_epoch}",
-                hint=f"if the consumer group was deleted and recreated, call database.forget({group!r})",
+                hint=f"if the consumer group was deleted and recreated, call database.forget({group!r}); after a "
+                "restore or a recovery, also pass start= with the offsets to continue from, or messages are skipped",
             )
 
     async def _until_answered(self, unit: AssignedUnit, request: Callable[[], Awaitable[R]]) -> R:
