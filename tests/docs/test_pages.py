@@ -26,6 +26,15 @@ from corgi.server.metric_catalog import METRICS
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 MANUAL = [ROOT / "README.md", *(page for page in sorted(DOCS.rglob("*.md")) if page.parent.name != "adr")]
+LEVEL_OR_RELEASE = re.compile(
+    r"""
+    \blevels?\ (?:to\ )?\d+
+    | \b(?:below|before)\ (?:\w+\ )?feature\ level
+    | \breleases?\ \d+\.\d+
+    | (?<![\d.])0\.\d+\.\d+(?!\.?\d)  # not a part of an IP address
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
 
 
 def read(name: str) -> str:
@@ -35,6 +44,12 @@ def read(name: str) -> str:
 def prose(page: Path) -> str:
     """Return a page without its generated sections."""
     return SECTION.sub("", page.read_text(encoding="utf-8"))
+
+
+def levels_and_releases(text: str) -> list[str]:
+    """Return the mentions of a particular feature level or release, also across lines and links."""
+    plain = " ".join(re.sub(r"\[|\]\([^)]*\)", "", text).split())
+    return LEVEL_OR_RELEASE.findall(plain)
 
 
 def test_every_page_is_in_the_navigation() -> None:
@@ -77,6 +92,29 @@ def test_the_upgrade_guide_has_every_feature_level() -> None:
     assert {int(level): int(version) for level, _, version in rows} == PEER_VERSIONS
     origins = guide.partition("| Oldest release")[2].partition("\n\n")[0]
     assert not [release for _, release, _ in rows[1:] if release not in origins]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("Below\nfeature level\n6, it waits.", True),
+        ("It needs [feature level](upgrading.md#feature-levels) 2.", True),
+        ("Raise the feature level to 3.", True),
+        ("Below that feature level, it waits.", True),
+        ("Workers before 0.7.0.", True),
+        ("Release 1.2 reads less.", True),
+        ("Raise the feature level, and connect to 10.0.1.0 or 127.0.0.1 within 0.5 s.", False),
+    ],
+)
+def test_mention_of_a_level_or_release_is_detected(text: str, expected: bool) -> None:
+    assert bool(levels_and_releases(text)) is expected
+
+
+def test_only_the_upgrade_guide_names_levels_and_releases() -> None:
+    pages = [page for part in ("getting-started", "concepts", "guides") for page in (DOCS / part).rglob("*.md")]
+    pages.remove(DOCS / "guides/operations/upgrading.md")
+    found = [f"{page.name}: {mention}" for page in pages for mention in levels_and_releases(prose(page))]
+    assert not found, 'move these cases to "Older clients and nodes" in the upgrade guide'
 
 
 @pytest.mark.parametrize("name", ["monitoring.md", "troubleshooting.md"])
