@@ -1,6 +1,6 @@
 """Compares Corgi with Kafka, NATS, Redis or RabbitMQ, using three nodes of each on this machine.
 
-    python benchmarks/peers.py --install             one run against Kafka, in under ten minutes
+    python benchmarks/peers.py --install             one run against Kafka, in about 20 minutes
     python benchmarks/peers.py --install --write     also record it, and update the README and the performance page
     python benchmarks/peers.py --install --peers nats,redis --tests throughput,small,latency,jobs,gap
 
@@ -21,7 +21,17 @@ jobs        publish jobs of 100 B, then let three competing workers acknowledge 
 retries     share consumers with failing jobs, and with a backlog of single messages (Kafka)
 history     replay messages that were published one at a time, from the disk and the page cache (Kafka)
 quiet       100 topics and 20 consumer groups, idle and with 100 messages a second (Kafka)
-gap         the write outage when the leader is killed with SIGKILL, and whether anything is lost
+gap         the write pause when the leader is killed with SIGKILL, and whether anything is lost
+
+docs/reference/performance.md has the method of the default workloads. For the others:
+
+- Against NATS, Redis and RabbitMQ, Corgi uses its SDK and three partitions, and they use one stream or queue. Their
+  workers fetch 1,000 jobs at a time. Each has the settings that its documentation recommends for durable data.
+- Latency and delivery have one message of 100 B in flight.
+- The history has messages of 200 B with 10,000 keys on 12 partitions. Its replay is timed from the assignment.
+- Each quiet consumer group subscribes to 15 of the topics, which have six partitions.
+- TLS covers the client's connections and those between nodes. With queues, messages go to 10,000 keys, and each is
+  read with one handler call and one acknowledgement. acks="leader" shows the price of waiting for a majority.
 """
 
 from __future__ import annotations
@@ -62,7 +72,7 @@ PEERS: Mapping[str, type[Cluster]] = {
     "rabbitmq": RabbitMQ,
     "options": CorgiTls,
 }
-DEFAULT_TESTS = ("throughput", "shares", "awaited", "steady")
+DEFAULT_TESTS = ("throughput", "shares", "awaited", "steady", "jobs", "gap")
 PACKAGES = ROOT / "build" / "peers"
 PAGE = Path("docs/reference/performance.md")
 RESULTS = Path("benchmarks/results.json")
@@ -73,6 +83,8 @@ def main() -> None:
     options = parser.parse_args()
     if options.keep and (len(options.peers) != 1 or "gap" in options.tests):
         parser.error("--keep needs exactly one peer, and no gap test, which kills a node")
+    if options.write and options.peers != ["kafka"]:
+        parser.error("--write records only the comparison with Kafka; leave it out to print the tables of other peers")
     if options.render:
         write(options.write or ROOT, load(options.write or ROOT))
         return
@@ -88,13 +100,15 @@ def main() -> None:
         sys.exit("interrupted; all started processes have been stopped")
     if not any(measured):
         sys.exit("error: nothing was measured")
+    if options.write and (missing := comparison.missing(load(options.write))):
+        sys.exit(f"error: the README lacks these rows: {'; '.join(missing)}\nhint: see the failed turns above")
 
 
-def load(root: Path) -> results.Results:
+def load(root: Path) -> results.Run:
     return json.loads((root / RESULTS).read_text(encoding="utf-8"))
 
 
-def write(root: Path, recorded: results.Results) -> None:
+def write(root: Path, recorded: results.Run) -> None:
     """Replace the results file under ``root``, and the generated parts of the README and the performance page."""
     (root / RESULTS).write_text(results.dumps(recorded), encoding="utf-8")
     blocks = {root / "README.md": comparison.headline(recorded), root / PAGE: comparison.page(recorded)}
@@ -109,7 +123,7 @@ def arguments() -> argparse.ArgumentParser:
     parser.add_argument("--tests", type=names_of(TESTS), default=list(DEFAULT_TESTS), help="of " + ",".join(TESTS))
     parser.add_argument("--rounds", type=int, default=3, help="recorded rounds of each workload")
     parser.add_argument("--seconds", type=float, default=3.0, help="publishing time per turn")
-    parser.add_argument("--minutes", type=float, default=9.5, help="time limit per peer, with start and warm-up")
+    parser.add_argument("--minutes", type=float, default=20.0, help="time limit per peer, with start and warm-up")
     parser.add_argument("--synced", action="store_true", help="make every broker sync to disk before it acknowledges")
     parser.add_argument("--install", action="store_true", help="install the clients, NATS and Kafka first")
     parser.add_argument("--packages", type=Path, default=PACKAGES, help="folder for installed packages")
@@ -170,12 +184,13 @@ def compare(peer: str, options: argparse.Namespace, packages: Packages) -> bool:
             lines = [line for line in comparison.summary(run) if line not in printed]
             tell("\n  ".join([f"{test} is finished", *lines]))
             printed.update(lines)
-            record(options.write, peer, run)
+            if printed:
+                record(options.write, run)
         if not printed:
             return False
         run["finished"] = True
-        record(options.write, peer, run)
-        print(*comparison.tables([run]), sep="\n\n", flush=True)
+        record(options.write, run)
+        print(*comparison.tables(run), sep="\n\n", flush=True)
         if options.keep:
             ours.stop()
             keep(theirs, peer, options.keep)
@@ -191,9 +206,9 @@ def our_ways(peer: str) -> list[Way]:
     return [SDK]
 
 
-def record(root: Path | None, peer: str, run: results.Run) -> None:
+def record(root: Path | None, run: results.Run) -> None:
     if root is not None:
-        write(root, results.with_run(load(root), peer, run))
+        write(root, run)
 
 
 @contextlib.contextmanager

@@ -45,7 +45,7 @@ TESTS = {
     "retries": Workload("single_jobs", length=1 / 3, weight=2),
     "history": Workload("replay_cached", length=2 / 3, weight=2),
     "quiet": Workload("quiet_busy", length=2, weight=3),
-    "gap": Workload("gap_ms", weight=2),
+    "gap": Workload("gap_ms", weight=2.5),
 }
 KAFKA_TESTS = ("shares", "awaited", "steady", "retries", "history", "quiet")  # need Kafka's protocol
 

@@ -1,23 +1,22 @@
-"""The tables of the comparison with other brokers, from the contents of the results file. It does no I/O."""
+"""The tables of the comparison with another broker, from one run. It does no I/O.
+
+A run is the content of the results file. The tables show medians; its rounds and warm-ups stay in that file.
+"""
 
 from __future__ import annotations
 
-import statistics
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
-from benchmarks.brokers.cluster import TESTS
-from benchmarks.brokers.report import FIGURES, NOTHING, Figure, aligned, ratio, round_ratios, shown, two_digits
-from benchmarks.brokers.results import Results, Run, agree
+from benchmarks.brokers.report import FIGURES, NOTHING, Figure, aligned, ratio, shown, two_digits
+from benchmarks.brokers.results import Run
 
 CORGI, SAME_CLIENT, KAFKA = "Corgi", "Corgi, librdkafka", "Kafka"
-UNSETTLED, ONE_RUN = "†", "‡"
-NOTES = {
-    ";": "Two figures are those of two runs whose ratios differ by more than 20 %.",
-    UNSETTLED: f"{UNSETTLED} A broker's warm-up reached its limit before it settled.",
-    ONE_RUN: f"{ONE_RUN} Only one run measured this.",
-}
-REPLACED_BY = {"p50_ms": "awaited_p50_ms", "p99_ms": "awaited_p99_ms"}  # rows of the earlier comparison
+HEADLINE = tuple(figure for figure in FIGURES if figure.headline)
+MARGIN = 1.10  # a smaller difference does not count as being behind
+NODES_MIN = 3
+NODE_BUSY_MAX = 0.5  # of its one core
 
 Rounds = Sequence[float | None]
 
@@ -29,190 +28,198 @@ class Pair(NamedTuple):
     theirs: str
 
 
-class Sample(NamedTuple):
-    """One figure of one run, for both clients of a pair."""
+class Row(NamedTuple):
+    """The rounds of one figure, for both clients of a pair. ``cold`` names the clients that had not warmed up."""
 
+    figure: Figure
     ours: Rounds
     theirs: Rounds
-    settled: bool
+    cold: Sequence[str]
+
+    @property
+    def values(self) -> tuple[float, float]:
+        return self.figure.of(_measured(self.ours)), self.figure.of(_measured(self.theirs))
+
+    @property
+    def is_behind(self) -> bool:
+        ours, theirs = self.values
+        if self.figure.higher:
+            return ours * MARGIN < theirs
+        return ours > theirs * MARGIN
 
 
-def _pairs(run: Run) -> list[Pair]:
-    clients = run["clients"]
-    if KAFKA in clients:
-        return [Pair(SAME_CLIENT, KAFKA)]
-    return [Pair(name, CORGI) if clients[name]["variant"] else Pair(CORGI, name) for name in clients if name != CORGI]
+class Load(NamedTuple):
+    """An example for sizing a cluster. ``costs`` are the figures that add up to its broker CPU time."""
+
+    title: str
+    per_s: int
+    costs: Sequence[str]
 
 
-def _samples(runs: Sequence[Run], pair: Pair, key: str) -> list[Sample]:
-    """Return the runs in which both sides have the figure. Jobs have no librdkafka figure, so they use the SDK's."""
-    samples = []
-    for run in runs:
-        ours, theirs = (run["clients"][name] for name in pair)
-        if key not in ours["rounds"] and pair.ours == SAME_CLIENT and "job" in key:
-            ours = run["clients"][CORGI]
-        if key in ours["rounds"] and key in theirs["rounds"]:
-            warm_ups = [*ours["warm_ups"].values(), *theirs["warm_ups"].values()]
-            relevant = [warm_up for warm_up in warm_ups if any(key in figures for figures in warm_up["rounds"])]
-            settled = all(warm_up["settled"] for warm_up in relevant)
-            samples.append(Sample(ours["rounds"][key], theirs["rounds"][key], settled))
-    return samples
+LOADS = (
+    Load("Messages of 1 KiB, 1,000,000/s", 1_000_000, ("published_cpu_1024", "read_cpu_1024")),
+    Load("Jobs without keys, 100,000/s", 100_000, ("job_cpu",)),
+    Load("Jobs with ordered keys, 100,000/s", 100_000, ("keyed_job_cpu",)),
+)
+AGAINST_KAFKA = Pair(SAME_CLIENT, KAFKA)
 
 
-def _value(figure: Figure, rounds: Iterable[float | None]) -> str:
-    values = [value for value in rounds if value is not None]
-    return shown(figure.of(values)) if values else NOTHING
-
-
-def _cells(figure: Figure, samples: Sequence[Sample]) -> list[str]:
-    """Return both sides' figures, the ratio, and which side is ahead: of all rounds, or of each run if they differ."""
-    ratios = [round_ratios(sample.ours, sample.theirs) for sample in samples]
-    medians = [statistics.median(values) for values in ratios if values]
-    groups = [[sample] for sample in samples]
-    if not medians or agree(medians):
-        groups = [list(samples)]
-        medians = [statistics.median(value for values in ratios for value in values)] if medians else []
-    ours = "; ".join(_value(figure, (value for sample in group for value in sample.ours)) for group in groups)
-    theirs = "; ".join(_value(figure, (value for sample in group for value in sample.theirs)) for group in groups)
-    if figure.of is max or not medians:
-        return [ours, theirs, NOTHING, ""]
-    text = "; ".join(map(two_digits, medians))
-    if not all(sample.settled for sample in samples):
-        text += f" {UNSETTLED}"
-    if len(samples) == 1:
-        text += f" {ONE_RUN}"
-    return [ours, theirs, text, "; ".join(dict.fromkeys(_verdict(figure, median) for median in medians))]
-
-
-def _verdict(figure: Figure, value: float) -> str:
-    if figure.unit == "cores":
-        return ""
-    if 1 / 1.1 <= value <= 1.1:
-        return "level"
-    return "ahead" if (value > 1) == figure.higher else "behind"
-
-
-def _ratio_table(runs: Sequence[Run], pair: Pair, figures: Iterable[Figure]) -> list[str]:
-    """Return a table with the notes that it needs, or nothing if it has no rows."""
-    rows = [
-        [f"{figure.title} ({figure.unit})", *_cells(figure, samples)]
-        for figure in figures
-        if (samples := _samples(runs, pair, figure.key))
+def headline(run: Run) -> list[str]:
+    """Return the README's paragraphs for a run against Kafka."""
+    rows = _rows(run, AGAINST_KAFKA, HEADLINE)
+    cells = [[_title(row.figure), *map(shown, row.values)] for row in rows]
+    machine = run["machine"]
+    notes = [_behind_note(rows), _cold_note(rows), *_incomplete_notes(run)]
+    return [
+        f"{_label(run)}, with all nodes and the client on {machine['cores']} cores ({machine['processor']}):",
+        aligned([["", CORGI, KAFKA], *cells]),
+        "\n".join(filter(None, notes)),
     ]
-    if not rows:
-        return []
-    ours = CORGI if pair.ours == SAME_CLIENT else pair.ours
-    notes = " ".join(note for mark, note in NOTES.items() if any(mark in row[3] for row in rows))
-    return [aligned([["", ours, pair.theirs, "Ratio", f"{ours} is"], *rows]), *filter(None, [notes])]
+
+
+def page(run: Run) -> list[str]:
+    """Return the performance page's paragraphs for a run against Kafka."""
+    return [*tables(run), *_incomplete_notes(run), *_sizing(run)]
+
+
+def tables(run: Run) -> list[str]:
+    """Return the paragraphs with all figures of a run against any peer."""
+    paragraphs = [_conditions(run)]
+    for pair in _pairs(run):
+        rows = _rows(run, pair, FIGURES)
+        cells = [[_title(row.figure), *map(shown, row.values), _ratio_of_values(row)] for row in rows]
+        paragraphs += [aligned([["", _broker(pair.ours), pair.theirs, "Ratio"], *cells]), _cold_note(rows)]
+    return list(filter(None, [*paragraphs, _bound(run), _settings_table(run)]))
 
 
 def summary(run: Run) -> list[str]:
     """Return a line of progress output for each figure, with the range of the rounds' ratios."""
     lines = []
     for pair in _pairs(run):
-        for figure in FIGURES:
-            for sample in _samples([run], pair, figure.key):
-                sides = f"{pair.ours} {_value(figure, sample.ours)}, {pair.theirs} {_value(figure, sample.theirs)}"
-                mark = "" if sample.settled else ", warm-up not settled"
-                lines.append(f"{figure.title} ({figure.unit}): {sides}: {ratio(sample.ours, sample.theirs)}{mark}")
+        for row in _rows(run, pair, FIGURES):
+            ours, theirs = map(shown, row.values)
+            sides = f"{_broker(pair.ours)} {ours}, {pair.theirs} {theirs}"
+            lines.append(f"{_title(row.figure)}: {sides}: {ratio(row.ours, row.theirs)}")
     return lines
 
 
-def _conditions_table(runs: Sequence[Run]) -> str:
-    """Return, for each workload and run, the cold and the warm figure, and what else used the CPU."""
-    head = ["Workload", "Run", "Client", "Cold round", "Recorded rounds", "Warm-up rounds", "Settled"]
-    rows = [[*head, "Compiling, cold (%)", "Compiling, recorded (%)", "Idle cluster (cores)"]]
-    for test, workload in TESTS.items():
-        figure = next(figure for figure in FIGURES if figure.key == workload.gauge)
-        for number, run in enumerate(runs, 1):
-            for name, client in run["clients"].items():
-                if (warm_up := client["warm_ups"].get(test)) is None:
-                    continue
-                cold, rounds = warm_up["rounds"][0], client["rounds"]
-                cells = [
-                    _value(figure, [cold.get(figure.key)]),
-                    ", ".join(_value(figure, [value]) for value in rounds.get(figure.key, [None])),
-                    str(len(warm_up["rounds"])),
-                    "yes" if warm_up["settled"] else "no",
-                    _median([cold.get("compiling")], 100, 0),
-                    _median(rounds.get(f"{test}.compiling", ()), 100, 0),
-                    _median(rounds.get(f"{test}.neighbour", ()), 1, 2),
-                ]
-                rows.append([f"{figure.title} ({figure.unit})", str(number), name, *cells])
-    return aligned(rows) if len(rows) > 1 else ""
+def missing(run: Run) -> list[str]:
+    """Return the titles of the README's rows that a run against Kafka has not measured."""
+    return [figure.title for figure in HEADLINE if not _rows(run, AGAINST_KAFKA, [figure])]
 
 
-def _median(rounds: Rounds, factor: int, decimals: int) -> str:
-    values = [value for value in rounds if value is not None]
-    return f"{factor * statistics.median(values):.{decimals}f}" if values else NOTHING
+def _pairs(run: Run) -> list[Pair]:
+    clients = run["clients"]
+    if KAFKA in clients:
+        return [AGAINST_KAFKA]
+    return [Pair(name, CORGI) if clients[name]["variant"] else Pair(CORGI, name) for name in clients if name != CORGI]
 
 
-def _meanings_table(run: Run) -> str:
-    rows = [["", "version", "client", "an acknowledged message is", "settings"]]
+def _rows(run: Run, pair: Pair, figures: Iterable[Figure]) -> list[Row]:
+    """Return a row for each figure that both sides have."""
+    rows = []
+    for figure in figures:
+        names = pair
+        if figure.sdk and pair == AGAINST_KAFKA:
+            names = Pair(CORGI, KAFKA)
+        ours, theirs = (run["clients"][name]["rounds"].get(figure.key, ()) for name in names)
+        if _measured(ours) and _measured(theirs):
+            cold = [_broker(name) for name in names if _was_cold(run["clients"][name], figure.key)]
+            rows.append(Row(figure, ours, theirs, cold))
+    return rows
+
+
+def _measured(rounds: Rounds) -> list[float]:
+    return [value for value in rounds if value is not None]
+
+
+def _was_cold(client: Mapping[str, Any], key: str) -> bool:
+    """Return whether the warm-up for a figure ended before its rounds agreed."""
+    unfinished = [warm_up for warm_up in client["warm_ups"].values() if not warm_up["settled"]]
+    return any(key in figures for warm_up in unfinished for figures in warm_up["rounds"])
+
+
+def _broker(client: str) -> str:
+    return CORGI if client == SAME_CLIENT else client
+
+
+def _title(figure: Figure) -> str:
+    return f"{figure.title} ({figure.unit})"
+
+
+def _ratio_of_values(row: Row) -> str:
+    ours, theirs = row.values
+    return two_digits(ours / theirs) if theirs else NOTHING
+
+
+def _listed(titles: Iterable[str]) -> str:
+    return "; ".join(title[0].lower() + title[1:] for title in titles)
+
+
+def _behind_note(rows: Sequence[Row]) -> str:
+    titles = [row.figure.title for row in rows if row.is_behind]
+    return f"**Corgi is behind** in: {_listed(titles)}." if titles else ""
+
+
+def _cold_note(rows: Sequence[Row]) -> str:
+    cold = sorted({name for row in rows for name in row.cold})
+    if not cold:
+        return ""
+    note = f"Some figures of {' and '.join(cold)} still varied at the end of the warm-up."
+    if KAFKA in cold:
+        note += " A longer one would probably favour Kafka, whose JVM compiles for minutes."
+    return note
+
+
+def _incomplete_notes(run: Run) -> list[str]:
+    """Return what a run lacks. A ``note`` is added to the results file by hand, and ends with its run."""
+    notes = []
+    if titles := missing(run):
+        notes.append(f"This run did not measure: {_listed(titles)}.")
+    if "note" in run:
+        notes.append(run["note"])
+    return notes
+
+
+def _label(run: Run) -> str:
+    *_, (peer, client) = run["clients"].items()
+    against = "its options" if client["variant"] else f"{peer} {client['version']}"
+    return f"Corgi {run['clients'][CORGI]['version']} against {against}, in one run on {run['began'].split()[0]}"
+
+
+def _conditions(run: Run) -> str:
+    machine = run["machine"]
+    return (
+        f"{_label(run)}: {machine['processor']}, {machine['cores']} cores, {machine['memory_gb']} GB, "
+        f"{machine['system']}, {machine['file_system']}, Python {machine['python']}."
+    )
+
+
+def _bound(run: Run) -> str:
+    if not run["bound"]:
+        return ""
+    published, read, floor = (shown(run["bound"][key][0]) for key in ("published_1024", "read_1024", "p50_ms"))
+    return f"The bare bound is {published} published and {read} read messages/s of 1 KiB, and {floor} ms for one."
+
+
+def _settings_table(run: Run) -> str:
+    rows = [["", "Client", "An acknowledged message is", "Settings"]]
     for name, client in run["clients"].items():
         if client["rounds"]:
-            settings = ", ".join(client["settings"])
-            rows.append([name, client["version"], client["library"], client["acknowledged"], settings])
+            rows.append([name, client["library"], client["acknowledged"], ", ".join(client["settings"])])
     return aligned(rows)
 
 
-def _label(runs: Sequence[Run]) -> str:
-    *_, (peer, client) = runs[-1]["clients"].items()
-    against = "its options" if client["variant"] else f"{peer} {client['version']}"
-    dates = " and ".join(dict.fromkeys(run["began"].split()[0] for run in runs))
-    count = "One run" if len(runs) == 1 else "Two runs"
-    return f"{count} of Corgi {runs[-1]['clients'][CORGI]['version']} against {against}, on {dates}"
-
-
-def _method(runs: Sequence[Run]) -> str:
-    machine = runs[-1]["machine"]
-    text = (
-        f"{_label(runs)}: {machine['processor']}, {machine['cores']} cores, {machine['memory_gb']} GB, "
-        f"{machine['system']}, {machine['file_system']}, Python {machine['python']}."
-    )
-    if bound := runs[-1]["bound"]:
-        published, read, floor = (shown(bound[key][0]) for key in ("published_1024", "read_1024", "p50_ms"))
-        text += f" The bare bound is {published} published and {read} read messages/s of 1 KiB, and {floor} ms for one."
-    return text
-
-
-def tables(runs: Sequence[Run]) -> list[str]:
-    """Return the paragraphs with all figures of the runs against one peer."""
-    ratios = [paragraph for pair in _pairs(runs[-1]) for paragraph in _ratio_table(runs, pair, FIGURES)]
-    return list(filter(None, [*ratios, _method(runs), _conditions_table(runs), _meanings_table(runs[-1])]))
-
-
-def page(results: Results) -> list[str]:
-    """Return the paragraphs for the performance page."""
-    paragraphs = [paragraph for runs in results["runs"].values() for paragraph in tables(runs)]
-    return paragraphs or ["No run with this method is recorded."]
-
-
-def headline(results: Results) -> list[str]:
-    """Return the paragraphs for the README: a table for each peer, and the earlier figures that none replaces."""
-    figures = [figure for figure in FIGURES if figure.headline]
-    paragraphs = []
-    measured = set()
-    for runs in results["runs"].values():
-        for pair in _pairs(runs[-1]):
-            if pair.theirs != CORGI and (table := _ratio_table(runs, pair, figures)):
-                paragraphs += [f"{_label(runs)} ({runs[-1]['machine']['processor']}):", *table]
-                measured |= {(pair.theirs, figure.key) for figure in figures if _samples(runs, pair, figure.key)}
-    return paragraphs + _earlier_table(results["earlier"], figures, measured)
-
-
-def _earlier_table(earlier: Results, figures: Sequence[Figure], measured: set[tuple[str, str]]) -> list[str]:
-    rows = []
-    for figure in figures:
-        medians = earlier["medians"].get(figure.key, {})
-        cells = dict.fromkeys(earlier["peers"], NOTHING)
-        for peer, value in earlier["ratios"].get(figure.key, {}).items():
-            if not measured & {(peer, figure.key), (peer, REPLACED_BY.get(figure.key))}:
-                cells[peer] = f"{shown(medians[peer])} ({two_digits(value)})"
-        if set(cells.values()) != {NOTHING}:
-            same_client = medians.get(SAME_CLIENT) if cells[KAFKA] != NOTHING else None
-            ours = [_value(figure, [value]) for value in (medians.get(CORGI), same_client)]
-            rows.append(
-                [f"{figure.title} ({figure.unit})", "higher" if figure.higher else "lower", *ours, *cells.values()]
-            )
-    return [earlier["label"], aligned([["", "Better", CORGI, SAME_CLIENT, *earlier["peers"]], *rows])] if rows else []
+def _sizing(run: Run) -> list[str]:
+    """Return the paragraphs that turn the run's CPU times into numbers of nodes."""
+    cpu_us = {row.figure.key: row.values[0] for row in _rows(run, AGAINST_KAFKA, FIGURES)}
+    rows = [["Load", "Broker CPU for each (µs)", "Busy cores", "Node processes"]]
+    for load in LOADS:
+        if all(key in cpu_us for key in load.costs):
+            each_us = sum(cpu_us[key] for key in load.costs)
+            cores = load.per_s * each_us / 1e6
+            nodes = max(NODES_MIN, math.ceil(cores / NODE_BUSY_MAX))
+            rows.append([load.title, shown(each_us), shown(cores), str(nodes)])
+    if len(rows) == 1:
+        return []
+    return ["These [sizes of clusters](#size-a-cluster) are calculated from the CPU times above:", aligned(rows)]

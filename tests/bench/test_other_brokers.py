@@ -5,23 +5,27 @@ Covers its warm-up and schedule, its results file, its tables, and the error for
 
 import json
 import subprocess
+import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from benchmarks.brokers import comparison, results, turns, warm_up
-from benchmarks.brokers.cluster import Cluster, Way
+from benchmarks import peers
+from benchmarks.brokers import comparison, turns, warm_up
+from benchmarks.brokers.cluster import TESTS, Cluster, Way
 from benchmarks.brokers.packages import Packages
 from benchmarks.brokers.report import BEGIN, END, aligned, ratio, shown, with_block
 from benchmarks.brokers.servers.kafka import Kafka
 from benchmarks.brokers.servers.nats import Nats
 from benchmarks.brokers.servers.rabbitmq import RabbitMQ
 from benchmarks.brokers.servers.redis import Redis
-from benchmarks.peers import PAGE, PEERS, RESULTS, load, names_of, write
+from benchmarks.peers import PAGE, PEERS, RESULTS, load, names_of
 
 PUBLISH = "Publish rate, 1 KiB (messages/s)"
+PAUSE = "Write pause when the leader is killed"
 MACHINE = {"processor": "P", "cores": 2, "memory_gb": 8, "system": "Linux 6", "python": "3.11", "file_system": "ext4"}
 
 
@@ -38,28 +42,20 @@ def client(rounds: dict[str, Any], *, settled: bool = True, variant: bool = Fals
     }
 
 
-def run(day: int, ours: float, *, settled: bool = True) -> dict[str, Any]:
+def run(ours: float, *, settled: bool = True) -> dict[str, Any]:
     """Return a run in which Kafka publishes 100 messages a second."""
-    kafka = {"published_1024": [100, 100], "throughput.neighbour": [0.05, 0.05], "jobs": [40]}
+    kafka = {"published_1024": [100, 100, 100], "jobs": [40], "gap_ms": [9000], "awaited_p99_ms": [None]}
+    same_client = {"published_1024": [ours - 1, ours, ours + 33], "gap_ms": [130], "awaited_p99_ms": [8]}
     return {
-        "began": f"2026-01-0{day} 10:00:00",
+        "began": "2026-01-01 10:00:00",
         "machine": MACHINE,
-        "options": {"seconds": 3.0, "synced": False},
-        "finished": True,
         "bound": {},
         "clients": {
-            "Corgi": client({"jobs": [10]}),
-            "Corgi, librdkafka": client({"published_1024": [ours, ours]}),
+            "Corgi": client({"jobs": [10], "gap_ms": [15]}),
+            "Corgi, librdkafka": client(same_client),
             "Kafka": client(kafka, settled=settled),
         },
     }
-
-
-def recorded(*runs: dict[str, Any]) -> results.Results:
-    document = {**load(turns.ROOT), "runs": {}}
-    for added in runs:
-        document = results.with_run(document, "kafka", added)
-    return document
 
 
 def cells(table: str) -> dict[str, list[str]]:
@@ -67,50 +63,39 @@ def cells(table: str) -> dict[str, list[str]]:
     return {line[0]: line[1:] for line in lines}
 
 
-def headline_rows(*runs: dict[str, Any]) -> dict[str, list[str]]:
-    return cells(comparison.headline(recorded(*runs))[1])
+def test_headline_has_one_median_in_each_cell() -> None:
+    label, table, _ = comparison.headline(run(50))
+    assert label.startswith("Corgi 1.0 against Kafka 1.0, in one run on 2026-01-01")
+    assert cells(table)[PUBLISH] == ["50", "100"]
+    assert cells(table)["Job rate through the SDK (jobs/s)"] == ["10", "40"]
+    assert cells(table)[f"{PAUSE} (ms)"] == ["130", "9,000"]
+    assert len(comparison.HEADLINE) <= 6
 
 
-def test_runs_that_agree_show_one_figure() -> None:
-    assert headline_rows(run(1, 50), run(2, 58))[PUBLISH] == ["54", "100", "0.54", "behind"]
+@pytest.mark.parametrize(("ours", "behind"), [(50, "publish rate, 1 KiB; job rate"), (95, "job rate")])
+def test_headline_says_where_corgi_is_behind(ours: float, behind: str) -> None:
+    assert f"**Corgi is behind** in: {behind} through the SDK." in comparison.headline(run(ours))[-1]
 
 
-def test_runs_that_disagree_show_both() -> None:
-    assert headline_rows(run(1, 61), run(2, 157))[PUBLISH] == ["61; 157", "100; 100", "0.61; 1.57", "behind; ahead"]
+def test_unfinished_warm_up_is_reported() -> None:
+    assert "favour Kafka" in comparison.headline(run(50, settled=False))[-1]
+    assert "warm-up" not in comparison.headline(run(50))[-1]
 
 
-def test_single_run_and_unsettled_warm_up_are_marked() -> None:
-    _, table, notes, *_ = comparison.headline(recorded(run(1, 105, settled=False)))
-    assert cells(table)[PUBLISH] == ["105", "100", "1.05 † ‡", "level"]
-    assert cells(table)["Job rate (jobs/s)"] == ["10", "40", "0.25 ‡", "behind"]
-    assert "† A broker's warm-up" in notes
+def test_figure_without_a_successful_round_is_reported_as_missing() -> None:
+    assert "One awaited publish at 200/s, p99" in comparison.missing(run(50))
+    assert "This run did not measure: backlog read rate" in comparison.headline(run(50))[-1]
 
 
-def test_earlier_figures_stay_until_a_run_replaces_them() -> None:
-    before = cells(comparison.headline(recorded())[-1])[PUBLISH]
-    after = cells(comparison.headline(recorded(run(1, 50)))[-1])[PUBLISH]
-    assert "–" not in before
-    assert after == [*before[:2], "–", "–", *before[4:]]
+def test_page_has_the_write_pause_of_both_clients() -> None:
+    rows = cells(comparison.page(run(50))[1])
+    assert rows[f"{PAUSE} (ms)"] == ["130", "9,000", "0.014"]
+    assert rows[f"{PAUSE}, Corgi through the SDK (ms)"] == ["15", "9,000", "0.0017"]
 
 
-def test_page_shows_the_cold_round_and_the_idle_cluster() -> None:
-    conditions = cells(comparison.page(recorded(run(1, 50)))[-2])
-    assert conditions[PUBLISH] == ["1", "Kafka", "7", "100, 100", "1", "yes", "40", "–", "0.05"]
-
-
-def test_options_are_compared_with_the_defaults_and_only_on_the_page() -> None:
+def test_options_are_compared_with_the_defaults() -> None:
     clients = {"Corgi": client({"published_1024": [100]}), "TLS": client({"published_1024": [80]}, variant=True)}
-    document = results.with_run(recorded(), "options", {**run(1, 0), "clients": clients})
-    assert cells(comparison.page(document)[0])[PUBLISH] == ["80", "100", "0.80 ‡", "behind"]
-    assert comparison.headline(document) == comparison.headline(recorded())
-
-
-def test_results_keep_the_last_two_comparable_runs() -> None:
-    assert recorded(run(1, 1), run(2, 2), run(3, 0), run(3, 3))["runs"]["kafka"] == [run(2, 2), run(3, 3)]
-    assert recorded({**run(1, 1), "finished": False}, run(2, 2))["runs"]["kafka"] == [run(2, 2)]
-    newer = run(2, 2)
-    newer["clients"]["Corgi"]["version"] = "2.0"
-    assert recorded(run(1, 1), newer)["runs"]["kafka"] == [newer]
+    assert cells(comparison.tables({**run(0), "clients": clients})[1])[PUBLISH] == ["80", "100", "0.80"]
 
 
 def test_ratios_are_taken_within_a_round_and_skip_failed_runs() -> None:
@@ -119,15 +104,63 @@ def test_ratios_are_taken_within_a_round_and_skip_failed_runs() -> None:
     assert ratio([1], []) == "–"
 
 
-def test_writing_replaces_only_the_generated_parts(tmp_path: Path) -> None:
+# What a turn of each default workload reports, apart from its gauge.
+FURTHER_FIGURES = {
+    "throughput": ("read_1024", "published_cpu_1024", "read_cpu_1024"),
+    "awaited": ("awaited_p99_ms",),
+    "steady": ("steady_p99_ms",),
+    "jobs": ("job_cpu",),
+}
+
+
+def run_command(monkeypatch: pytest.MonkeyPatch, root: Path, *arguments: str) -> None:
+    """Run the program with --write, on documents under ``root``, without brokers. Each turn reports 20."""
+
+    def measure(_self: object, _client: turns.Client, test: str, *, warming_up: bool) -> dict[str, float]:
+        return dict.fromkeys([TESTS[test].gauge, *FURTHER_FIGURES.get(test, ())], 20.0)
+
     for path in (RESULTS, PAGE, Path("README.md")):
-        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / path).write_text(f"Before.\n\n{BEGIN}\nold\n{END}\n\nAfter.\n")
-    document = recorded(run(1, 50))
-    write(tmp_path, document)
-    assert json.loads((tmp_path / RESULTS).read_text()) == document
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_text(f"Before.\n\n{BEGIN}\nold\n{END}\n\nAfter.\n")
+    monkeypatch.setattr(turns.Turns, "_measure", measure)
+    monkeypatch.setattr(turns.Turns, "_heal", lambda _: True)
+    monkeypatch.setattr(turns.bounds, "measure", lambda _: {"published_1024": 1, "read_1024": 2, "p50_ms": 3})
+    monkeypatch.setattr(peers, "running", nullcontext)
+    monkeypatch.setattr(peers, "PEERS", {"kafka": UnstartedKafka, "nats": Nats})
+    monkeypatch.setattr(peers, "signal", SimpleNamespace(signal=lambda *_: None, SIGTERM=0))
+    monkeypatch.setattr(sys, "argv", ["peers.py", "--write", str(root), *arguments])
+    peers.main()
+
+
+class UnstartedKafka(Kafka):
+    """Kafka without ports or folders."""
+
+    def __init__(self, folder: Path, packages: Packages, *, synced: bool) -> None:
+        Cluster.__init__(self, folder, packages, synced=synced)
+
+
+def test_default_run_writes_every_row_and_only_the_generated_parts(monkeypatch, tmp_path: Path) -> None:
+    run_command(monkeypatch, tmp_path)
+    document = json.loads((tmp_path / RESULTS).read_text())
+    assert document["clients"]["Kafka"]["rounds"]["jobs"] == [20, 20, 20]
+    assert document["clients"]["Kafka"]["warm_ups"]["jobs"]["rounds"]
+    assert comparison.missing(document) == []
+    assert cells(comparison.page(document)[-1])["Messages of 1 KiB, 1,000,000/s"] == ["40", "40", "80"]
+    assert cells(comparison.page(document)[-1])["Jobs without keys, 100,000/s"] == ["20", "2", "4"]
     for path, paragraphs in ((PAGE, comparison.page(document)), ("README.md", comparison.headline(document))):
-        assert (tmp_path / path).read_text() == "\n\n".join(["Before.", BEGIN, *paragraphs, END, "After.\n"])
+        expected = ["Before.", BEGIN, *filter(None, paragraphs), END, "After.\n"]
+        assert (tmp_path / path).read_text() == "\n\n".join(expected)
+
+
+def test_run_that_leaves_a_row_of_the_readme_empty_fails(monkeypatch, tmp_path: Path) -> None:
+    with pytest.raises(SystemExit, match=r"lacks these rows: .*Job rate"):
+        run_command(monkeypatch, tmp_path, "--tests", "throughput")
+
+
+def test_only_a_run_against_kafka_is_recorded(monkeypatch, tmp_path: Path, capsys) -> None:
+    with pytest.raises(SystemExit):
+        run_command(monkeypatch, tmp_path, "--peers", "nats")
+    assert "records only the comparison with Kafka" in capsys.readouterr().err
 
 
 def test_documents_show_the_recorded_results() -> None:

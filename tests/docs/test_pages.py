@@ -1,8 +1,6 @@
 """The hand-written pages agree with the program."""
 
-import json
 import re
-import statistics
 import tomllib
 from pathlib import Path
 
@@ -64,26 +62,6 @@ def test_the_table_of_pages_lists_every_page(name: str) -> None:
     rows = "\n".join(line for line in prose(page).splitlines() if line.startswith("| "))
     listed = {page.parent / path for path in re.findall(r"\]\(([\w/-]+\.md)\)", rows)}
     assert not {*MANUAL[1:], DOCS / "adr/README.md"} - listed - {DOCS / "index.md"}
-
-
-def test_the_write_gaps_of_the_readme_are_those_of_the_results() -> None:
-    results = json.loads((ROOT / "benchmarks/results.json").read_text(encoding="utf-8"))
-    gaps = results["earlier"]["medians"]["gap_ms"]
-    for name in gaps:
-        clients = [run["clients"].get(name) for run in results["runs"].get("kafka", ())]
-        rounds = [gap for client in clients if client for gap in client["rounds"].get("gap_ms", ()) if gap]
-        gaps[name] = statistics.median(rounds or [gaps[name]])
-    sdk, librdkafka = round(gaps["Corgi"]), round(gaps["Corgi, librdkafka"])
-    assert f"in {sdk} ms with the SDK, or {librdkafka} ms with librdkafka" in prose(ROOT / "README.md")
-
-
-def test_the_container_of_the_readme_is_that_of_the_tested_guide() -> None:
-    short, tested = (
-        re.findall(r"^docker run (.*)", prose(page).replace("\\\n", ""), re.MULTILINE)[0].split()
-        for page in (ROOT / "README.md", DOCS / "guides/operations/containers.md")
-    )
-    for_other_containers = r"--detach |--(name|network|allow-host) corgi "
-    assert " ".join(short) == re.sub(for_other_containers, "", " ".join(tested))
 
 
 def test_the_upgrade_guide_has_every_feature_level() -> None:

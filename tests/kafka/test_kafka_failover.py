@@ -1,4 +1,4 @@
-"""Leader failover with real Kafka clients. benchmarks/kafka_failover.py measures their pauses."""
+"""Leader failover with real Kafka clients."""
 
 from pathlib import Path
 
