@@ -22,7 +22,7 @@ from corgi.broker.key_index.runs import Run
 from corgi.broker.trace.index import Builder, HistoryIndexes
 from corgi.log.space import Space
 from corgi.state.cursors import SETTLEMENT, CheckpointKey
-from corgi.state.dedup import Claim, DedupIds, portable_key
+from corgi.state.dedup import DedupEntry, DedupIds, portable_key
 from corgi.state.index import PartitionLog
 from corgi.state.partition_transactions import PartitionTransactions
 from corgi.state.producers import Producer
@@ -133,7 +133,7 @@ def dedup_ids(count: int) -> object:
     ids = DedupIds()
     for number in range(count):
         digest = number.to_bytes(16, "big")
-        ids.add(Claim(digest, bytes(12), 60_000, portable=portable_key(1, 0, digest)), number, 0, NOW_MS)
+        ids.add(DedupEntry(digest, bytes(12), 60_000, portable=portable_key(1, 0, digest)), number, 0, NOW_MS)
     return ids
 
 

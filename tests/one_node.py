@@ -160,7 +160,7 @@ class RightDates:
     def date_ms(self):
         return self._node.wall_ms()
 
-    confirmed_ms = settled_ms = date_ms
+    confirmed_ms = deletion_ms = date_ms
 
     def bounds_ms(self):
         return self.date_ms(), self.date_ms()

@@ -115,7 +115,7 @@ def complaints_about_reaching(text: str) -> Iterator[str]:
         if isinstance(function, ast.FunctionDef):
             code = ast.unparse(function)
             taken = [number for number in re.findall(r"(?<!term\.)\bgroups\[([^]]+)", code) if number not in LED]
-            if taken and ".machine" in code and not re.search(r"(?<!machine)\.held\b|\.leading\b", code):
+            if taken and ".machine" in code and not re.search(r"\.is_serving\b|\.leading\b", code):
                 yield f"{function.name} reaches for the state of group {taken[0]}: ask its leader"
 
 
@@ -241,7 +241,7 @@ def test_referenced_modules_exist() -> None:
 
 @pytest.mark.parametrize(
     ("line", "count"),
-    [("host.groups[0].machine", 1), ("g = groups[n]; g.machine", 1), ("g = groups[n]; g.held and g.machine", 0)],
+    [("host.groups[0].machine", 1), ("g = groups[n]; g.machine", 1), ("g = groups[n]; g.is_serving and g.machine", 0)],
 )
 def test_direct_group_access_is_detected(line: str, count: int) -> None:
     assert len(list(complaints_about_reaching(f"def read(): {line}"))) == count

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.long
 def allow_for_a_shared_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other tests can stall the disk for seconds, so only a campaign applies the real limit of write gaps."""
     if not CAMPAIGN:
-        monkeypatch.setattr(conductor, "GAP_MAX_S", PATIENCE_S)
+        monkeypatch.setattr(conductor, "PAUSE_MAX_S", PATIENCE_S)
 
 
 @pytest.mark.extended

@@ -7,13 +7,13 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from corgi.chaos.links import HELD_BYTES_MAX, IN, LOOPBACK, OUT, Link
+from corgi.chaos.links import BUFFERED_BYTES_MAX, IN, LOOPBACK, OUT, Link
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
 
-CALM = {"held": [False, False], "delay_s": [0.0, 0.0], "refused": False}
+CALM = {"blocked": [False, False], "delay_s": [0.0, 0.0], "refused": False}
 
 
 class Sides:
@@ -73,16 +73,16 @@ async def test_data_and_close_pass_in_both_directions() -> None:
         assert await there.read() == b""
 
 
-@pytest.mark.parametrize("held", [OUT, IN])
-async def test_held_direction_buffers_until_released(held: int) -> None:
+@pytest.mark.parametrize("blocked", [OUT, IN])
+async def test_held_direction_buffers_until_released(blocked: int) -> None:
     async with linked() as (link, sides):
         reader, writer = await sides.dial()
         writer.write(b"a")
         there, back = await sides.connected.get()
         assert await there.readexactly(1) == b"a"
         near_and_far = {OUT: (writer, there), IN: (back, reader)}
-        (source, sink), (other_source, other_sink) = near_and_far[held], near_and_far[1 - held]
-        link.set(held=[held == OUT, held == IN], delay_s=[0.0, 0.0], refused=False)
+        (source, sink), (other_source, other_sink) = near_and_far[blocked], near_and_far[1 - blocked]
+        link.set(blocked=[blocked == OUT, blocked == IN], delay_s=[0.0, 0.0], refused=False)
         source.write(b"late")
         other_source.write(b"at once")
         assert await other_sink.readexactly(7) == b"at once"
@@ -99,7 +99,7 @@ async def test_held_link_hides_a_process_exit() -> None:
         writer.write(b"a")
         there, _ = await sides.connected.get()
         assert await there.readexactly(1) == b"a"
-        link.set(held=[True, False], delay_s=[0.0, 0.0], refused=False)
+        link.set(blocked=[True, False], delay_s=[0.0, 0.0], refused=False)
         writer.close()
         await writer.wait_closed()
         ended = asyncio.ensure_future(there.read())
@@ -111,7 +111,7 @@ async def test_held_link_hides_a_process_exit() -> None:
 
 async def test_dial_into_a_held_link_waits_for_its_release() -> None:
     async with linked() as (link, sides):
-        link.set(held=[False, True], delay_s=[0.0, 0.0], refused=False)
+        link.set(blocked=[False, True], delay_s=[0.0, 0.0], refused=False)
         _, writer = await sides.dial()
         writer.write(b"hello")
         await turns()
@@ -127,8 +127,8 @@ async def test_held_bytes_are_bounded() -> None:
         writer.write(b"a")
         there, _ = await sides.connected.get()
         assert await there.readexactly(1) == b"a"
-        link.set(held=[True, False], delay_s=[0.0, 0.0], refused=False)
-        size = 16 * HELD_BYTES_MAX
+        link.set(blocked=[True, False], delay_s=[0.0, 0.0], refused=False)
+        size = 16 * BUFFERED_BYTES_MAX
         writer.write(bytes(size))
         draining = asyncio.ensure_future(writer.drain())
         await turns()
@@ -140,7 +140,7 @@ async def test_held_bytes_are_bounded() -> None:
 
 async def test_a_slow_direction_delays_and_keeps_the_order() -> None:
     async with linked() as (link, sides):
-        link.set(held=[False, False], delay_s=[0.05, 0.0], refused=False)
+        link.set(blocked=[False, False], delay_s=[0.05, 0.0], refused=False)
         _, writer = await sides.dial()
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -164,7 +164,7 @@ async def test_refuse_and_reset_break_open_connections() -> None:
             await reader.readexactly(1)
         again, _ = await sides.dial()
         await sides.connected.get()
-        link.set(held=[False, False], delay_s=[0.0, 0.0], refused=True)
+        link.set(blocked=[False, False], delay_s=[0.0, 0.0], refused=True)
         for stream in (again, (await sides.dial())[0]):
             with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
                 await stream.readexactly(1)

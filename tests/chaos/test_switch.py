@@ -54,7 +54,7 @@ def test_unroutable_packet_is_dropped(packet: bytes) -> None:
 
 def test_held_link_drops_one_direction_only() -> None:
     made = switch()
-    made.set(0, 1, Condition(held=True))
+    made.set(0, 1, Condition(blocked=True))
     assert list(made.received(0, segment(0, 1, SYN), 0.0)) == []
     assert list(made.received(1, segment(1, 0), 0.0)) == [(0, segment(1, 0))]
     made.set(0, 1, CALM)

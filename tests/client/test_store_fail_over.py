@@ -25,7 +25,7 @@ from object_support import (  # noqa: F401 - two are fixtures
 )
 
 import corgi
-from corgi.broker.objects.claim import ROUND_S
+from corgi.broker.objects.custody import ROUND_S
 from corgi.broker.objects.evidence import Record
 from corgi.client.admin.object_store import describe_store, fail_over_store, misplaced
 from corgi.sim.object_store import LOCATION, Contents

@@ -29,8 +29,8 @@ from object_support import (  # noqa: F401 - two are fixtures
 import corgi
 from corgi.base import levels
 from corgi.base.objects import FIRST_OWNED_SERIAL, object_slot
-from corgi.broker.objects.claim import CHECK_S
 from corgi.broker.objects.cleanup import ORPHAN_HOLDS
+from corgi.broker.objects.custody import CHECK_S
 from corgi.broker.objects.evidence import Record
 from corgi.sim.object_store import Contents
 from corgi.wire.store_messages import StoreAction

@@ -39,7 +39,7 @@ def test_a_value_is_read_once_and_then_found_in_the_cache() -> None:
         assert get(values, 1, waiter) == disk.values[Slot(1)]
     assert not disk.reads
     assert not values._reads
-    assert values.bytes_held == SIZE
+    assert values.cached_bytes == SIZE
 
 
 def test_reads_in_flight_are_bounded_and_readers_queue_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,7 +109,7 @@ def test_the_cache_is_bounded_and_forgets_the_oldest(monkeypatch: pytest.MonkeyP
         get(values, slot, waiter)
         disk.answer()
         get(values, slot, waiter)
-    assert values.bytes_held == 3 * SIZE
+    assert values.cached_bytes == 3 * SIZE
     assert get(values, 5, Waiter()) is not None
     assert get(values, 1, Waiter()) is None
 
@@ -147,13 +147,13 @@ def test_unheld_read_takes_no_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = cold_disk(3)
     values = Values(disk.read, disk.length)
     gone, other = Waiter(), Waiter()
-    assert values.get(GROUP, Slot(1), gone, urgent=False, held=False) is None
+    assert values.get(GROUP, Slot(1), gone, urgent=False, pinned=False) is None
     assert get(values, 2, other) is None
     disk.answer()
     assert (gone.ready, other.ready) == (1, 1)
     assert get(values, 2, other) is None
     assert [slot for slot, _ in disk.reads] == [2]
-    assert values.get(GROUP, Slot(1), gone, urgent=False, held=False) == disk.values[Slot(1)], "it lies in the cache"
+    assert values.get(GROUP, Slot(1), gone, urgent=False, pinned=False) == disk.values[Slot(1)], "it lies in the cache"
 
 
 def test_read_error_is_kept_for_its_requester(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,11 +161,11 @@ def test_read_error_is_kept_for_its_requester(monkeypatch: pytest.MonkeyPatch) -
     disk = cold_disk(3)
     values = Values(disk.read, disk.length)
     waiter = Waiter()
-    assert values.get(GROUP, Slot(1), waiter, urgent=False, held=False) is None
+    assert values.get(GROUP, Slot(1), waiter, urgent=False, pinned=False) is None
     lost = CorgiError("record-lost", "no node has it")
     values._arrived((GROUP, Slot(1)), lost)
-    assert values.bytes_held == 0
-    assert values.get(GROUP, Slot(1), waiter, urgent=False, held=False) is lost
+    assert values.cached_bytes == 0
+    assert values.get(GROUP, Slot(1), waiter, urgent=False, pinned=False) is lost
     assert not values._reads
 
 
@@ -176,7 +176,7 @@ def test_page_cache_reads_are_immediate_cached_and_limited_per_iteration(monkeyp
     values = Values(disk.read, disk.length, lambda _, slot: disk.values[slot])
     for slot in (1, 2, 1):
         assert get(values, slot, waiter) == disk.values[Slot(slot)]
-    assert (values.cold_reads, values.cold_hits, values.bytes_held) == (2, 1, 2 * SIZE)
+    assert (values.cold_reads, values.cold_hits, values.cached_bytes) == (2, 1, 2 * SIZE)
     assert get(values, 3, waiter) is None
     assert len(disk.reads) == 1
     values.admit()

@@ -75,7 +75,7 @@ def test_spooled_batch_is_stored_after_its_successor_has_continued():
     assert kafka.node.log(topic, 0).end == 4
 
 
-@pytest.mark.parametrize("level", [levels.SPOOLS, levels.EMPTY_CLAIMS - 1])
+@pytest.mark.parametrize("level", [levels.SPOOLS, levels.EMPTY_PLACEHOLDERS - 1])
 def test_producer_needs_a_new_epoch_where_a_claim_would_hide_spooled_batches(level):
     kafka = node_at(level)
     kafka.node.create("a", config=SPOOLING)

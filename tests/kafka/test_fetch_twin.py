@@ -100,9 +100,9 @@ class History:
         """Compare the answers while the partition's Paxos group is hosted elsewhere."""
         group = self.group(name, partition)
         group.newest_set = SimpleNamespace(nodes=())
-        group.held = False
+        group.is_serving = False
         self.compare()
-        group.held = True
+        group.is_serving = True
 
     def seek(self, name: str, partition: int) -> None:
         key = (self.consumer.key(name), partition)

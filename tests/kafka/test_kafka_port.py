@@ -97,7 +97,7 @@ async def test_many_slow_large_requests_use_little_memory(broker: Broker, sent: 
     (listener,) = driver.kafka._listeners
     arrived = (4 + sent) * len(writers)
     await eventually(lambda: sum(one.bytes_received for one in listener.connections) >= arrived)
-    held = [connection.receiver.held() for connection in listener.connections]
+    held = [connection.receiver.buffered_bytes() for connection in listener.connections]
     assert len(held) == len(writers)
     assert max(held) <= cost
     for writer in writers:

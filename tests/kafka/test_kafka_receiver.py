@@ -49,5 +49,5 @@ def test_invalid_size_closes_the_connection(size: int) -> None:
 def test_slow_large_request_uses_little_memory() -> None:
     receiver = KafkaReceiver(Scratch(), 2**31 - 1)
     feed(receiver, struct.pack(">i", 2**31 - 1) + b"x" * 100, 10)
-    assert receiver.held() <= EAGER_BYTES
+    assert receiver.buffered_bytes() <= EAGER_BYTES
     assert receiver.failure is None

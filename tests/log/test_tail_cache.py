@@ -58,7 +58,7 @@ def test_the_count_of_bytes_is_true_and_bounded(acts: list[tuple[bool, int, int]
             cache.discard(GROUP, Slot(slot))
         held = {number: len(value) for number in range(1, 13) if (value := cache.get(GROUP, Slot(number))) is not None}
         assert held == model
-        assert cache.bytes_held == sum(model.values()) + len(model) * ENTRY_BYTES <= 2500
+        assert cache.cached_bytes == sum(model.values()) + len(model) * ENTRY_BYTES <= 2500
 
 
 def test_shrunk_cache_stays_small_until_restored() -> None:

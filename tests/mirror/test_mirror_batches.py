@@ -142,16 +142,16 @@ def test_a_copy_that_may_lack_tombstones_stays_incomplete(
     bounds = Bounds(0, base + 2, base + 2)
     assert len(one.fetched(Fetched(bounds, stored(base)), 0.0, 0.0)) == 1
     writes = one.fetched(Fetched(bounds, stored(base + 1)), 0.0, 0.0)
-    assert (one.held is not None, not writes) == (held, held)
+    assert (one.unchecked is not None, not writes) == (held, held)
     (write,) = writes or one.release(bounds, 0.0)
-    assert (write.entry.end, one.end, one.held) == (base + 1, base + 2, None)
+    assert (write.entry.end, one.end, one.unchecked) == (base + 1, base + 2, None)
 
 
 def test_a_restarted_mirror_checks_gaps_that_were_crossed_before() -> None:
     one = partition(5, cleanup="compact", delete_retention_ms="60000")
     one.load(MirrorInfo(TopicId(16), 0, Offset(0), Offset(5), 0, 6, 0, 61_000, "", False, 0), 0.0)
     assert one.fetched(Fetched(Bounds(0, 6, 6), stored(5)), 0.0, 0.0) == []
-    assert one.held is not None
+    assert one.unchecked is not None
 
 
 def test_an_idle_partition_is_reported_now_and_then() -> None:

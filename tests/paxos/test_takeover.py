@@ -68,7 +68,7 @@ def test_only_late_promises_lengthen_the_rank_delay_until_a_ballot_wins(late: bo
             takeover.late_promise(None)
         takeover.back_off()
     assert takeover.turn_s == expected_s
-    takeover.settled()
+    takeover.ended()
     assert (takeover.turn_s, takeover.plan(0.0)) == (RANK_DELAY_S, True)
 
 

@@ -414,7 +414,7 @@ async def test_many_slow_connections_block_nobody(port: Port) -> None:
         for _, writer in idle:
             writer.write(b"\x00")
         assert (await good.ask(m.Ping())).message == m.Pong()
-    held = sum(connection.receiver.held() for connection in port.listener.connections)
+    held = sum(connection.receiver.buffered_bytes() for connection in port.listener.connections)
     assert held <= 300 * 3
     for _, writer in idle:
         writer.transport.abort()

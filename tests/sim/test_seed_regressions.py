@@ -268,7 +268,7 @@ def test_leader_in_doubt_recovers_through_its_own_ballot(doubtful: tuple[NodeId,
         "newest_set": ReplicaSet(),
         "machine": SimpleNamespace(replica_set=ReplicaSet()),
     }
-    node.groups = (SimpleNamespace(id=GroupId(0), replica=replica, absent=False, **first),)
+    node.groups = (SimpleNamespace(id=GroupId(0), replica=replica, is_absent=False, **first),)
     identity = identity_of(node)
     identity.state = "voting"
     identity.unsynced_votes.doubt("the computer lost its power")

@@ -255,9 +255,9 @@ def test_closing_frees_the_index_and_notifies_readers() -> None:
     driver.run(CLOSE, encode_partition_close(TOPIC, [3, 4], 2))
     assert (log.open, log.count, log.producers) == (False, 0, {})
     assert driver.machine.take_appended() == [log]
-    assert driver.machine.held == {TOPIC: [11]}
+    assert driver.machine.open_partitions == {TOPIC: [11]}
     driver.run(CLOSE, encode_partition_close(TOPIC, [11], 2))
-    assert driver.machine.held == {}
+    assert driver.machine.open_partitions == {}
 
 
 def test_appends_are_reported_once() -> None:

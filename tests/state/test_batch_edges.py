@@ -1,4 +1,4 @@
-"""Batches off the fast path: claims, spooled batches, and data records with their schedules."""
+"""Batches off the fast path: placeholders, spooled batches, and data records with their schedules."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from corgi.base.batch import ATTRIBUTE_LOG_APPEND_TIME, ATTRIBUTE_TRANSACTIONAL,
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.directory import Owner
 from corgi.base.ids import EVENTS, NodeId, make_origin
-from corgi.base.records import encode_claim
+from corgi.base.records import encode_placeholder
 from corgi.state import schedules
 from corgi.state.commands import encode_partition_close, guard_producer_at
 from corgi.state.data_records import DataRecordKind, data_record
@@ -30,8 +30,8 @@ def changed(body: bytes, **fields: int) -> bytes:
     return HEADER.pack(*parse_header(body)._replace(**fields))
 
 
-def claim(driver: RestartingDriver, body: bytes, partition: int = 0) -> str:
-    return driver.code(CommandKind.DATA, data((partition, encode_claim(parse_header(body))), guards=GUARDS))
+def placeholder(driver: RestartingDriver, body: bytes, partition: int = 0) -> str:
+    return driver.code(CommandKind.DATA, data((partition, encode_placeholder(parse_header(body))), guards=GUARDS))
 
 
 def spool(driver: RestartingDriver, body: bytes) -> tuple[str, int]:
@@ -44,23 +44,23 @@ def put(driver: RestartingDriver, *records: Schedule | Fired | Deleted) -> str:
     return driver.code(CommandKind.DATA, encode_data([], (), list(map(data_record, records))))
 
 
-def test_claim_advances_only_a_valid_sequence() -> None:
+def test_placeholder_advances_only_a_valid_sequence() -> None:
     driver = RestartingDriver(levels.DELAYS)
-    assert claim(RestartingDriver(levels.FIRST), batch(1, 0, 0, 0)) == "corrupt-batch"
-    assert claim(driver, batch(1, 0, 0, 0), 9) == "partition-not-open"
-    assert claim(driver, batch(1)) == claim(driver, batch(0, 0, 0, 0)) == "corrupt-batch"
-    assert [claim(driver, batch(1, 0, 0, first)) for first in (1, 0, 0)] == ["out-of-order-sequence", "ok", "ok"]
+    assert placeholder(RestartingDriver(levels.FIRST), batch(1, 0, 0, 0)) == "corrupt-batch"
+    assert placeholder(driver, batch(1, 0, 0, 0), 9) == "partition-not-open"
+    assert placeholder(driver, batch(1)) == placeholder(driver, batch(0, 0, 0, 0)) == "corrupt-batch"
+    assert [placeholder(driver, batch(1, 0, 0, first)) for first in (1, 0, 0)] == ["out-of-order-sequence", "ok", "ok"]
     assert driver.append(0, batch(1, 0, 0, 1)) == (0, 0)
-    assert claim(RestartingDriver(mirror="following"), batch(1, 0, 0, 0)) == "topic-mirrored"
+    assert placeholder(RestartingDriver(mirror="following"), batch(1, 0, 0, 0)) == "topic-mirrored"
 
 
-def test_producer_in_a_transaction_can_neither_claim_nor_spool() -> None:
+def test_producer_in_a_transaction_can_neither_placeholder_nor_spool() -> None:
     driver = RestartingDriver()
     begin(driver, 1, 0)
     driver.append(0, batch(1, PID, 0, 0, attributes=ATTRIBUTE_TRANSACTIONAL))
-    assert claim(driver, batch(1, PID, 0, 1)) == "invalid-argument"
+    assert placeholder(driver, batch(1, PID, 0, 1)) == "invalid-argument"
     assert spool(driver, batch(1, PID, 0, 1))[0] == "producer-fenced"
-    assert (claim(driver, batch(1, 8, 0, 0)), spool(driver, batch(1, 9, 0, 0))[0]) == ("ok", "ok")
+    assert (placeholder(driver, batch(1, 8, 0, 0)), spool(driver, batch(1, 9, 0, 0))[0]) == ("ok", "ok")
 
 
 def test_every_codec_is_plain_beside_an_open_transaction() -> None:

@@ -1,4 +1,4 @@
-"""The recorded terms of coordinators, which fence the claims of earlier ones."""
+"""The recorded terms of coordinators, which fence the transfers of earlier ones."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HOME = kept_in("billing", HOMES)
 
 
 class Partition(Driver):
-    def __init__(self, level: int = levels.FENCED_CLAIMS) -> None:
+    def __init__(self, level: int = levels.FENCED_TRANSFERS) -> None:
         super().__init__(3)
         self.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.Level(level)))
         self.epoch = 0
@@ -35,7 +35,7 @@ class Partition(Driver):
     def begin(self, term: CoordinatorTerm) -> str:
         return self.code(CommandKind.COORDINATOR, encode_coordinator_term(term))
 
-    def claim(self, term: CoordinatorTerm | None) -> str:
+    def transfer(self, term: CoordinatorTerm | None) -> str:
         self.epoch += 1
         return self.code(CommandKind.OWNER, encode_owner(Owner("billing", TOPIC, 3, 0, self.epoch, "m", term)))
 
@@ -48,24 +48,24 @@ def term(ballot: int, number: int = 1, home: int = HOME) -> CoordinatorTerm:
 def test_earlier_term_is_refused(earlier: CoordinatorTerm) -> None:
     partition = Partition()
     assert [partition.begin(term(7, 2)), partition.begin(term(7, 2))] == ["ok", "ok"]
-    assert [partition.claim(earlier), partition.begin(earlier)] == ["not-leader", "not-leader"]
-    assert partition.claim(term(7, 2)) == "ok"
+    assert [partition.transfer(earlier), partition.begin(earlier)] == ["not-leader", "not-leader"]
+    assert partition.transfer(term(7, 2)) == "ok"
 
 
-def test_claim_records_its_term() -> None:
+def test_transfer_records_its_term() -> None:
     partition = Partition()
-    assert [partition.claim(term(8)), partition.claim(term(7))] == ["ok", "not-leader"]
+    assert [partition.transfer(term(8)), partition.transfer(term(7))] == ["ok", "not-leader"]
 
 
-def test_claim_without_a_term_is_fenced_by_its_own_home() -> None:
+def test_transfer_without_a_term_is_fenced_by_its_own_home() -> None:
     partition = Partition()
     partition.begin(term(9, home=(HOME + 1) % HOMES))
-    assert [partition.claim(None), partition.begin(term(1)), partition.claim(None)] == ["ok", "ok", "not-leader"]
+    assert [partition.transfer(None), partition.begin(term(1)), partition.transfer(None)] == ["ok", "ok", "not-leader"]
 
 
 def test_older_level_records_nothing() -> None:
-    partition = Partition(levels.FENCED_CLAIMS - 1)
-    assert [partition.begin(term(9)), partition.claim(term(9))] == ["unsupported-version", "ok"]
+    partition = Partition(levels.FENCED_TRANSFERS - 1)
+    assert [partition.begin(term(9)), partition.transfer(term(9))] == ["unsupported-version", "ok"]
     assert not partition.machine.cursors.coordinators.by_home
     assert len(msgspec.msgpack.decode(encode_owner(Owner("billing", TOPIC, 3, 0, 1, "m")))) == 6
 
@@ -93,4 +93,4 @@ def test_new_history_accepts_lower_ballots(restored: bool) -> None:
         prepare_state(partition.machine, [NodeId(1)])
     else:
         _make_sole_replica(partition.machine, NodeId(1), added=False)
-    assert [partition.begin(term(1)), partition.claim(term(1))] == ["ok", "ok"]
+    assert [partition.begin(term(1)), partition.transfer(term(1))] == ["ok", "ok"]

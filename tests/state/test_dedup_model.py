@@ -18,7 +18,7 @@ from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.state import dedup
 from corgi.state.commands import encode_log_time
 from corgi.state.data_records import data_record
-from corgi.state.dedup import Claim, Published
+from corgi.state.dedup import DedupEntry, Published
 
 pytestmark = pytest.mark.long
 
@@ -65,7 +65,7 @@ class Model:
         until_ms = self.entries.pop(id_).until_ms
         assert until_ms + levels.remembered_ms(self._level) <= self._now_ms, "forgotten too early"
 
-    def publish(self, claim: Claim, *, valid: bool) -> str:
+    def publish(self, claim: DedupEntry, *, valid: bool) -> str:
         entry, now_ms = self.entries.get(claim.id), self._now_ms
         if entry is not None and (entry.published.token == claim.token or now_ms < entry.until_ms):
             return "duplicate"
@@ -79,7 +79,7 @@ class Model:
         return "ok"
 
 
-def publish(driver: RestartingDriver, model: Model, claim: Claim, *, valid: bool = True) -> str:
+def publish(driver: RestartingDriver, model: Model, claim: DedupEntry, *, valid: bool = True) -> str:
     body = encode_data([(TOPIC, 0 if valid else 9, batch())], (), [data_record(claim)])
     result, ids = driver.code(CommandKind.DATA, body), driver.machine.dedup_ids
     model.pass_time(driver.now_ms, driver.date_ms)
@@ -122,9 +122,9 @@ def test_deduplication_matches_a_model(level: levels.Level, seed: int) -> None:
         elif action < 0.22:
             correct_log_time(driver, model)
         id_, token = chance.randrange(IDS).to_bytes(16), chance.randrange(3).to_bytes(12)
-        claim = Claim(id_, token, chance.choice([0, 1, 3, remembered_ms]), chance.choice([-1, -1, 0, 7]))
+        claim = DedupEntry(id_, token, chance.choice([0, 1, 3, remembered_ms]), chance.choice([-1, -1, 0, 7]))
         publish(driver, model, claim, valid=chance.random() < 0.9)
     for number in range(IDS, 2 * IDS):  # a full table recovers
         driver.now_ms += DAY_MS
-        result = publish(driver, model, Claim(number.to_bytes(16), bytes(12), 0))
+        result = publish(driver, model, DedupEntry(number.to_bytes(16), bytes(12), 0))
     assert result == "ok"

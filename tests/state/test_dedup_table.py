@@ -7,11 +7,11 @@ import pytest
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLOCK_STEP_MS, REMEMBERED_MS
-from corgi.state.dedup import Claim, DedupIds
+from corgi.state.dedup import DedupEntry, DedupIds
 
 
 def claim(ids: DedupIds, number: int, now_ms: int, window_ms: int = 1_000, level: int = levels.NEWEST) -> None:
-    record = Claim(number.to_bytes(16), now_ms.to_bytes(12), window_ms)
+    record = DedupEntry(number.to_bytes(16), now_ms.to_bytes(12), window_ms)
     ids.check(record, now_ms, level, now_ms)
     ids.add(record, number, now_ms, now_ms)
 

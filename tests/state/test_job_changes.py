@@ -277,7 +277,8 @@ def test_level_4_refuses_the_command_and_keeps_its_snapshot_format():
 def test_id_from_before_level_5_counts_until_it_expires():
     table = dedup.DedupIds()
     first, second = [
-        dedup.Claim(bytes(16), token * 12, 1_000, -1, dedup.portable_key(1, 0, bytes(16))) for token in (b"a", b"b")
+        dedup.DedupEntry(bytes(16), token * 12, 1_000, -1, dedup.portable_key(1, 0, bytes(16)))
+        for token in (b"a", b"b")
     ]
     table.add(first, 5, 0, 0, levels.MIRRORS)
     with pytest.raises(errors.CorgiError, match="duplicate"):
@@ -291,7 +292,7 @@ def test_expired_ids_of_both_kinds_are_freed():
     table = dedup.DedupIds()
     for number in range(5_000):
         digest = number.to_bytes(16, "big")
-        claim = dedup.Claim(digest, bytes(12), 0, -1, dedup.portable_key(1, 0, digest) if number % 2 else b"")
+        claim = dedup.DedupEntry(digest, bytes(12), 0, -1, dedup.portable_key(1, 0, digest) if number % 2 else b"")
         now_ms = number * levels.remembered_ms(levels.NEWEST) // 500
         table.check(claim, now_ms, levels.NEWEST, now_ms)
         table.add(claim, 0, now_ms, 0, levels.NEWEST)

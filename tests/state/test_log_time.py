@@ -99,7 +99,7 @@ def test_first_values_without_a_date_do_not_postpone_deletions() -> None:
     machine = Machine(GroupId(1), 4)
     for slot, date_ms in enumerate((0, 0, NOW_MS), 1):
         machine.apply(Slot(slot), encode_value(date_ms, []))
-    assert machine.timeline.held_ms() == NOW_MS
+    assert machine.timeline.trusted_ms() == NOW_MS
     assert [machine.timeline.since(NOW_MS + later_ms) for later_ms in (-1, 1)] == [0, 4]
 
 

@@ -31,7 +31,7 @@ class TieredLog(ChunkedLog):
     def commit(self, command):
         return self.run(CommandKind.OFFLOADED, encode_offloaded(command)).error
 
-    def claim(self, ownership, **fields):
+    def change_owner(self, ownership, **fields):
         return self.run(CommandKind.OWNERSHIP, encode_change(OwnershipChange(ownership, **fields))).error
 
 
@@ -122,7 +122,7 @@ def test_command_needs_its_feature_level():
 def test_command_of_level_5_has_only_the_fields_of_that_level(tiered):
     assert len(msgspec.msgpack.decode(encode_offloaded(tiered.upload(0, 4)))) == 10
     assert tiered.commit(tiered.upload(0, 4, table_bytes=100)) == errors.INVALID_ARGUMENT
-    assert tiered.claim(Ownership(1)) == errors.BY_CODE["unsupported-version"].number
+    assert tiered.change_owner(Ownership(1)) == errors.BY_CODE["unsupported-version"].number
 
 
 def test_table_of_blocks_comes_before_the_chunk():
@@ -133,8 +133,8 @@ def test_table_of_blocks_comes_before_the_chunk():
 
 def test_only_one_of_two_changes_of_the_same_claim_applies():
     tiered = TieredLog(6)
-    assert not tiered.claim(Ownership(1, ("first",)))
-    assert tiered.claim(Ownership(1, ("second",))) == errors.UNSETTLED
+    assert not tiered.change_owner(Ownership(1, ("first",)))
+    assert tiered.change_owner(Ownership(1, ("second",))) == errors.UNSETTLED
     assert tiered.machine.store.ownership.tokens == ("first",)
     assert tiered.run(CommandKind.OWNERSHIP, b"\xc1").error == errors.INVALID_ARGUMENT
 
@@ -143,14 +143,14 @@ def test_move_and_upload_exclude_each_other():
     tiered = TieredLog(6)
     first, second = tiered.upload(0, 2), tiered.upload(2, 4, serial=2)
     assert not tiered.commit(first)
-    assert tiered.claim(Ownership(1, location="/new"), last=0) == errors.UNSETTLED
-    assert not tiered.claim(Ownership(1, location="/new"), last=first.slot)
+    assert tiered.change_owner(Ownership(1, location="/new"), last=0) == errors.UNSETTLED
+    assert not tiered.change_owner(Ownership(1, location="/new"), last=first.slot)
     assert tiered.commit(second) == errors.UNSETTLED
     assert not tiered.commit(msgspec.structs.replace(second, location="/new"))
 
 
 def test_declared_losses_outlast_other_changes():
     tiered = TieredLog(6)
-    tiered.claim(Ownership(1), lost=(object_slot(1, 1),))
-    tiered.claim(Ownership(2))
+    tiered.change_owner(Ownership(1), lost=(object_slot(1, 1),))
+    tiered.change_owner(Ownership(2))
     assert tiered.machine.store.lost == {object_slot(1, 1)}

@@ -56,7 +56,7 @@ def test_deleted_partition_has_no_cursor_after_a_restart() -> None:
     assert begin(driver, 1, 11, staged=(checkpoint(5),)) == "ok"
     assert driver.run(CommandKind.PARTITION_CLOSE, encode_partition_close(TOPIC, [3], 9)).error == 0
     twin = restarted(driver.machine)
-    assert not twin.cursors.held(KEY)
+    assert not twin.cursors.is_locked(KEY)
     assert fingerprint(twin) == fingerprint(driver.machine)
     gone = driver.command(CommandKind.DATA, data((3, encode_checkpoint(KEY, None, 5)), topic=CHECKPOINTS))
     value, slot = encode_value(0, [gone]), Slot(driver.machine.applied + 1)
@@ -73,7 +73,7 @@ def test_snapshot_drops_checkpoints_of_a_deleted_partition() -> None:
     expected = fingerprint(driver.machine)
     driver.machine.transactions.fences[PID].staged = staged
     twin = restarted(driver.machine)
-    assert not twin.cursors.held(KEY)
+    assert not twin.cursors.is_locked(KEY)
     assert fingerprint(twin) == expected
     assert end(driver, 1, commit=True) == "ok"
 
@@ -92,7 +92,7 @@ def test_the_fingerprint_sees_every_part_of_the_state() -> None:
     seen.add(fingerprint(machine))
     machine.groups += 1
     seen.add(fingerprint(machine))
-    machine.held[TOPIC].remove(3)
+    machine.open_partitions[TOPIC].remove(3)
     seen.add(fingerprint(machine))
     log.count -= 1
     seen.add(fingerprint(machine))

@@ -149,7 +149,7 @@ def with_cancelled_leases(level: levels.Level = levels.SETTLEMENT_FIELDS) -> App
     return group
 
 
-@pytest.mark.parametrize("level", [levels.STEERED_JOBS, levels.LETTER_CLAIMS])
+@pytest.mark.parametrize("level", [levels.STEERED_JOBS, levels.LETTER_DEDUP_IDS])
 def test_creation_time_is_in_snapshots_from_level_6(level: levels.Level) -> None:
     group = Applied()
     group.apply(CommandKind.FEATURE_LEVEL, encode_feature_level(level))
@@ -160,7 +160,7 @@ def test_creation_time_is_in_snapshots_from_level_6(level: levels.Level) -> None
         restorer.take(kind, b"".join(map(bytes, buffers)))
     capture.end()
     restorer.finish()
-    assert restorer.state.settled.find(KEY).created_ms == (1000 if level == levels.LETTER_CLAIMS else 0)
+    assert restorer.state.settled.find(KEY).created_ms == (1000 if level == levels.LETTER_DEDUP_IDS else 0)
 
 
 def test_cancelled_leases_are_in_snapshots_and_fingerprints() -> None:

@@ -80,7 +80,7 @@ def test_snapshot_replaces_a_lagging_state(seed: int, at: int) -> None:
         assert late.partitions.get(key, log) is log
         assert log in told
         assert log.open == (key in machine.partitions)
-    assert sorted(late.held) == sorted(machine.held)
+    assert sorted(late.open_partitions) == sorted(machine.open_partitions)
 
 
 def test_partial_and_trimmed_index_blocks_are_restored() -> None:

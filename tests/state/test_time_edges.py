@@ -12,7 +12,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, Slot
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 from corgi.state.commands import encode_log_time
-from corgi.state.dedup import Claim, DedupIds
+from corgi.state.dedup import DedupEntry, DedupIds
 from corgi.state.retry_table import NO_RETRIES, Try, is_member
 from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 from corgi.state.timeline import MARK_MS, MARKS_MAX, Timeline
@@ -135,9 +135,9 @@ def test_correction_reports_a_changed_producer_to_the_snapshot() -> None:
 
 def test_claims_expire_after_a_correction() -> None:
     ids, level, later_ms = DedupIds(), levels.LONGER_HISTORY, 2 * levels.remembered_ms(levels.LONGER_HISTORY)
-    ids.add(Claim(bytes(16), bytes(12), 0), 0, DAY_MS, DAY_MS)
+    ids.add(DedupEntry(bytes(16), bytes(12), 0), 0, DAY_MS, DAY_MS)
     ids.set_time_back(DAY_MS)
-    ids.check(Claim(b"\1" * 16, bytes(12), 0), later_ms, level, later_ms)
+    ids.check(DedupEntry(b"\1" * 16, bytes(12), 0), later_ms, level, later_ms)
     assert len(ids) == 0
 
 

@@ -11,12 +11,12 @@ from corgi.base.command import ANY_WRITER, Buffer, CommandKind, encode_command, 
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import DELAY, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.limits import CLOCK_STEP_MS, LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
-from corgi.base.records import encode_batch, encode_claim, read_batch
+from corgi.base.records import encode_batch, encode_placeholder, read_batch
 from corgi.state import dedup
 from corgi.state import timers as module
 from corgi.state.commands import encode_feature_level, encode_partition_open, guard_producer_at
 from corgi.state.data_records import data_record
-from corgi.state.dedup import Claim
+from corgi.state.dedup import DedupEntry
 from corgi.state.fingerprint import fingerprint
 from corgi.state.legacy_log_time import set_time_back
 from corgi.state.machine import Machine
@@ -69,7 +69,7 @@ class Group:
         return self.run(CommandKind.DATA, encode_data([*appends, (DELAY, 0, over)], WHOLE))
 
     def claim(self, number: int) -> str:
-        record = data_record(Claim(number.to_bytes(16), bytes(12), 0))
+        record = data_record(DedupEntry(number.to_bytes(16), bytes(12), 0))
         return self.run(CommandKind.DATA, encode_data([(ORDERS, 0, MESSAGE)], records=[record]))
 
     def keep_busy(self, ms: int) -> None:
@@ -213,7 +213,7 @@ def test_split_batch_advances_its_producer_atomically(monkeypatch: pytest.Monkey
     def send(sequence: int, *ids: bytes) -> str:
         whole = encode_batch([(b"k", b"v", (), 5)] * 3, producer_id=7, producer_epoch=0, base_sequence=sequence)
         timers = [(DELAY, 0, encode_timer(id_, 9_000, ORDERS, 0, MESSAGE, 5)) for id_ in ids]
-        parts = [(ORDERS, 0, encode_claim(parse_header(whole))), (ORDERS, 0, MESSAGE), *timers]
+        parts = [(ORDERS, 0, encode_placeholder(parse_header(whole))), (ORDERS, 0, MESSAGE), *timers]
         return group.run(CommandKind.DATA, encode_data(parts, WHOLE))
 
     def state() -> tuple[int, list[bytes], int]:
@@ -229,7 +229,7 @@ def test_split_batch_advances_its_producer_atomically(monkeypatch: pytest.Monkey
 
 
 def test_header_without_records_is_refused() -> None:
-    claim = encode_claim(parse_header(encode_batch([(b"k", b"v", (), 5)], producer_id=7, base_sequence=0)))
+    claim = encode_placeholder(parse_header(encode_batch([(b"k", b"v", (), 5)], producer_id=7, base_sequence=0)))
     assert Group().run(CommandKind.DATA, encode_data([(ORDERS, 0, claim)])) == "corrupt-batch"
     assert Group(level=levels.FIRST).run(CommandKind.DATA, encode_data([(ORDERS, 0, claim)], WHOLE)) == "corrupt-batch"
 

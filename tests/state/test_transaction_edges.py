@@ -103,7 +103,7 @@ def test_closed_partition_leaves_its_transactions() -> None:
     for _ in range(2):
         fence = driver.machine.transactions.running[PID]
         assert (list(fence.parts), list(fence.staged)) == ([(TOPIC, 0)], keys[:1])
-        assert list(map(driver.machine.cursors.held, keys)) == [True, False]
+        assert list(map(driver.machine.cursors.is_locked, keys)) == [True, False]
         driver.restart()
     end(driver, 1, commit=True)
     assert (driver.log.end, [key for key, _ in driver.machine.cursors.items()]) == (2, keys[:1])

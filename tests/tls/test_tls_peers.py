@@ -21,7 +21,7 @@ from corgi.client.admin.tls_report import MODES, check_tls
 from corgi.runtime import tls
 from corgi.runtime.folder import joined
 from corgi.server.join_request import send_join
-from corgi.server.local import wait_until_settled
+from corgi.server.local import wait_for_moves
 from corgi.tls.certificates import Authority, name_of, read_certificates
 from corgi.tls.options import TlsOptions
 from corgi.wire.node_messages import JoinCluster
@@ -43,7 +43,7 @@ def files_of(values: dict[str, Any]) -> TlsOptions:
 
 async def remove(cluster: TlsCluster, mq: corgi.Corgi, node: int) -> None:
     await mq.nodes.drain(node)
-    await wait_until_settled(mq, PATIENCE_S)
+    await wait_for_moves(mq, PATIENCE_S)
     await mq.nodes.remove(node, force=True)
     await eventually(
         lambda: all(node not in one.peers.options.members for n, one in cluster.drivers.items() if n != node)

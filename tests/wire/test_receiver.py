@@ -52,7 +52,7 @@ def test_frames_are_the_same_however_the_bytes_arrive(sizes: list[int], seed: in
     assert [f.correlation for f in got] == [1, *range(len(payloads))]
     assert all(bytes(f.header) == b"\x90" and f.type == 14 for f in got)
     assert receiver.failure is None
-    assert receiver.held() == 0
+    assert receiver.buffered_bytes() == 0
 
 
 def test_connections_share_a_scratch_and_do_not_mix() -> None:
@@ -95,7 +95,7 @@ def test_garbage_raises_only_protocol_errors(garbage: bytes, after_hello: bool) 
     whole = greeted() if after_hello else Receiver(Scratch())
     whole.feed(garbage)
     assert (whole.failure is None) == (receiver.failure is None)
-    assert receiver.held() <= EAGER_BYTES
+    assert receiver.buffered_bytes() <= EAGER_BYTES
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_malformed_frame_fails_the_receiver_permanently(prefix: bytes, code: str
     assert [bytes(f.payload) for f in frames] == [b"before"]
     assert receiver.failure is not None
     assert receiver.failure.code == code
-    assert receiver.held() == 0
+    assert receiver.buffered_bytes() == 0
     with pytest.raises(CorgiError, match=code):
         receiver.get_buffer()
     with pytest.raises(CorgiError, match=code):

@@ -155,14 +155,14 @@ class Archive:
         for lacking in kept[-1].parts:
             lost = set(lacking.lost)
             for manifest in kept[:-1]:
-                lost -= self._held(manifest, lacking.group, lost)
+                lost -= self._contained(manifest, lacking.group, lost)
             for manifest in deleted:
-                if self._held(manifest, lacking.group, lost):
+                if self._contained(manifest, lacking.group, lost):
                     what = f"nothing was deleted, because only {manifest.id} has messages that the newer backups lack"
                     hint = "restore it to get them back, or give them up by pruning once without --verify"
                     raise CorgiError("backup-incomplete", what, hint=hint)
 
-    def _held(self, manifest: Manifest, group: GroupId, slots: set[Slot]) -> set[Slot]:
+    def _contained(self, manifest: Manifest, group: GroupId, slots: set[Slot]) -> set[Slot]:
         """Return those of these values that a backup has."""
         for part in manifest.parts:
             if part.group == group and (wanted := slots.difference(part.lost)):

@@ -205,6 +205,6 @@ def live_slots(machine: Machine) -> set[Slot]:
     return {
         Slot(block.slot + relative)
         for log in machine.partitions.values()
-        for block, start, stop in log.held()
+        for block, start, stop in log.stored_ranges()
         for relative in block.slots[start:stop]
     }

@@ -32,8 +32,8 @@ def skip_lost_metadata(machines: Sequence[Machine], apply: Apply) -> int:
     assert meta.topics is not None
     versions = [log.version for machine in machines for log in machine.partitions.values()]
     missing = max(versions + [machine.closed_version for machine in machines]) - meta.topics.end
-    held = {topic for machine in machines for topic in machine.held}
-    unnamed = sum(topic not in meta.topics.by_id and not meta.topics.deleted(topic) for topic in held)
+    opened = {topic for machine in machines for topic in machine.open_partitions}
+    unnamed = sum(topic not in meta.topics.by_id and not meta.topics.deleted(topic) for topic in opened)
     if missing > 0:
         meta.level = max(meta.level, levels.REPLICA_SETS)  # for node records; the new folder has the newest level
     for _ in range(0, missing, PADDING_RECORDS):

@@ -56,7 +56,7 @@ class Survivor:
     def group(self, number: GroupId) -> Group | None:
         """Return this node's replica of a Paxos group, if it has anything of it."""
         group = self.node.groups[number] if number < len(self.node.groups) else None
-        if group is None or group.absent or not (group.replica.prefix or group.replica.acceptor.votes):
+        if group is None or group.is_absent or not (group.replica.prefix or group.replica.acceptor.votes):
             return None
         return group
 

@@ -79,11 +79,11 @@ class CommandKind(IntEnum):
     CUT = 21  # one of the two barriers of a backup's cut (feature level 3)
     RESUME = 22  # resumes retention and timers after a restore (feature level 3)
     MIRRORED = 25  # batches at given offsets and copied cursors, for mirrored topics (feature level 4)
-    COORDINATOR = 26  # records a coordinator's term, which fences the claims of earlier ones (feature level 5)
+    COORDINATOR = 26  # records a coordinator's term, which fences the transfers of earlier ones (feature level 5)
     CHUNKED = 30  # replaces consecutive batches of a partition with one chunk (feature level 5)
     COPIED_JOBS = 31  # the job state that mirrored partitions have in their primary (feature level 5)
     OFFLOADED = 32  # replaces consecutive batches of a partition with an object in object storage (feature level 5)
-    OWNERSHIP = 33  # changes the claim to the object store, its location or its declared losses (feature level 6)
+    OWNERSHIP = 33  # changes the object store's owner, its location or its declared losses (feature level 6)
 
 
 class Command(NamedTuple):

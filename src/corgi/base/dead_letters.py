@@ -45,7 +45,7 @@ ERROR_CHARACTERS_MAX = 1_000
 TRACEBACK_BYTES_MAX = 8 * KIB
 COPY_WINDOW_MS = 86_400_000  # for which the deduplication ID of a copy into or out of a redrive topic is remembered
 
-_GAP = "\n  […]\n".encode()
+_OMISSION = "\n  […]\n".encode()
 _KEY_COPY_BYTES_MAX = 32 * KIB  # the longest key that a wrapped or omitted letter repeats
 _HEADER_OVERHEAD_MAX = 10  # two varint lengths
 _ORIGIN_BYTES_MAX = TOPIC_NAME_MAX + 42  # with two numbers and their separators
@@ -204,8 +204,8 @@ def bounded_traceback(text: str) -> str:
     data = text.encode(errors="backslashreplace")
     if len(data) > TRACEBACK_BYTES_MAX:
         head = TRACEBACK_BYTES_MAX // 4
-        tail = TRACEBACK_BYTES_MAX - head - len(_GAP)
-        data = data[:head] + _GAP + data[-tail:]
+        tail = TRACEBACK_BYTES_MAX - head - len(_OMISSION)
+        data = data[:head] + _OMISSION + data[-tail:]
     return data.decode(errors="ignore")
 
 

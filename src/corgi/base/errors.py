@@ -131,7 +131,7 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(63, "rebalancing", True, "The consumer group is rebalancing.", "Kafka clients rejoin automatically"),
     ErrorKind(64, "instance-fenced", False, "A newer process with the same group instance id has fenced this one.",
               "stop this process, or give each process a unique group.instance.id"),
-    ErrorKind(65, "checkpoint-unstable", True, "An open transaction or a pending claim may still move the checkpoint.", "retry in a moment"),
+    ErrorKind(65, "checkpoint-unstable", True, "An open transaction or a change of owner may still move the checkpoint.", "retry in a moment"),
     ErrorKind(66, "invalid-session-timeout", False, "The session timeout is out of range.", "set session.timeout.ms between 500 and 3,600,000"),
     ErrorKind(67, "metadata-too-large", False, "The checkpoint's metadata is too long.", "use at most 4,096 characters"),
     ErrorKind(68, "authentication-failed", False, "Authentication failed.",

@@ -27,7 +27,7 @@ class Status(IntEnum):
 
 
 class Rumour(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A claim by member ``by`` about ``node``. A node refutes a claim by raising its ``incarnation`` (SWIM)."""
+    """A statement by member ``by`` about ``node``. A node refutes one by raising its ``incarnation`` (SWIM)."""
 
     node: _Node
     incarnation: _Incarnation

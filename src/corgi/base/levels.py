@@ -57,14 +57,14 @@ TRIMMED_META = Level(4)  # old records of `__meta` are deleted, like those of ot
 OWNERS = Level(4)  # removed users, ended sessions, the owners of schedules and the sources of dead-letter topics
 POLLS = Level(4)  # timed leases in one request, and the topic settings for labels and redrives, which SQS queues use
 MOVED_DEADLINES = Level(4)  # backoffs and locks survive when log time is set back
-LONGER_HISTORY = Level(4)  # ended timers and deduplication claims outlast a step of the clocks
+LONGER_HISTORY = Level(4)  # ended timers and deduplication IDs outlast a step of the clocks
 MIRRORS = Level(4)  # mirrored topics, which store batches at the offsets that they have in another cluster
 
 # Level 5, release 0.5.0
 ELAPSED_TIME = Level(5)  # durations are measured in a Paxos group's elapsed time, and log time is the latest date
 LEASED_RUNS = Level(5)  # a settlement leases a run of offsets with one entry
 VALUE_CHECKSUMS = Level(5)  # a snapshot keeps the checksum of each retained value
-FENCED_CLAIMS = Level(5)  # a Paxos group refuses the claims of a deposed coordinator
+FENCED_TRANSFERS = Level(5)  # a Paxos group refuses the transfers of a deposed coordinator
 HISTORY_CURSORS = Level(5)  # the cursors of the HTTP API name their history, which gateways of 0.4.0 cannot parse
 CHUNKS = Level(5)  # small batches are merged into chunks, and snapshots have sparse slot tables
 OBJECT_STORAGE = Level(5)  # old batches move to objects, and topics have a local retention
@@ -90,12 +90,12 @@ END_NOTICES = Level(6)  # a topic can have an ended_topic
 SETTLEMENT_FIELDS = Level(6)  # a settlement states its cause and verdicts, and the log records cancelled session leases
 ACCEPTED_SIZES = Level(6)  # a delayed or scheduled message is published even if its topic's limit was lowered since
 PURGED_LEASES = Level(6)  # a purge settles the jobs with timed leases, and the leases last
-RESERVED_CLAIMS = Level(6)  # operators' requests are recognised although the table of deduplication IDs is full
-LETTER_CLAIMS = Level(6)  # a dead letter that is stored apart from its settlement claims a deduplication ID
+RESERVED_DEDUP_IDS = Level(6)  # operators' requests are recognised although the table of deduplication IDs is full
+LETTER_DEDUP_IDS = Level(6)  # a dead letter that is stored apart from its settlement takes a deduplication ID
 FREED_IDS = Level(6)  # a deduplication ID can be freed before its window ends
 SPLIT_TIMERS = Level(6)  # a timer with several messages is split into one timer for each
 TRANSACTION_EPOCHS = Level(6)  # a Kafka producer may begin a new epoch with each transaction
-EMPTY_CLAIMS = Level(6)  # a claim without records lets an unknown producer begin at any sequence
+EMPTY_PLACEHOLDERS = Level(6)  # a placeholder without sequences lets an unknown producer begin at any sequence
 
 # Level 7, release 0.7.0
 QUEUE_TRANSACTIONS = Level(7)  # topics with queues take part in two-phase transactions

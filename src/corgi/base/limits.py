@@ -77,7 +77,9 @@ CLOCK_SKEW_MS_MAX = 5_000  # clocks that differ by at most this agree
 CLOCK_STEP_MS = 60_000  # a forward clock jump larger than this is not trusted until CLOCK_HOLD_S has passed
 CLOCK_HOLD_S = 600.0  # time synchronisation corrects a wrong boot clock within minutes
 LEVEL_3_REMEMBERED_MS = 60_000
-REMEMBERED_MS = LEVEL_3_REMEMBERED_MS + CLOCK_STEP_MS  # how long ended timers, claims and prepared messages are known
+REMEMBERED_MS = (
+    LEVEL_3_REMEMBERED_MS + CLOCK_STEP_MS
+)  # how long ended timers, deduplication IDs and prepared messages are known
 REPEAT_S = 55.0  # how long a client repeats a request that relies on this
 
 assert CLOCK_SKEW_MS_MAX < CLOCK_STEP_MS

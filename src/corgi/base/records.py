@@ -162,7 +162,7 @@ def restamped(
 
 
 def set_append_time(batch: memoryview, time_ms: int) -> None:
-    """Give all records of a writable batch this timestamp, as Kafka's LogAppendTime does. A claim stays as it is."""
+    """Give all records of a writable batch this timestamp, as Kafka's LogAppendTime does. A placeholder is kept."""
     if len(batch) > HEADER_BYTES:
         header = parse_header(batch)
         attributes = header.attributes | ATTRIBUTE_LOG_APPEND_TIME
@@ -170,10 +170,10 @@ def set_append_time(batch: memoryview, time_ms: int) -> None:
         sign(batch)
 
 
-def encode_claim(header: BatchHeader) -> bytes:
+def encode_placeholder(header: BatchHeader) -> bytes:
     """Encode a batch header without records. It advances the producer's sequence for records stored elsewhere."""
-    claim = header._replace(length=HEADER_BYTES - LENGTH_OVERHEAD, attributes=0, record_count=0)
-    out = bytearray(HEADER.pack(*claim))
+    placeholder = header._replace(length=HEADER_BYTES - LENGTH_OVERHEAD, attributes=0, record_count=0)
+    out = bytearray(HEADER.pack(*placeholder))
     sign(out)
     return bytes(out)
 
@@ -354,7 +354,7 @@ __all__ = [
     "RecordFields",
     "decode_batch",
     "encode_batch",
-    "encode_claim",
+    "encode_placeholder",
     "iter_batch",
     "read_batch",
     "restamped",

@@ -154,27 +154,27 @@ async def _stall(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
 
 async def _isolate(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
     cluster.network.isolate(victim)
-    await _held(cluster, hold_s)
+    await _keep_fault(cluster, hold_s)
 
 
 async def _mute(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
     for node in cluster.nodes:
         if node.node != victim:
             cluster.network.hold(victim, node.node)
-    await _held(cluster, hold_s)
+    await _keep_fault(cluster, hold_s)
 
 
 async def _deaf(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
     for node in cluster.nodes:
         if node.node != victim:
             cluster.network.hold(node.node, victim)
-    await _held(cluster, hold_s)
+    await _keep_fault(cluster, hold_s)
 
 
 async def _chain(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
     other = next(node.node for node in cluster.nodes if node.node != victim)
     cluster.network.cut(victim, other)
-    await _held(cluster, hold_s)
+    await _keep_fault(cluster, hold_s)
 
 
 async def _restart(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
@@ -183,7 +183,7 @@ async def _restart(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
     await asyncio.to_thread(cluster.start_nodes, [cluster.node(victim)])
 
 
-async def _held(cluster: ChaosCluster, hold_s: float) -> None:
+async def _keep_fault(cluster: ChaosCluster, hold_s: float) -> None:
     await asyncio.sleep(hold_s)
     cluster.network.heal()
 

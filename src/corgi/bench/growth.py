@@ -27,7 +27,7 @@ from corgi.bench.values import SIZE_MIN, make_values
 from corgi.bench.warm_cluster import WarmCluster
 from corgi.client.corgi import Corgi, connect
 from corgi.runtime import platform
-from corgi.server.local import LocalCluster, LocalOptions, wait_until_settled
+from corgi.server.local import LocalCluster, LocalOptions, wait_for_moves
 
 REPLICAS = 3
 PARTITIONS = GROUPS_DEFAULT  # one per Paxos group
@@ -142,12 +142,12 @@ async def resize(options: GrowthOptions) -> Figures:
             moving = time.monotonic()
             await mq.nodes.resume()
             kills = await _kill_a_moving_leader(local, mq)
-            await wait_until_settled(mq, PATIENCE_S)
+            await wait_for_moves(mq, PATIENCE_S)
             grown = time.monotonic()
             for node in (1, 2, 3):
                 await mq.nodes.drain(node)
             kills += await _kill_a_moving_leader(local, mq)
-            await wait_until_settled(mq, PATIENCE_S)
+            await wait_for_moves(mq, PATIENCE_S)
             for node in (1, 2, 3):
                 await mq.nodes.remove(node)  # keep its folder: deleting it would stall every sync on this disk
             shrunk = time.monotonic()

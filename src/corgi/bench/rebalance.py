@@ -149,9 +149,9 @@ class _Run:
                     owned = {
                         unit.partition: (unit.member, unit.owner_epoch) for unit in description.units if unit.member
                     }
-                    settled = description.state == "stable" and len(description.members) == members
+                    is_stable = description.state == "stable" and len(description.members) == members
                     attached = len(description.deliveries) == len(owned) == self._options.partitions
-                    if settled and attached:
+                    if is_stable and attached:
                         return _Ownership(owned, await self._sessions())
                 await asyncio.sleep(POLL_S)
 

@@ -130,8 +130,8 @@ async def _awaited(mq: Corgi, topic: str, values: Sequence[bytes], tasks: int, l
 
 async def _check_all_stored(mq: Corgi, topic: str, options: ThroughputOptions) -> None:
     ends = await mq.topics.offsets(topic, "latest")
-    held = sum(ends.values())
-    if held != options.records + options.warm_up:
+    stored = sum(ends.values())
+    if stored != options.records + options.warm_up:
         raise CorgiError(
-            "invariant-failed", f"{options.records + options.warm_up} records were sent, but {held} are stored"
+            "invariant-failed", f"{options.records + options.warm_up} records were sent, but {stored} are stored"
         )

@@ -23,7 +23,7 @@ from corgi.chaos import queue_clients
 from corgi.chaos.client_processes import AVAILABLE, TOPIC, ClientProcesses, Load
 from corgi.chaos.cluster import ChaosCluster
 from corgi.chaos.drain import drain
-from corgi.chaos.faults import GAP_MAX_S, KINDS, Kind, Victim
+from corgi.chaos.faults import KINDS, PAUSE_MAX_S, Kind, Victim
 from corgi.chaos.generated_cluster import GeneratedCluster
 from corgi.chaos.health import Healed, busiest, wait_healthy
 from corgi.chaos.lasting_kinds import BULK, BULK_PARTITIONS, LASTING_KINDS
@@ -284,7 +284,7 @@ class _Conductor:
             detail += f"; together with {', '.join(others)}"
         alone = not others and kind.leaves_majority and self._options.nodes > 2
         target, ended = f"node {victim.node}", time.monotonic()
-        limits = (GAP_MAX_S if alone else None, max(victim.skews_s, default=None))
+        limits = (PAUSE_MAX_S if alone else None, max(victim.skews_s, default=None))
         self._faults.append(FaultLine(kind.name, target, began, ended, detail.strip("; "), *limits))
 
     async def _heal(self, mq: Corgi) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import cast
 
 OUT, IN = 0, 1  # from the dialling side, and towards it
-HELD_BYTES_MAX = 4 << 20  # above this the proxy stops reading, so the sender's own buffers fill
+BUFFERED_BYTES_MAX = 4 << 20  # above this the proxy stops reading, so the sender's own buffers fill
 SLICE_BYTES = 1400  # a throttled connection forwards this much at a time
 LOOPBACK = "127.0.0.1"
 
@@ -27,7 +27,7 @@ class Link:
 
     def __init__(self, host: str, port: int) -> None:
         """``host`` and ``port`` of the listening side."""
-        self.held = [False, False]
+        self.blocked = [False, False]
         self.delay_s = [0.0, 0.0]
         self.refused = False
         self.bytes_max = [0, 0]
@@ -47,18 +47,18 @@ class Link:
     def set(
         self,
         *,
-        held: list[bool],
+        blocked: list[bool],
         delay_s: list[float],
         refused: bool,
         bytes_max: Sequence[int] = (0, 0),
         bytes_per_s: Sequence[int] = (0, 0),
     ) -> None:
         """Set the link's condition. A released direction forwards the data that it held. A limit of 0 is no limit."""
-        self.held, self.delay_s, self.refused = list(held), list(delay_s), refused
+        self.blocked, self.delay_s, self.refused = list(blocked), list(delay_s), refused
         self.bytes_max, self.bytes_per_s = list(bytes_max), list(bytes_per_s)
         if refused:
             self.reset()
-        if not any(held):
+        if not any(blocked):
             self._released.set()
             self._released = asyncio.Event()
         for end in list(self._ends):
@@ -67,7 +67,7 @@ class Link:
     def is_clear(self, direction: int) -> bool:
         """Return whether a direction forwards everything at once."""
         limited = self.bytes_max[direction] or self.bytes_per_s[direction]
-        return not (self.held[direction] or self.delay_s[direction] or limited)
+        return not (self.blocked[direction] or self.delay_s[direction] or limited)
 
     def reset(self) -> None:
         """Reset every connection on both sides."""
@@ -98,7 +98,7 @@ class Link:
 
     async def _join(self, end: _End) -> None:
         """Connect to the listening side as soon as a handshake could pass."""
-        while any(self.held):
+        while any(self.blocked):
             await self._released.wait()
         if end.lost:
             return
@@ -156,7 +156,7 @@ class _End(asyncio.Protocol):
             self.other.resume_reading()
 
     def resume_reading(self) -> None:
-        if self._transport is not None and not self.lost and self._waiting_bytes < HELD_BYTES_MAX:
+        if self._transport is not None and not self.lost and self._waiting_bytes < BUFFERED_BYTES_MAX:
             with contextlib.suppress(RuntimeError):
                 self._transport.resume_reading()
 
@@ -183,7 +183,7 @@ class _End(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self.other is None or self._link.held[self._direction]:
+        if self.other is None or self._link.blocked[self._direction]:
             return
         loop = asyncio.get_running_loop()
         now = loop.time()
@@ -215,7 +215,7 @@ class _End(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         self._waiting.append((loop.time() + self._link.delay_s[self._direction], data))
         self._waiting_bytes += len(data or b"")
-        if self._waiting_bytes >= HELD_BYTES_MAX and self._transport is not None and not self.lost:
+        if self._waiting_bytes >= BUFFERED_BYTES_MAX and self._transport is not None and not self.lost:
             self._transport.pause_reading()
         if self.other is None:
             if self.lost:

@@ -55,7 +55,7 @@ class Namespaces(PacketNetwork):
         return self._paths[-1]
 
     def hold(self, source: int, target: int) -> None:
-        self._set(source, target, self._condition(source, target)._replace(held=True))
+        self._set(source, target, self._condition(source, target)._replace(blocked=True))
 
     def slow(self, source: int, target: int, delay_s: float) -> None:
         self._set(source, target, self._condition(source, target)._replace(delay_s=delay_s))
@@ -81,7 +81,7 @@ class Namespaces(PacketNetwork):
         """Heal all links. TCP retransmits lost packets, and with ``reset`` those are answered with a reset."""
         for (source, target), condition in list(self._conditions.items()):
             del self._conditions[source, target]
-            self._apply(source, target, reset=reset and condition.held)
+            self._apply(source, target, reset=reset and condition.blocked)
 
     def close(self) -> None:
         self._process.close()

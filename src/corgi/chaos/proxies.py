@@ -19,7 +19,7 @@ from corgi.chaos.network import CLIENTS, Network
 class _State:
     """The condition of one link."""
 
-    held: list[bool] = field(default_factory=lambda: [False, False])
+    blocked: list[bool] = field(default_factory=lambda: [False, False])
     delay_s: list[float] = field(default_factory=lambda: [0.0, 0.0])
     refused: bool = False
     bytes_max: list[int] = field(default_factory=lambda: [0, 0])
@@ -45,7 +45,7 @@ class Proxies(Network):
 
     def hold(self, source: int, target: int) -> None:
         number, direction = self._direction(source, target)
-        self._states[number].held[direction] = True
+        self._states[number].blocked[direction] = True
         self._apply(number)
 
     def slow(self, source: int, target: int, delay_s: float) -> None:
@@ -76,7 +76,7 @@ class Proxies(Network):
         """Heal all links. Held data is delivered, or with ``reset`` discarded together with its connections."""
         for number, state in enumerate(self._states):
             if state != _State():
-                broken = any(state.held)
+                broken = any(state.blocked)
                 self._states[number] = _State()
                 if reset and broken:  # reset while still held, so that no held data is delivered
                     self._send(number, _State([True, True]), reset=True)

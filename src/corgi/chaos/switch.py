@@ -24,7 +24,7 @@ QUEUE_S = 0.5  # a throttled connection drops packets that would wait longer
 class Condition(NamedTuple):
     """A route's condition. ``loss``, ``twice`` and ``astray`` are probabilities of drop, duplication and reordering."""
 
-    held: bool = False  # every packet is lost
+    blocked: bool = False  # every packet is lost
     refused: bool = False
     delay_s: float = 0.0
     loss: float = 0.0
@@ -99,7 +99,7 @@ class Switch:
             return ()
         route = self._routes[source, target]
         condition = route.condition
-        if condition.held or (condition.loss and self._chance.random() < condition.loss):
+        if condition.blocked or (condition.loss and self._chance.random() < condition.loss):
             return ()
         if 0 < condition.bytes_max < len(packet):
             return ()

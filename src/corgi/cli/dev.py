@@ -128,8 +128,8 @@ def dev(
         say(f"warning: listening on {listen} without TLS or logins: anyone who reaches it can read and write all data")
     decoder_for(schema_registry)  # report a wrong URL now, not when the console is first opened
     with _folder(dir) as folder, _stop_signals() as stop:
-        held = stored(folder)
-        before = len(held.members) if held is not None else 0
+        existing = stored(folder)
+        before = len(existing.members) if existing is not None else 0
         nodes = (before or REPLICAS) if nodes is None else nodes
         options = LocalOptions(
             folder=folder,

@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 MOVE_POLL_S = 0.5
 MOVE_STALL_S = 30.0  # how long a move may fail before the command gives up waiting
-UNCLAIMED = ("empty", "stale", "displaced")
+UNOWNED = ("empty", "stale", "displaced")
 
 app = App(
     name="store",
@@ -171,7 +171,7 @@ def take_over(*, force: Flag = False, cluster: ClusterOption = None, output: Out
 
     async def work(shell: Shell) -> list[GroupId]:
         reports = await describe_store(shell)
-        groups = [group for group, report in reports.items() if report.remote_bytes or report.standing in UNCLAIMED]
+        groups = [group for group, report in reports.items() if report.remote_bytes or report.standing in UNOWNED]
         for group in groups:
             await change_store(shell, ChangeStore(group, StoreAction.TAKE_OVER, force=force))
         return groups

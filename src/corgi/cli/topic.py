@@ -178,11 +178,11 @@ def describe(name: str, /, *, cluster: ClusterOption = None, output: OutputOptio
         print_json(document(topic, offsets=True))
         return Exit.OK
     rows = [
-        (p.partition, p.group, p.leader or "?", ",".join(map(str, p.replicas)), p.start, p.end, *_held(p))
+        (p.partition, p.group, p.leader or "?", ",".join(map(str, p.replicas)), p.start, p.end, *_contents(p))
         for p in topic.partitions
     ]
-    held = (">compacted to", ">dirty") if _compacted(topic) else (">records",)
-    print_table((">partition", ">group", ">leader", "replicas", ">start", ">end", *held), rows)
+    contents = (">compacted to", ">dirty") if _compacted(topic) else (">records",)
+    print_table((">partition", ">group", ">leader", "replicas", ">start", ">end", *contents), rows)
     if topic.config:
         print(_shown(topic.config))
     return Exit.OK
@@ -395,7 +395,7 @@ def document(topic: TopicDescription, *, offsets: bool = False) -> dict[str, Any
     return {"name": topic.name, "id": topic.id, "partitions": partitions, "config": topic.config}
 
 
-def _held(partition: PartitionDescription) -> tuple[object, ...]:
+def _contents(partition: PartitionDescription) -> tuple[object, ...]:
     """Return a partition's record count, or its compaction progress if offsets may have gaps."""
     if partition.compacted_to < 0:
         return (partition.end - partition.start,)

@@ -166,7 +166,7 @@ class DeliverySession:
     def parked(self) -> None:
         self.waiting = False
         self._context.values.forget(self)
-        self._note_position(held_up=True)
+        self._note_position(is_blocked=True)
 
     def run(self, turn: Turn) -> bool:
         """Push one chunk. Return True if another could follow immediately."""
@@ -182,7 +182,7 @@ class DeliverySession:
             self._context.end(self, OFFSET_OUT_OF_RANGE, f"offset {self.offset} is no longer stored")
             return False
         if self.credit <= 0:
-            self._note_position(held_up=True)
+            self._note_position(is_blocked=True)
             return False
         got = gather_for_reader(
             log,
@@ -214,9 +214,9 @@ class DeliverySession:
         if self._asked and not got.pending:
             self._context.values.forget(self)  # compaction may have moved the requested batches to another value
         self.waiting = self._asked = got.pending
-        held_up = got.pending or self.credit <= 0
-        self._note_position(held_up)
-        return not held_up and self.offset < readable_end(log, committed=self.committed)
+        is_blocked = got.pending or self.credit <= 0
+        self._note_position(is_blocked)
+        return not is_blocked and self.offset < readable_end(log, committed=self.committed)
 
     def _push(self, got: Gathered, turn: Turn) -> None:
         batches, size = len(got.lengths), got.size
@@ -232,11 +232,11 @@ class DeliverySession:
             counters.out_of_credit += 1
         turn.spend(got.cost + FRAME_BATCHES, size)
 
-    def _note_position(self, held_up: bool) -> None:
+    def _note_position(self, is_blocked: bool) -> None:
         """Update the mode: tail at the end of the log, catching up if blocked (credit, slow client, disk) before it."""
         at_end = self.offset >= readable_end(self.log, committed=self.committed)
         if self.tail:
-            if held_up and not at_end:
+            if is_blocked and not at_end:
                 self.tail = False
                 self.switches += 1
                 self._context.counters.to_catching_up += 1

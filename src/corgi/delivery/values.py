@@ -96,12 +96,12 @@ class Values:
         self.on_work = NO_WAKE  # ``admit`` must be called
 
     def get(
-        self, group: GroupId, slot: Slot, waiter: Waiter, *, urgent: bool, held: bool = True
+        self, group: GroupId, slot: Slot, waiter: Waiter, *, urgent: bool, pinned: bool = True
     ) -> Buffer | CorgiError | None:
         """Return the value or an error. Return None if the caller must retry after ``waiter.value_ready``.
 
         ``urgent`` readers are at the tail, where values are in memory, and do not queue behind disk reads. With
-        ``held``, the value is kept until the waiter retries or is forgotten. A waiter that might do neither passes
+        ``pinned``, the value is kept until the waiter retries or is forgotten. A waiter that might do neither passes
         False, and usually finds the value in the cache.
         """
         key = (group, slot)
@@ -110,7 +110,7 @@ class Values:
         if self._reads or self._cache:
             read = self._reads.get(key)
             if read is not None:
-                return self._take(key, read, waiter, held=held)
+                return self._take(key, read, waiter, pinned=pinned)
             cached = self._cache.get(key)
             if cached is not None:
                 self._cache.move_to_end(key)
@@ -127,7 +127,7 @@ class Values:
             return found
         value = self._read(group, slot, partial(self._arrived, key))
         if value is None:
-            self._started(key).waiters[waiter] = held
+            self._started(key).waiters[waiter] = pinned
         return value
 
     def ahead(self, group: GroupId, slots: Iterable[Slot]) -> None:
@@ -197,7 +197,7 @@ class Values:
                     self._retire(key, read, read.result)
 
     @property
-    def bytes_held(self) -> int:
+    def cached_bytes(self) -> int:
         """Bytes of values that are cached, held or being read."""
         return self._cache_bytes + self._reading_bytes
 
@@ -207,10 +207,10 @@ class Values:
         self.cold_reads += 1
         return read
 
-    def _take(self, key: _Key, read: _Read, waiter: Waiter, *, held: bool) -> bytes | CorgiError | None:
+    def _take(self, key: _Key, read: _Read, waiter: Waiter, *, pinned: bool) -> bytes | CorgiError | None:
         result = read.result
         if result is None:
-            read.waiters[waiter] = held
+            read.waiters[waiter] = pinned
             return None
         read.waiters.pop(waiter, None)
         if not any(read.waiters.values()):

@@ -228,8 +228,8 @@ class Membership:
     def _send(self, node: NodeId, kind: Kind, number: int = 0, target: NodeId = NOBODY) -> None:
         """Send a packet. A suspected or dead receiver is notified so that it can refute (Lifeguard's buddy system)."""
         row = self.rows.get(node)
-        held = () if row is None or row.status == Status.ALIVE else (Rumour(node, *row, self.me),)
-        self._transmit(node, Packet(kind, self.incarnation, number, target, self._rumours.pick(*held)))
+        suspicion = () if row is None or row.status == Status.ALIVE else (Rumour(node, *row, self.me),)
+        self._transmit(node, Packet(kind, self.incarnation, number, target, self._rumours.pick(*suspicion)))
 
     # ---- members
 

@@ -261,11 +261,13 @@ def poll_skip(history: History) -> Iterator[Violation]:
     """A reader receives every offset from its position on. Where offsets have holes, it receives all that were
     drained."""
     holes = history.compacted | history.sparse if history.dense else set(history.partitions())
-    held = {p: sorted(stored.values()) for p, stored in _stored(history).items() if p in holes}
+    stored_offsets = {p: sorted(stored.values()) for p, stored in _stored(history).items() if p in holes}
     for read in history.reads:
         expected = read.position
         for offset, _ in read.records:
-            between = read.partition not in holes or _any_between(held.get(read.partition, []), expected, offset)
+            between = read.partition not in holes or _any_between(
+                stored_offsets.get(read.partition, []), expected, offset
+            )
             if offset > expected and between:
                 text = f"{read.reader} at {read.partition}@{expected} was given {offset}"
                 yield Violation("poll-skip", text, read.time)

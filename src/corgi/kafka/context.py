@@ -161,7 +161,7 @@ class KafkaContext:
 
     def hosted_elsewhere(self, group: GroupId) -> bool:
         """Return whether a client must be redirected: this node does not host the Paxos group, and a live one does."""
-        return not self.node.groups[group].held and not self.alive().isdisjoint(self.order(group))
+        return not self.node.groups[group].is_serving and not self.alive().isdisjoint(self.order(group))
 
     @property
     def level(self) -> Level:
@@ -181,7 +181,7 @@ class KafkaContext:
 
     def epoch_fault(self, group: GroupId, epoch: int) -> Code:
         """Check a client's leader epoch for a Paxos group, and return the error code. -1 skips the check."""
-        if not self.node.groups[group].held:
+        if not self.node.groups[group].is_serving:
             return Code.NOT_LEADER_OR_FOLLOWER
         present = self.node.groups[group].epoch
         if epoch < 0 or epoch == present:

@@ -7,7 +7,7 @@ that none of its earlier batches is outstanding:
 1. The partition refuses a batch, and the client is told to retry.
 2. A client retries from its oldest outstanding batch. So a batch whose sequence is not above that of the previous one
    on the connection has no outstanding predecessor.
-3. The node introduces the producer at that sequence (``GroupState.claim``) before it submits the batch.
+3. The node introduces the producer at that sequence (``GroupState.apply_placeholder``) before it submits the batch.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, BatchHeader, parse_header
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import GroupId, TopicId
-from corgi.base.records import encode_claim
+from corgi.base.records import encode_placeholder
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.kafka.errors import Code
@@ -26,7 +26,7 @@ from corgi.state.commands import guard_producer_at
 from corgi.state.producers import SEQUENCE_MASK
 
 PARTITIONS_MAX = 10_000  # per connection; a partition that is forgotten needs one more retry
-CLAIM_S = 5.0
+PLACEHOLDER_S = 5.0
 
 
 class _Arrival(NamedTuple):
@@ -78,17 +78,19 @@ class Continuations:
             self._introduce(group, topic, partition, header)
 
     def _can_introduce(self, level: levels.Level, topic: TopicId) -> bool:
-        if level >= levels.EMPTY_CLAIMS:
+        if level >= levels.EMPTY_PLACEHOLDERS:
             return True
-        # The lower sequences are claimed instead. A spooled batch among them would then count as stored.
+        # The lower sequences get a placeholder instead. A spooled batch among them would then count as stored.
         known = self._host.meta.topics.by_id.get(topic)
         return level >= levels.DELAYS and known is not None and not known.settings.is_available
 
     def _introduce(self, group: GroupId, topic: TopicId, partition: int, header: BatchHeader) -> None:
-        if self._host.groups[group].level >= levels.EMPTY_CLAIMS:
-            claimed = header._replace(last_offset_delta=-1)
+        if self._host.groups[group].level >= levels.EMPTY_PLACEHOLDERS:
+            placeholder = header._replace(last_offset_delta=-1)
         else:
-            claimed = header._replace(base_sequence=0, last_offset_delta=header.base_sequence - 1)
-        guards = [guard_producer_at(0, 0)]  # only a guarded command can claim
-        body = encode_data([(topic, partition, encode_claim(claimed))], guards)
-        self._host.submit(group, CommandKind.DATA, body, lambda _: None, timeout_s=CLAIM_S, fence=Unfenced.GUARDED)
+            placeholder = header._replace(base_sequence=0, last_offset_delta=header.base_sequence - 1)
+        guards = [guard_producer_at(0, 0)]  # only a guarded command can have a placeholder
+        body = encode_data([(topic, partition, encode_placeholder(placeholder))], guards)
+        self._host.submit(
+            group, CommandKind.DATA, body, lambda _: None, timeout_s=PLACEHOLDER_S, fence=Unfenced.GUARDED
+        )

@@ -143,12 +143,12 @@ class FetchSession:
             self.watchlist.active.update(dict.fromkeys(self.entries.values()))
         for number, (machine, epoch) in list(self.groups.items()):
             group = groups[number]
-            if not group.held or group.machine is not machine or machine.epoch != epoch:
+            if not group.is_serving or group.machine is not machine or machine.epoch != epoch:
                 self.activate(number)
 
     def note_checked(self, group: PaxosGroup) -> None:
         """Record the state of a hosted Paxos group, against which one of its partitions was just checked."""
-        assert group.held
+        assert group.is_serving
         self.groups[group.id] = (group.machine, group.epoch)
 
     def activate(self, group: GroupId) -> None:

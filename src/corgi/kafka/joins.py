@@ -36,7 +36,7 @@ async def join(context: KafkaContext, name: str, producer: Producer, places: Seq
 def _has_joined(context: KafkaContext, producer: Producer, place: Place) -> bool:
     """Return whether this replica admits the producer. If it is stale, the epoch has ended and the batch is fenced."""
     group = context.node.groups[place.group]
-    if not group.held:
+    if not group.is_serving:
         return False
     log = group.machine.partitions.get((place.topic, place.partition))
     return log is not None and not group.machine.transactions.admits(*producer, log)

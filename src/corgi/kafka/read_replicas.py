@@ -94,7 +94,7 @@ class ReadReplicas:
         node, detector = self._node, self._node.detector
         hosted = node.groups[group]
         leader = hosted.replica.leader
-        if not hosted.held or not detector.fresh(detector.leader_age_of(hosted.replica)):
+        if not hosted.is_serving or not detector.fresh(detector.leader_age_of(hosted.replica)):
             return LEADERLESS
         if leader not in detector.peers:  # this node is taking over
             return HERE

@@ -51,7 +51,7 @@ class Transport(SaslRuntime, Protocol):
 
     def release(self) -> None: ...
 
-    def throttle(self, held: bool) -> None:
+    def throttle(self, paused: bool) -> None:
         """Stop reading while the user is over its quota, or continue."""
         ...
 
@@ -74,9 +74,9 @@ class KafkaSession:
     __slots__ = (
         "_apis",
         "_asked",
-        "_held",
         "_next",
         "_order",
+        "_paused",
         "_pending",
         "_pending_bytes",
         "_transport",
@@ -110,7 +110,7 @@ class KafkaSession:
         self._next = 1
         self._pending = 0
         self._pending_bytes = 0
-        self._held = False
+        self._paused = False
 
     @property
     def remote(self) -> str:
@@ -164,8 +164,8 @@ class KafkaSession:
         self._pending_bytes += call.size
         if not call.quiet:
             self._order.append(call)
-        if not self._held and (self._pending >= PENDING_REQUESTS_MAX or self._pending_bytes > PENDING_BYTES_MAX):
-            self._held = True
+        if not self._paused and (self._pending >= PENDING_REQUESTS_MAX or self._pending_bytes > PENDING_BYTES_MAX):
+            self._paused = True
             self._transport.hold()
         self.context.node.scopes.current = (self.context.api_scope(call.api.name), self)
         response = call.api.handle(call)
@@ -235,8 +235,8 @@ class KafkaSession:
                 self._transport.write(first.buffers)
                 if self.caller.bytes_per_s:
                     self.caller.charge(sum(map(len, first.buffers)))
-        if self._held and self._pending < PENDING_REQUESTS_MAX // 2 and self._pending_bytes <= PENDING_BYTES_MAX // 2:
-            self._held = False
+        if self._paused and self._pending < PENDING_REQUESTS_MAX // 2 and self._pending_bytes <= PENDING_BYTES_MAX // 2:
+            self._paused = False
             self._transport.release()
 
     def _finish(self, call: AnyCall) -> None:

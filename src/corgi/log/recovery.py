@@ -63,8 +63,10 @@ class Scan:
         self._batch_at = 0
         self._stated_max: Position | None = None  # ``synced`` of a torn batch that follows a lazy hole
         self._sealed = False  # the last intact batch seals its segment
-        self._held: list[LogRecord | Hole] = []  # items after it: corruption if a batch follows, else torn or unused
-        self._held_batches = 0
+        self._undecided: list[
+            LogRecord | Hole
+        ] = []  # items after it: corruption if a batch follows, else torn or unused
+        self._undecided_batches = 0
         self._torn: tuple[int, int, int] | None = None
         self._lost_to = 0  # the last segment that was certainly in use and cannot be read to its end
         self._salts: dict[int, int] = {}
@@ -153,8 +155,8 @@ class Scan:
                 self._hold(salvaged)
                 self._end_of_batches(number, at, used, limit, short=short)
                 break
-            if self._held or self._held_batches or batch.number != self._batch + 1:
-                yield from self._release_held(number, at, batch.number, batch.synced)
+            if self._undecided or self._undecided_batches or batch.number != self._batch + 1:
+                yield from self._release_undecided(number, at, batch.number, batch.synced)
             self._clear_doubts()
             self._segment, self._offset, self._batch = number, after, batch.number
             self._batch_at = at
@@ -209,8 +211,8 @@ class Scan:
 
     def _hold(self, salvaged: SalvagedRange) -> None:
         """Hold back a partly unreadable batch until later data shows whether it is torn or corrupt."""
-        self._held += salvaged.items
-        self._held_batches += 1
+        self._undecided += salvaged.items
+        self._undecided_batches += 1
 
     def _end_of_batches(self, number: int, at: int, used: int, limit: int, *, short: bool) -> None:
         """Handle the end of a segment's batches at ``at``: a torn tail, unused space, or a truncated file."""
@@ -220,7 +222,7 @@ class Scan:
             self._lose(number, number, f"the file has {limit} bytes instead of {self._segment_bytes}",
                        used=begun or end > at, start=at)  # fmt: skip
         elif end == at:
-            self._held_batches -= 1  # unused space
+            self._undecided_batches -= 1  # unused space
         elif self._torn is not None or (not begun and self._segment and not self._sealed):
             what = "stray bytes after a segment that was never sealed"
             self._lose(number, number, what, used=True, start=at)
@@ -235,17 +237,17 @@ class Scan:
         """
         if used or first == (self._segment + 1 if self._sealed else self._first) or self._lost_to:
             self._lost_to = last
-        self._held.append(Hole(first, start, self._segment_bytes, what))
-        self._held_batches += 2  # the number of lost batches is unknown
+        self._undecided.append(Hole(first, start, self._segment_bytes, what))
+        self._undecided_batches += 2  # the number of lost batches is unknown
 
-    def _release_held(self, segment: int, at: int, number: int, synced: int) -> Iterator[LogRecord | Hole]:
+    def _release_undecided(self, segment: int, at: int, number: int, synced: int) -> Iterator[LogRecord | Hole]:
         """Yield the held items, which the intact batch after them shows to be corruption or lost lazy writes."""
-        known = self._any_batch or number == self._batch + self._held_batches + 1
-        if not known and not any(isinstance(item, Hole) for item in self._held):
+        known = self._any_batch or number == self._batch + self._undecided_batches + 1
+        if not known and not any(isinstance(item, Hole) for item in self._undecided):
             yield Hole(segment, at, at, f"batch {number} follows batch {self._batch}")
-        yield from self._mark_lazy_holes(self._held, synced)
-        self._held.clear()
-        self._held_batches = 0
+        yield from self._mark_lazy_holes(self._undecided, synced)
+        self._undecided.clear()
+        self._undecided_batches = 0
 
     def _clear_doubts(self) -> None:
         """Reset the doubts about earlier data, now resolved by an intact batch."""
@@ -267,7 +269,7 @@ class Scan:
 
     def _resume_after_loss(self) -> Iterator[LogRecord | Hole]:
         """Handle the loss of the newest part of the log: resume in the next segment, with unused batch numbers."""
-        yield from self._held
+        yield from self._undecided
         lost = self._lost_to - self._segment + 1
         self._batch += lost * (self._segment_bytes // BATCH_HEADER_BYTES)
         self._segment, self._offset, self._unsynced = self._lost_to, self._segment_bytes, self._segment_bytes

@@ -67,6 +67,6 @@ class TailCache:
         return len(self._values)
 
     @property
-    def bytes_held(self) -> int:
+    def cached_bytes(self) -> int:
         """The size of all cached values, including overhead."""
         return self._bytes

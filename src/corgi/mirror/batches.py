@@ -79,10 +79,12 @@ def prepare(records: Buffer, aborted: Sequence[tuple[int, int]], after: int, epo
         _check_framing(base, view[at + PREFIX_BYTES], stop - at)
         if stop > size:
             break
-        _, _, epoch, _, crc, attributes, delta, first_ms, last_ms, producer, _, _, held = HEADER.unpack_from(view, at)
+        _, _, epoch, _, crc, attributes, delta, first_ms, last_ms, producer, _, _, record_count = HEADER.unpack_from(
+            view, at
+        )
         if (
             crc32c.crc32c(view[at + CRC_FROM : stop]) != crc
-            or not 0 <= held <= delta + 1
+            or not 0 <= record_count <= delta + 1
             or not 0 <= base <= base + delta < OFFSET_MAX
         ):
             raise CorgiError("corrupt-batch", f"the source's batch at offset {base} is damaged")
@@ -90,13 +92,13 @@ def prepare(records: Buffer, aborted: Sequence[tuple[int, int]], after: int, epo
             raise UncopyableError(
                 f"the source was truncated: its batch at {base} overlaps the copy, which ends at {reached}"
             )
-        compacted = compacted or base > reached or held <= delta
+        compacted = compacted or base > reached or record_count <= delta
         reached, batch, at = base + delta + 1, view[at:stop], stop
         while pending and pending[-1][1] < reached:
             aborting.add(pending.pop()[0])
         if attributes & ATTRIBUTE_CONTROL:
             aborting.discard(producer)
-        elif held and not (attributes & ATTRIBUTE_TRANSACTIONAL and producer in aborting):
+        elif record_count and not (attributes & ATTRIBUTE_TRANSACTIONAL and producer in aborting):
             if batches == BATCHES_MAX - 1 or (batches and len(data) + len(batch) > RUN_BYTES):
                 runs.append(Run(after, stored, stored_epoch, data, batches, count, not compacted))
                 after, data, batches, count = stored, bytearray(), 0, 0
@@ -105,11 +107,11 @@ def prepare(records: Buffer, aborted: Sequence[tuple[int, int]], after: int, epo
             if producer != -1 or attributes & ~_KEPT_ATTRIBUTES:
                 kept = attributes & _KEPT_ATTRIBUTES
                 HEADER.pack_into(
-                    data, place, base, length, epoch, MAGIC, 0, kept, delta, first_ms, last_ms, -1, -1, -1, held
+                    data, place, base, length, epoch, MAGIC, 0, kept, delta, first_ms, last_ms, -1, -1, -1, record_count
                 )
                 crc = crc32c.crc32c(batch[HEADER_BYTES:], crc32c.crc32c(data[place + CRC_FROM : place + HEADER_BYTES]))
                 data[place + CRC_FROM - 4 : place + CRC_FROM] = crc.to_bytes(4, "big")
-            stored, stored_epoch, batches, count = reached, epoch, batches + 1, count + held
+            stored, stored_epoch, batches, count = reached, epoch, batches + 1, count + record_count
     is_whole = not compacted and onward <= reached
     reached = max(reached, onward)
     if reached > stored:

@@ -38,7 +38,7 @@ class FinalOffsets:
             done = await self._copy_once(topics, selection, lacking, once_copied)
             if done.failure is not None and done.failure.code != "mirror-conflict":
                 raise done.failure
-            if done.failure is None and (done.held or not done.differing):
+            if done.failure is None and (done.withheld or not done.differing):
                 break
         else:
             names = ", ".join(sorted(done.differing)) or "consumer groups"
@@ -46,7 +46,7 @@ class FinalOffsets:
         self._problems += [
             f"the results of the consumer group {name} may be among the missing messages; it keeps its earlier "
             "offsets, and gets the source's only where it had none"
-            for name in sorted(done.held)
+            for name in sorted(done.withheld)
         ]
         self._report_groups(done)
         removed = await removed_offsets(self._source, self._target, topics, selection, await self._target.groups())

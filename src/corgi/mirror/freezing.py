@@ -168,8 +168,8 @@ async def await_promises(source: Source, partitions: Sequence[Position], patienc
 
     async def remaining() -> list[str]:
         bounds, waiting = await source.bounds(partitions), await freezer.handovers(topics)
-        held = sorted(place for place, one in bounds.items() if one.stable < ends[place].end)
-        found = [f"{name}/{partition} has an open transaction" for name, partition in held]
+        unstable = sorted(place for place, one in bounds.items() if one.stable < ends[place].end)
+        found = [f"{name}/{partition} has an open transaction" for name, partition in unstable]
         return found + _undecided(
             {place: one for place, one in waiting.items() if one.prepared_since_ms == oldest.get(place)}
         )

@@ -40,7 +40,7 @@ class GroupPass(NamedTuple):
         others: The source's consumer groups whose progress is not an offset.
         unreadable: The error message for each consumer group whose offsets the source did not return.
         failure: The first error of a write, or why the offsets had to wait in vain.
-        held: The consumer groups whose latest offsets a final pass has withheld, because results are missing.
+        withheld: The consumer groups whose latest offsets a final pass has withheld, because results are missing.
     """
 
     differing: set[str]
@@ -48,7 +48,7 @@ class GroupPass(NamedTuple):
     others: list[str]
     unreadable: dict[str, str]
     failure: CorgiError | None = None
-    held: frozenset[str] = frozenset()
+    withheld: frozenset[str] = frozenset()
 
 
 async def copy_offsets(
@@ -114,8 +114,8 @@ async def copy_offsets(
             entry = MirrorEntry(topic.topic, copy.partition, round=copy.round, cursors=new, results=results)
             writes.append(Write(topic.groups[copy.partition], entry))
     failure = next(filter(None, await target.write(writes)), None)
-    held = frozenset(changed - active if withholds else ())
-    return result._replace(failure=failure, held=held)
+    withheld = frozenset(changed - active if withholds else ())
+    return result._replace(failure=failure, withheld=withheld)
 
 
 async def removed_offsets(

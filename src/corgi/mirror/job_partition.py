@@ -117,10 +117,10 @@ class JobPartition:
     @property
     def needs_cut(self) -> bool:
         """Whether its next write has to wait for a cut."""
-        return bool(self.due or self.is_held_back or self.needs_confirmation or self.has_leftovers)
+        return bool(self.due or self.is_postponed or self.needs_confirmation or self.has_leftovers)
 
     @property
-    def is_held_back(self) -> bool:
+    def is_postponed(self) -> bool:
         """Whether the copy lacks items that are older than the due ones, or successors."""
         return bool(self.withheld or self.successors)
 
@@ -132,7 +132,7 @@ class JobPartition:
     @property
     def is_complete(self) -> bool:
         """Whether the copy has everything that was read."""
-        return bool(self.report_at) and not (self.new or self.due or self.is_held_back)
+        return bool(self.report_at) and not (self.new or self.due or self.is_postponed)
 
     def needs_write(self, now: float) -> bool:
         return self.due_at is not None and (bool(self.due or self.successors) or now >= self.report_at)

@@ -68,7 +68,7 @@ class JobWriter:
     def _entry(self, one: JobPartition, items: list[Item], results: Results, *, completes: bool) -> JobEntry:
         assert one.round is not None
         age_ms = -1
-        if completes and one.due_at is not None and not one.is_held_back:
+        if completes and one.due_at is not None and not one.is_postponed:
             age_ms = round((monotonic() - one.due_at) * 1000)
         checked_end = one.copied_end if one.records_gaps else -1
         return JobEntry(*one.place, one.round, self._id, tuple(items), age_ms, 0, results, checked_end)

@@ -22,7 +22,7 @@ REPORT_S = 3.0  # between the entries for an idle partition
 TRUNCATED = "the source was truncated: it has lost messages that the copy has, before offset {}"
 
 
-class Held(NamedTuple):
+class Unchecked(NamedTuple):
     """The batches that would complete a copy, and the time at which their fetch began."""
 
     runs: list[Run]
@@ -36,7 +36,7 @@ class Partition:
         end: The end of the copy once the pending writes have succeeded, or None if it must be read.
         verified: The source's leader epoch in which the source was last found to continue the copy.
         generation: Changes with ``end`` being reset, which voids the results of earlier fetches.
-        held: Set while the copy must be checked for missed tombstones (``mirror.tombstones``). Until then it stays
+        unchecked: Set while the copy must be checked for missed tombstones (``mirror.tombstones``). Until then it stays
             incomplete, so that it is not promoted, and a restarted mirror checks it too.
     """
 
@@ -50,7 +50,7 @@ class Partition:
         self.stopped = False
         self.retry_at = 0.0
         self.served_at = 0.0  # when a fetch last returned data
-        self.held: Held | None = None
+        self.unchecked: Unchecked | None = None
         self._doubtful = False  # it may have missed a tombstone
         self._was_open = False  # the last entry showed an open transaction
         self._epoch = -1
@@ -79,8 +79,8 @@ class Partition:
         self._doubtful = 0 < info.end < info.source_end and self._may_miss_tombstones(now)
 
     def forget(self) -> None:
-        if self.held is not None:
-            self.held, self.retry_at = None, 0.0
+        if self.unchecked is not None:
+            self.unchecked, self.retry_at = None, 0.0
         self.end = self.verified = None
         self._first = 0
         self.generation += 1
@@ -88,7 +88,7 @@ class Partition:
     def fetched(self, fetched: Fetched, began: float, now: float) -> list[Write]:
         """Return the writes for a successful fetch from ``position``, which began at ``began``."""
         assert self.end is not None
-        if self.held is not None:
+        if self.unchecked is not None:
             return []
         _, stable, source_end = fetched.bounds
         onward = self._first if self.end < self._first == source_end else fetched.onward
@@ -104,14 +104,14 @@ class Partition:
         elif (has_gaps or ends_in_gap) and self._may_miss_tombstones(now):
             self._doubtful = True
         if self._doubtful and (runs[-1].end if runs else self.end) >= stable:
-            self.held, self.retry_at = Held(runs, began), inf
+            self.unchecked, self.retry_at = Unchecked(runs, began), inf
             return []
         return self._append(runs, fetched.bounds, began, now)
 
     def release(self, bounds: Bounds, now: float) -> list[Write]:
         """Return the writes for the held batches, after no tombstone was found missing. ``bounds`` are current."""
-        assert self.held is not None
-        (runs, began), self.held, self._doubtful = self.held, None, False
+        assert self.unchecked is not None
+        (runs, began), self.unchecked, self._doubtful = self.unchecked, None, False
         writes = self._append(runs, bounds, began, now)
         self._complete_at = began
         return writes

@@ -61,14 +61,14 @@ class TombstoneChecks:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await asyncio.sleep(self._pace.retry_s)
-                for one in [one for one in partitions() if one.held is not None]:
+                for one in [one for one in partitions() if one.unchecked is not None]:
                     check = tasks.create_task(self._check(one))
                     while not (await asyncio.wait([check], timeout=REPORT_S))[0]:
-                        await self._report([one for one in partitions() if one.held is not None], CHECKING)
+                        await self._report([one for one in partitions() if one.unchecked is not None], CHECKING)
 
     async def _check(self, one: Partition) -> None:
-        held, at = one.held, one.position
-        if held is None:
+        unchecked, at = one.unchecked, one.position
+        if unchecked is None:
             return
         try:
             copies = await self._target.describe([(one.target, one.number)])
@@ -76,12 +76,12 @@ class TombstoneChecks:
             if stored != one.end:  # an earlier write is pending, or another mirror has continued
                 one.forget()
                 return
-            found = await compare_keys(self._source, self._target._shell, at, held.runs, self._pace)
+            found = await compare_keys(self._source, self._target._shell, at, unchecked.runs, self._pace)
         except CorgiError as error:
             await self._report([one], f"the check for missed tombstones failed: {error.message}")
             await asyncio.sleep(self._pace.topics_s)
             return
-        if one.held is held:
+        if one.unchecked is unchecked:
             missed = found.deleted >= 0
             writes = one.stop(MISSED.format(found.deleted)) if missed else one.release(found.bounds, monotonic())
             one.retry_at = inf  # the copier's next write must not overtake these

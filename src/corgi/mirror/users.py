@@ -145,11 +145,11 @@ def plan_users(source: str, wanted: ReadUsersReply, present: ReadUsersReply, cal
 
     rules = dict.fromkeys(rule for rule in wanted.rules if rule.user not in local)
     shared, dropped = set(followed.rules), set(removed)
-    held = dict.fromkeys(rule for rule in present.rules if rule.user not in dropped)
-    granted = [rule for rule in rules if rule not in held]
+    existing = dict.fromkeys(rule for rule in present.rules if rule.user not in dropped)
+    granted = [rule for rule in rules if rule not in existing]
     revoked = [
         rule
-        for rule in held
+        for rule in existing
         if rule not in rules and rule.user not in local and (rule.user in copied or rule in shared)
     ]
 

@@ -33,7 +33,7 @@ class Learner:
         self.host = host
         self.prefix = Slot(0)
         self.known = Slot(0)  # highest chosen prefix known on any node
-        self.claimed = Slot(0)  # highest prefix recorded in the log after all the values that it covers
+        self.recorded = Slot(0)  # highest prefix recorded in the log after all the values that it covers
         self.damaged = False  # the local log has lost records
         self.no_snapshot_until = 0.0  # after a failed snapshot transfer, fetch values whatever the lag
         self.far_slots = FAR_SLOTS
@@ -75,7 +75,7 @@ class Learner:
     def cut(self, slot: Slot) -> None:
         """Move the prefix back to ``slot`` after the loss of later values was accepted. Readable votes are kept."""
         self.prefix = self.known = min(self.prefix, slot)
-        self.claimed = min(self.claimed, slot)
+        self.recorded = min(self.recorded, slot)
         self.host.active.add(self.group)
         self._committed = (Ballot(0), Slot(0))
         self.damaged = True
@@ -198,10 +198,10 @@ class Learner:
         self.host.count("learned_bytes", len(value))
         vote = self.acceptor.votes.get(slot)
         against = Ballot(0)
-        held = vote is not None and vote.value is not None and same_bytes(vote.value, value)
-        if vote is not None and vote.value is not None and not held:
+        has_value = vote is not None and vote.value is not None and same_bytes(vote.value, value)
+        if vote is not None and vote.value is not None and not has_value:
             against = vote.ballot
-        if not held:
+        if not has_value:
             record = LogRecord(RecordKind.LEARNED, self.group, Ballot(0), slot, self.prefix, value)
             self.host.persist(record)
         self.choose(slot, value)

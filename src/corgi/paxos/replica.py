@@ -179,7 +179,7 @@ class Replica:
             self.acceptor.promised = self.acceptor.promised_durable = max(self.acceptor.promised, record.ballot)
             self.acceptor.highest = max(self.acceptor.highest, record.slot)
         self.proposer.saw(self.acceptor.promised)
-        self.learner.claimed = self.prefix
+        self.learner.recorded = self.prefix
 
     def recover_promise(self, record: LogRecord) -> None:
         """Replay only the promise of a record that was written before this node dropped the group."""
@@ -195,13 +195,13 @@ class Replica:
         """Return the STATE record that precedes this group's other records in a new segment.
 
         Its promise may be ahead of records that are queued after it. Its prefix must not be, because recovery takes the
-        last value written before a claimed prefix to be the chosen one.
+        last value written before a recorded prefix to be the chosen one.
         """
-        return LogRecord(RecordKind.STATE, self.group, self.acceptor.promised, *(self.learner.claimed,) * 2)
+        return LogRecord(RecordKind.STATE, self.group, self.acceptor.promised, *(self.learner.recorded,) * 2)
 
     def durable(self, record: LogRecord) -> None:
         """Handle a record of this group becoming durable."""
-        self.learner.claimed = max(self.learner.claimed, record.commit)
+        self.learner.recorded = max(self.learner.recorded, record.commit)
         self.acceptor.durable(record)
         if record.kind is RecordKind.PROMISE:
             self._promise_durable(record.ballot)
@@ -388,8 +388,8 @@ class Replica:
             follows = view.heard_at > UNHEARD and proposer.candidate is None
             if follows and (not lives or sender == view.leader or view.relay or self.host.linked(view.leader)):
                 return False
-        is_settled = ballot == view.ballot == self.acceptor.promised and proposer.candidate is None
-        if is_settled and lives and sender == view.leader and view.heard_at > UNHEARD and sender in self.members.bit:
+        is_stable = ballot == view.ballot == self.acceptor.promised and proposer.candidate is None
+        if is_stable and lives and sender == view.leader and view.heard_at > UNHEARD and sender in self.members.bit:
             self.learner.commit(ballot, prefix, sender, ahead=True)  # the next most common case: a new prefix
             return False
         if ballot_node(ballot) in self.members.bit or not ballot:
@@ -486,7 +486,7 @@ class Replica:
         if proposer.candidate is not None and ballot > proposer.candidate.ballot:
             proposer.candidate = None
         if ballot > view.ballot:
-            self.takeover.settled()
+            self.takeover.ended()
         if ballot >= view.ballot:
             view.set(ballot_node(ballot), ballot)
             view.heard_at = self.host.now()

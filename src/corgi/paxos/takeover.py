@@ -80,14 +80,14 @@ class Takeover:
         self.at = None
         self.forced = False
 
-    def settled(self) -> None:
+    def ended(self) -> None:
         """End the waiting period, because a ballot has been won."""
         self._late, self._heard_late = 0, False
         self._not_before = 0.0
 
     def won(self) -> None:
         self._backoff = BACKOFF_FIRST_S
-        self.settled()
+        self.ended()
 
     def back_off(self) -> None:
         """Separate duelling proposers with a growing random delay (rule 8, takeover on write)."""

@@ -238,7 +238,7 @@ class Driver:
 
     async def wait_for_incarnation(self, timeout_s: float = FOUNDING_S) -> None:
         """Wait until the node has an incarnation, or can only wait for its peers. A timeout is not an error."""
-        await self._wait_while(lambda: not self.peers.gate.settled, timeout_s)
+        await self._wait_while(lambda: not self.peers.gate.is_decided, timeout_s)
 
     async def wait_until_founded(self, timeout_s: float = FOUNDING_S) -> None:
         """In a new cluster, wait until all features are active. That needs a majority; a timeout is not an error."""

@@ -404,17 +404,17 @@ class Folder:
     @classmethod
     def _take(cls, path: Path, identify: Callable[[], Identity]) -> Folder:
         """Lock the folder, then read or create its identity and write it back."""
-        held = lock_folder(path)
+        lock_file = lock_folder(path)
         try:
             identity = identify()
             _write(path, identity)
         except OSError as error:
-            os.close(held)
+            os.close(lock_file)
             raise _unusable(path, error) from error
         except BaseException:
-            os.close(held)
+            os.close(lock_file)
             raise
-        return cls(path, held, identity)
+        return cls(path, lock_file, identity)
 
 
 def _format_of(level: int) -> int:

@@ -39,7 +39,7 @@ class FoundingDriver:
             self.found.set()
 
     @property
-    def settled(self) -> bool:
+    def is_decided(self) -> bool:
         """Whether the node has an incarnation, or has tried every peer and can only wait."""
         founding = self.founding
         waits = founding.rejoins is None and founding.has_tried(self._peers) and not founding.has_quorum

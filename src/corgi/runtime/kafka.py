@@ -125,8 +125,8 @@ class KafkaPort:
     def release(self) -> None:
         self._connection.release(Hold.PENDING)
 
-    def throttle(self, held: bool) -> None:
-        (self._connection.hold if held else self._connection.release)(Hold.QUOTA)
+    def throttle(self, paused: bool) -> None:
+        (self._connection.hold if paused else self._connection.release)(Hold.QUOTA)
 
     def admit(self) -> None:
         self._receiver.bytes_min, self._receiver.bytes_max = HEADER_BYTES_MIN, REQUEST_BYTES_MAX

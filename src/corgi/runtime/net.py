@@ -166,8 +166,8 @@ class ClientPort:
     def admit(self) -> None:
         self._limit_frames(FRAME_BYTES_MAX)
 
-    def throttle(self, held: bool) -> None:
-        (self._connection.hold if held else self._connection.release)(Hold.QUOTA)
+    def throttle(self, paused: bool) -> None:
+        (self._connection.hold if paused else self._connection.release)(Hold.QUOTA)
 
     def _limit_frames(self, bytes_max: int) -> None:
         assert isinstance(self._connection.receiver, Receiver)

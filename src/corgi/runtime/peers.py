@@ -257,13 +257,13 @@ class Peers:
         """Log a refusal. Refused nodes retry quickly, so each reason is logged once per LOG_AGAIN_S."""
         if error.code == "unreachable" or (end.purpose == FOUND and end.peer is not None):
             return  # the founding driver reports what it is waiting for
-        claimed = end.hello.node if end.hello is not None else end.peer
-        key = (claimed, error.code, by_other)
+        named = end.hello.node if end.hello is not None else end.peer
+        key = (named, error.code, by_other)
         now = self._turn.loop.time()
         if now < self._logged_until.get(key, 0.0) or len(self._logged_until) > LOGGED_MAX:
             return
         self._logged_until[key] = now + LOG_AGAIN_S
-        who = f"node {claimed}" if claimed is not None else "a node"
+        who = f"node {named}" if named is not None else "a node"
         text = "%s at %s refused this node: %s [%s]" if by_other else "%s at %s was refused: %s [%s]"
         severity = logging.INFO if error.code == "node-removed" else logging.WARNING  # how a node learns of its removal
         logger.log(severity, text, who, end.connection.remote, error.message, error.code)

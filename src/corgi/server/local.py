@@ -157,7 +157,7 @@ class LocalCluster:
         async def leave(mq: Corgi) -> None:
             for number in numbers:
                 await mq.nodes.drain(number, force=force)
-            await wait_until_settled(mq, MOVES_TIMEOUT_S)
+            await wait_for_moves(mq, MOVES_TIMEOUT_S)
             for node in nodes:
                 spooled = await mq.nodes.remove(node.node)
                 self._drop(node)
@@ -177,7 +177,7 @@ class LocalCluster:
 
     def settle(self, timeout_s: float = MOVES_TIMEOUT_S) -> None:
         """Wait until all replica moves are complete. Raises "timeout", or "invalid-argument" if moves are paused."""
-        self._ask(lambda mq: wait_until_settled(mq, timeout_s))
+        self._ask(lambda mq: wait_for_moves(mq, timeout_s))
 
     def _ask(self, call: Callable[[Corgi], Awaitable[T]]) -> T:
         async def ask() -> T:
@@ -232,7 +232,7 @@ class LocalCluster:
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._lock = lock_folder(folder)
-            return self._settle_identity()
+            return self._choose_identity()
         except OSError as error:
             message = f"the folder {folder} cannot be used: {error.strerror or error}"
             raise CorgiError("invalid-configuration", message, hint="use a writable folder") from None
@@ -360,21 +360,21 @@ class LocalCluster:
             raise CorgiError("invalid-argument", f"node {number} is not running")
         return process
 
-    def _settle_identity(self) -> list[int]:
+    def _choose_identity(self) -> list[int]:
         """Load the folder's cluster identity or create a new one. Return its node ids."""
         options = self.options
-        held = stored(options.folder)
-        if held is None:
+        existing = stored(options.folder)
+        if existing is None:
             if foreign := sorted(options.folder.glob("node-[0-9]*.toml")):
                 what = f"the folder {options.folder} has no local cluster, and {foreign[0].name} would be overwritten"
                 raise CorgiError("invalid-configuration", what, hint="use an empty folder")
             self.cluster_id = new_cluster_id()
             return list(range(1, options.nodes + 1))
-        if held.groups != options.groups:
-            what = f"the folder {options.folder} holds a cluster with {held.groups} groups"
+        if existing.groups != options.groups:
+            what = f"the folder {options.folder} holds a cluster with {existing.groups} groups"
             raise CorgiError("invalid-configuration", what, hint="use the same number of groups, or another folder")
-        self.cluster_id, self._made = held.cluster, held.made
-        return held.members
+        self.cluster_id, self._made = existing.cluster, existing.made
+        return existing.members
 
     def _note_made(self) -> None:
         if self._made:
@@ -471,17 +471,17 @@ def stored(folder: Path) -> Stored | None:
     """Return the cluster that an earlier run left in ``folder``, or None. Raises "invalid-configuration"."""
     path = folder / IDENTITY_FILE
     try:
-        held = json.loads(path.read_text(encoding="utf-8"))
-        founders = range(1, min(int(held["nodes"]), FOUNDERS_MAX) + 1)
-        members = [int(node) for node in held.get("members", founders)]
-        return Stored(str(held["cluster"]), members, int(held["groups"]), bool(held["made"]))
+        existing = json.loads(path.read_text(encoding="utf-8"))
+        founders = range(1, min(int(existing["nodes"]), FOUNDERS_MAX) + 1)
+        members = [int(node) for node in existing.get("members", founders)]
+        return Stored(str(existing["cluster"]), members, int(existing["groups"]), bool(existing["made"]))
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError, KeyError, TypeError):
         raise CorgiError("invalid-configuration", f"{path} does not describe a local cluster") from None
 
 
-async def wait_until_settled(mq: Corgi, timeout_s: float) -> None:
+async def wait_for_moves(mq: Corgi, timeout_s: float) -> None:
     """Wait until all replica moves are complete. Raises "timeout", or "invalid-argument" if moves are paused."""
     deadline = time.monotonic() + timeout_s
     while (plan := await mq.nodes.plan()).moves:

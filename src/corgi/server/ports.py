@@ -52,18 +52,18 @@ def reserve_from(base: int, count: int) -> Reservation:
     """Reserve ports ``base`` to ``base + count - 1``. Raises "port-in-use", naming the first one in use."""
     if not 1 <= base <= PORT_MAX - count + 1:
         raise CorgiError("invalid-argument", f"port = {base}: expected 1 to {PORT_MAX - count + 1}, or 0 for free")
-    held: list[socket.socket] = []
+    opened: list[socket.socket] = []
     port = base
     try:
         for port in range(base, base + count):
             if platform.IS_LINUX:
-                held.append(_lock(port))
-            held.append(_bound(port))
+                opened.append(_lock(port))
+            opened.append(_bound(port))
     except OSError as error:
-        for sock in held:
+        for sock in opened:
             sock.close()
         raise CorgiError("port-in-use", f"{LOOPBACK}:{port} cannot be used: {error.strerror}") from None
-    return Reservation(held)
+    return Reservation(opened)
 
 
 def _bound(port: int) -> socket.socket:

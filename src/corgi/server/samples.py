@@ -99,7 +99,7 @@ def _groups(driver: Driver) -> Iterator[Sample]:
     for group in driver.node.groups:
         replica, label = group.replica, (("group", str(group.id)),)
         yield Sample("group_pending_commands", len(group.proposals), label)
-        if not group.held:
+        if not group.is_serving:
             continue
         yield Sample("group_leading", float(replica.leading), label)
         yield Sample("group_chosen_slot", replica.prefix, label)

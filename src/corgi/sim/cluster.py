@@ -112,7 +112,7 @@ class Image:
 
 def _settled(copies: Sequence[Group], view: View) -> bool:
     """Return whether the group is hosted exactly where it should be, and all replicas have the same state."""
-    here = [one for one in copies if not one.absent]
+    here = [one for one in copies if not one.is_absent]
     members, place = set(here[0].replica.replicas), view.places.get(copies[0].id)
     if view.nodes and (members != {one.replica.me for one in here} or (place and members != set(place.nodes))):
         return False
@@ -121,7 +121,7 @@ def _settled(copies: Sequence[Group], view: View) -> bool:
 
 def _in_doubt(copies: Mapping[NodeId, Group]) -> list[NodeId]:
     """Return the members of a memory group that do not participate, if the group has no voting majority."""
-    latest = max(copies.values(), key=lambda one: (not one.absent, one.machine.replica_set.slot))
+    latest = max(copies.values(), key=lambda one: (not one.is_absent, one.machine.replica_set.slot))
     acceptors = {node: copies[node].replica.acceptor for node in latest.replica.members.nodes if node in copies}
     if sum(acceptor.voting for acceptor in acceptors.values()) >= latest.replica.members.majority:
         return []
@@ -207,7 +207,7 @@ class Cluster:
         process = self.process_of(node)
         if process is None or process.paused:
             return False
-        own = [group for group in process.node.groups if group.replica.votes or not group.absent]
+        own = [group for group in process.node.groups if group.replica.votes or not group.is_absent]
         return process.node.recovery.identity.voting and all(group.replica.role != "recovering" for group in own)
 
     def recorded(self) -> View:
@@ -496,7 +496,7 @@ class Cluster:
         processes = [self.process_of(node) for node in self.members]
         if any(p is None or p.paused for p in processes):
             return False
-        acceptors = [g.replica.acceptor for p in processes if p is not None for g in p.node.groups if g.held]
+        acceptors = [g.replica.acceptor for p in processes if p is not None for g in p.node.groups if g.is_serving]
         if not all(acceptor.voting for acceptor in acceptors if acceptor.lazy):
             return False  # the operator may still restart a node
         nodes = [process.node for process in processes if process is not None]
@@ -552,6 +552,6 @@ class Cluster:
                 r = group.replica
                 ballot = f"{r.ballot >> 16}.{r.ballot & 0xFFFF}"
                 state = f"{r.role} leader {r.leader} ballot {ballot} prefix {r.prefix} open {r.open_slots}"
-                held = f"of {r.replicas}{', elsewhere' if group.absent else ''}"
-                lines.append(f"node {node} group {group.id}: {state} {held}{' paused' if process.paused else ''}")
+                placement = f"of {r.replicas}{', elsewhere' if group.is_absent else ''}"
+                lines.append(f"node {node} group {group.id}: {state} {placement}{' paused' if process.paused else ''}")
         return lines

@@ -26,7 +26,7 @@ from corgi.sim.process import Process
 from corgi.sim.rounds import messages_in
 from corgi.sim.world import World
 
-BEATS_HELD = 64  # heartbeats that a blocked direction buffers
+BEATS_BUFFERED = 64  # heartbeats that a blocked direction buffers
 FRAME_BYTES = 32  # counted for each message, besides its payload
 
 SendWatch = Callable[["Process", NodeId, PeerMessage, Buffer], None]
@@ -79,9 +79,9 @@ class End:
 
     __slots__ = (
         "arrival",
+        "buffered",
         "free_at",
         "heard",
-        "held",
         "opened",
         "peer",
         "process",
@@ -100,7 +100,7 @@ class End:
         self.arrival = opened  # arrival time of the last message in transit, which keeps the order
         self.free_at = opened  # when the link has transmitted everything sent so far
         self.waiting = 0  # payload bytes in transit
-        self.held: list[tuple[PeerMessage, Buffer]] = []  # sent into a blocked or stalled direction
+        self.buffered: list[tuple[PeerMessage, Buffer]] = []  # sent into a blocked or stalled direction
         self.queued = 0  # all bytes that were sent to this end
         self.received = 0  # those that have arrived or were dropped
         self.seen = 0  # the same, with the part of a message that has arrived
@@ -133,7 +133,7 @@ class SimNetwork:
         self.blocked: set[tuple[NodeId, NodeId]] = set()
         self._connections: dict[tuple[NodeId, NodeId], Connection] = {}
         self._closing: dict[tuple[NodeId, NodeId], float] = {}  # (node, peer) -> when the last close is reported
-        self._beats_held: dict[tuple[NodeId, NodeId], list[Heartbeat | Gossip]] = {}
+        self._beats_buffered: dict[tuple[NodeId, NodeId], list[Heartbeat | Gossip]] = {}
         self.dropped = self.doubled = self.overtaken = 0
         self.waiting_max = 0  # the most bytes that were ever in transit from one node to another
 
@@ -157,7 +157,7 @@ class SimNetwork:
                 self.dropped += 1
                 _leave(target, payload)
             else:
-                target.held.append((message, payload))
+                target.buffered.append((message, payload))
         else:
             self._carry(connection, target, message, payload)
 
@@ -192,9 +192,9 @@ class SimNetwork:
         if target is None or _pair(source, peer) not in self._connections:
             return
         if (source, peer) in self.blocked:
-            held = self._beats_held.setdefault((source, peer), [])
-            if not self.options.datagrams and len(held) < BEATS_HELD:
-                held.append(message)
+            buffered = self._beats_buffered.setdefault((source, peer), [])
+            if not self.options.datagrams and len(buffered) < BEATS_BUFFERED:
+                buffered.append(message)
             return
         if self.options.drop and self.chance.random() < self.options.drop:
             self.dropped += 1
@@ -234,7 +234,7 @@ class SimNetwork:
         """Unblock a direction, delivering the held messages first."""
         self.blocked.discard((source, target))
         self._release(source, target)
-        for beat in self._beats_held.pop((source, target), ()):
+        for beat in self._beats_buffered.pop((source, target), ()):
             receiver = self.processes.get(target)
             if receiver is not None:
                 self._carry_beat(self.processes[source], receiver, beat)
@@ -285,8 +285,8 @@ class SimNetwork:
         connection = self._connections.get(_pair(source, target))
         if connection is not None:
             end = connection.ends[target]
-            held, end.held = end.held, []
-            for message, payload in held:
+            buffered, end.buffered = end.buffered, []
+            for message, payload in buffered:
                 self._carry(connection, end, message, payload)
 
     def _delay(self, source: NodeId) -> float:
@@ -302,8 +302,8 @@ class SimNetwork:
         source = end.peer
         trouble = self.trouble.get((source, end.process.id), NO_TROUBLE)
         defect = self.defects.get((source, end.process.id), NO_DEFECT)
-        if end.held or len(payload) > defect.packet_bytes_max:
-            end.held.append((message, payload))
+        if end.buffered or len(payload) > defect.packet_bytes_max:
+            end.buffered.append((message, payload))
             return
         bytes_per_s = min(options.bytes_per_s, defect.bytes_per_s)
         end.sending = (end.sending[0] + FRAME_BYTES + len(payload), bytes_per_s)
@@ -389,8 +389,8 @@ class SimNetwork:
         """Close a connection. Each end is notified at its own time, after the messages in transit to it."""
         connection.broken = True
         del self._connections[pair]
-        self._beats_held.pop(pair, None)
-        self._beats_held.pop((pair[1], pair[0]), None)
+        self._beats_buffered.pop(pair, None)
+        self._beats_buffered.pop((pair[1], pair[0]), None)
         for node, end in connection.ends.items():
             when = self.world.now + delay + self.chance.random() * 0.002
             when = self._closing[node, end.peer] = max(when, end.arrival)

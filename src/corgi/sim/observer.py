@@ -99,5 +99,5 @@ class Observer:
         levels: dict[int, int] = {}
         for process in self._running:
             for group in process.node.groups:
-                levels[group.id] = max(levels.get(group.id, 0), group.machine.level if group.held else 0)
+                levels[group.id] = max(levels.get(group.id, 0), group.machine.level if group.is_serving else 0)
         return min(levels.values(), default=0) >= ELAPSED_TIME

@@ -201,7 +201,7 @@ class Process:
             first_segment = self.node.storage.snapshots.restore(
                 self.snapshots.names(), self.snapshots.content, self._damaged
             )
-            covered = [ALL_SLOTS if group.absent else group.replica.prefix for group in self.node.groups]
+            covered = [ALL_SLOTS if group.is_absent else group.replica.prefix for group in self.node.groups]
             covered += [Slot(0)] * GROUPS_MAX  # the log may mention further groups
             self.cluster.count("snapshot_restarts", any(covered))
             if any(number >= first_segment for number in self.computer.disk.freed):
@@ -491,7 +491,7 @@ class Process:
 def _with_carried(covered: list[Slot], records: list[LogRecord]) -> list[Slot]:
     """Extend each snapshot by the chosen values that ``storage.log_carrier`` has written after it without a gap.
 
-    They replace the votes in their slots, as the snapshot does. Unlike other learned values, they claim no prefix.
+    They replace the votes in their slots, as the snapshot does. Unlike other learned values, they record no prefix.
     """
     extended = list(covered)
     for record in records:

@@ -55,6 +55,6 @@ class Years:
         for process in filter(None, map(self._cluster.process_of, self._cluster.up())):
             for group in process.node.groups:
                 stamped = true_s(group.machine.log_time_ms)
-                if group.held and time.too_early("log-time-ahead", Deadline(Kind.DATE, 0.0, stamped), now):
+                if group.is_serving and time.too_early("log-time-ahead", Deadline(Kind.DATE, 0.0, stamped), now):
                     text = f"log time of group {group.id} is {stamped - now:.1f} s ahead at node {process.id}"
                     self._context.violate("log-time-ahead", text)

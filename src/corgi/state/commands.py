@@ -150,7 +150,7 @@ class Owner(msgspec.Struct, frozen=True, array_like=True, gc=False):
     slice: Unsigned32
     owner_epoch: Annotated[int, Meta(ge=1, le=2**63 - 1)]
     member: Annotated[str, Meta(max_length=249)]
-    term: CoordinatorTerm | None = None  # since levels.FENCED_CLAIMS
+    term: CoordinatorTerm | None = None  # since levels.FENCED_TRANSFERS
 
 
 class RecordGuard(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -273,7 +273,7 @@ def encode_coordinator_term(term: CoordinatorTerm) -> bytes:
 
 
 def encode_owner(owner: Owner) -> bytes:
-    """Encode a claim. One without a term has the format of the older feature levels."""
+    """Encode a transfer. One without a term has the format of the older feature levels."""
     return _encode(owner if owner.term is not None else msgspec.structs.astuple(owner)[:-1])
 
 

@@ -1,13 +1,13 @@
 """The latest coordinator term that a Paxos group has seen, for each Paxos group that stores consumer groups.
 
-A coordinator claims units in other Paxos groups than the one that it leads, so their ballots do not fence it:
+A coordinator transfers units in other Paxos groups than the one that it leads, so their ballots do not fence it:
 
-1. A coordinator is cut off just after it has claimed a unit for a new member, which then leaves.
+1. A coordinator is cut off just after it has transferred a unit to a new member, which then leaves.
 2. Its successor reads that the old owner still has the unit, and lets that owner continue.
-3. The link heals, and the claim is applied.
+3. The link heals, and the transfer is applied.
 4. The successor finds the unit owned by a member that has left, and gives it to a third one at once.
 
-A coordinator therefore records its term here before it reads owners, and the claims of earlier terms are refused.
+A coordinator therefore records its term here before it reads owners, and the transfers of earlier terms are refused.
 
 Invariant: the recorded term of a home never decreases within one history of the cluster.
 """
@@ -40,7 +40,7 @@ class Coordinators:
         return latest is not None and (term.ballot, term.number) < (latest.ballot, latest.number)
 
     def refuses(self, group: str, term: CoordinatorTerm | None) -> bool:
-        """Return whether a claim for this consumer group is too late. Without a term, it is from an older level."""
+        """Return whether a transfer for this consumer group is too late. Without a term, it is from an older level."""
         if term is not None:
             return self.is_deposed(term)
         return any(kept_in(group, latest.homes) == home for home, latest in self.by_home.items())

@@ -120,11 +120,11 @@ def encode_checkpoint(key: CursorKey, record: CheckpointRecord | None, timestamp
 class Cursors:
     """All cursors of one Paxos group, by partition, and the ``coordinators`` that may assign them."""
 
-    __slots__ = ("_by_group", "_held", "by_partition", "coordinators")
+    __slots__ = ("_by_group", "_locked", "by_partition", "coordinators")
 
     def __init__(self) -> None:
         self._by_group: dict[str, dict[tuple[TopicId, int, int], None]] = {}  # each consumer group's cursors
-        self._held: dict[CursorKey, int] = {}  # the producer whose open transaction has locked each cursor
+        self._locked: dict[CursorKey, int] = {}  # the producer whose open transaction has locked each cursor
         self.by_partition: dict[tuple[TopicId, int], dict[tuple[str, int], Cursor]] = {}
         self.coordinators = Coordinators()
 
@@ -158,8 +158,8 @@ class Cursors:
         for topic, partition in partitions:
             for group, number in self.by_partition.pop((topic, partition), ()):
                 self._unindex(group, (topic, partition, number))
-        for key in [key for key in self._held if (key.topic, key.partition) in partitions]:
-            del self._held[key]
+        for key in [key for key in self._locked if (key.topic, key.partition) in partitions]:
+            del self._locked[key]
 
     def _unindex(self, group: str, unit: tuple[TopicId, int, int]) -> None:
         """Remove a deleted cursor from its consumer group's index."""
@@ -266,17 +266,17 @@ class Cursors:
 
     def hold(self, key: CursorKey, producer_id: int) -> None:
         """Lock the cursor for an open transaction. Until it ends, no one else can move or reassign the cursor."""
-        self._held[key] = producer_id
+        self._locked[key] = producer_id
 
     def release(self, key: CursorKey) -> None:
-        self._held.pop(key, None)
+        self._locked.pop(key, None)
 
-    def held(self, key: CursorKey) -> bool:
+    def is_locked(self, key: CursorKey) -> bool:
         """Return whether an open transaction has locked the cursor."""
-        return key in self._held
+        return key in self._locked
 
     def _check_free(self, key: CursorKey, holder: int = NO_HOLDER) -> None:
-        if self._held and self._held.get(key, holder) != holder:
+        if self._locked and self._locked.get(key, holder) != holder:
             raise CorgiError("transaction-in-progress", "an open transaction has locked this checkpoint")
 
     def judge(self, guard: CursorGuard) -> bool:

@@ -13,38 +13,38 @@ from corgi.base import levels
 from corgi.base.command import FORMAT_VERSION, Item
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
-from corgi.state.dedup import Claim, Freed, ReservedClaim
+from corgi.state.dedup import DedupEntry, Freed, ReservedEntry
 from corgi.state.freeze import check_not_frozen
 from corgi.state.group_state import GroupState
 from corgi.state.outcomes import AppendResult
 from corgi.state.schedules import Deleted, Fired, Schedule
 
-Record = Claim | Freed | Schedule | Fired | Deleted
+Record = DedupEntry | Freed | Schedule | Fired | Deleted
 Commit = Callable[[Sequence[AppendResult]], None]
 
 
 class DataRecordKind(IntEnum):
     """The numbers are stored on disk and never change."""
 
-    DEDUP_CLAIM = 30
+    DEDUP_ENTRY = 30
     SCHEDULE = 31
     SCHEDULE_FIRED = 32
     SCHEDULE_DELETED = 33
     DEDUP_FREED = 34
-    RESERVED_CLAIM = 35
+    RESERVED_ENTRY = 35
 
 
 _TYPES: dict[int, type[Record]] = {
-    DataRecordKind.DEDUP_CLAIM: Claim,
+    DataRecordKind.DEDUP_ENTRY: DedupEntry,
     DataRecordKind.SCHEDULE: Schedule,
     DataRecordKind.SCHEDULE_FIRED: Fired,
     DataRecordKind.SCHEDULE_DELETED: Deleted,
     DataRecordKind.DEDUP_FREED: Freed,
-    DataRecordKind.RESERVED_CLAIM: ReservedClaim,
+    DataRecordKind.RESERVED_ENTRY: ReservedEntry,
 }
 _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.DEDUP_FREED: levels.FREED_IDS,
-    DataRecordKind.RESERVED_CLAIM: levels.RESERVED_CLAIMS,
+    DataRecordKind.RESERVED_ENTRY: levels.RESERVED_DEDUP_IDS,
 }
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
@@ -57,11 +57,11 @@ def data_record(record: Record) -> tuple[int, bytes]:
     return _KINDS[type(record)], msgspec.msgpack.encode(record)
 
 
-def request_claim(claim: Claim, level: Level) -> tuple[int, bytes]:
+def request_entry(entry: DedupEntry, level: Level) -> tuple[int, bytes]:
     """Return the record by which a repeated request of an operator is recognised, in the form for this level."""
-    if level < levels.RESERVED_CLAIMS:
-        return data_record(claim)
-    return data_record(ReservedClaim(claim.id, claim.token, claim.window_ms))
+    if level < levels.RESERVED_DEDUP_IDS:
+        return data_record(entry)
+    return data_record(ReservedEntry(entry.id, entry.token, entry.window_ms))
 
 
 def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
@@ -74,9 +74,9 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
         record = _DECODERS[item.kind].decode(item.body)
     except (msgspec.DecodeError, ValueError):
         raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed") from None
-    if isinstance(record, Claim):
+    if isinstance(record, DedupEntry):
         state.dedup_ids.check(record, state.elapsed_ms, state.level, state.advance_retry_horizon())
-        return partial(_add_claim, state, record)
+        return partial(_add_entry, state, record)
     if isinstance(record, Freed):
         return lambda _: state.dedup_ids.free(record, state.elapsed_ms)
     if (old := state.schedules.by_key.get((record.topic, record.name))) is not None:
@@ -95,8 +95,8 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
     return lambda _: change()
 
 
-def _add_claim(state: GroupState, claim: Claim, results: Sequence[AppendResult]) -> None:
+def _add_entry(state: GroupState, entry: DedupEntry, results: Sequence[AppendResult]) -> None:
     offset = results[0].base_offset if results else 0
-    state.dedup_ids.add(claim, offset, state.elapsed_ms, state.log_time_ms, state.level)
+    state.dedup_ids.add(entry, offset, state.elapsed_ms, state.log_time_ms, state.level)
     if state.level >= levels.ELAPSED_TIME:
-        state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + claim.window_ms)
+        state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + entry.window_ms)

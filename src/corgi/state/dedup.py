@@ -1,9 +1,9 @@
 """Deduplication IDs: which publishes a Paxos group has stored recently, and with what result.
 
-A publish claims its ID in the command that appends its batch. The claim is refused while an earlier one is in force.
-Each claim carries a token chosen by the client for one call, so a retry after a lost reply recognises its own claim.
+A publish takes its ID in the command that appends its batch. The entry is refused while an earlier one is in force.
+Each entry carries a token chosen by the client for one call, so a retry after a lost reply recognises its own entry.
 
-Every claim also frees the expired entries of one bucket, which keeps the table within a few percent of its live size.
+Every entry also frees the expired entries of one bucket, which keeps the table within a few percent of its live size.
 
 From feature level 5, an application's ID is stored under a **portable** key: its topic, its partition, and a digest
 that is the same in every cluster. A standby can copy such an entry. Earlier entries count until they expire.
@@ -29,7 +29,7 @@ from corgi.base.levels import NEWEST, STANDBY_JOBS, Level, remembered_ms
 from corgi.state.packed_table import BucketRun, FrozenTable, PackedTable
 
 IDS_MAX = 2_000_000  # in one Paxos group; 48 or 54 bytes each
-RESERVED_MAX = 100_000  # further entries, which only a ``ReservedClaim`` can take
+RESERVED_MAX = 100_000  # further entries, which only a ``ReservedEntry`` can take
 ID_BYTES = 16
 TOKEN_BYTES = 12
 SWEEPS_WHEN_FULL = 64  # buckets
@@ -41,10 +41,10 @@ _PORTABLE = Struct(f">IH{ID_BYTES}s")  # topic, partition, digest
 _SWEEP_CYCLE = 1 << 24
 
 
-class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class DedupEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The record of a command that publishes at most once. ``due_ms`` is -1 unless the message is delayed.
 
-    From feature level 5, a ``portable`` key is stored instead of ``id``, and an entry with either refuses the claim.
+    From feature level 5, a ``portable`` key is stored instead of ``id``, and a stored entry with either refuses it.
     """
 
     id: Annotated[bytes, Meta(min_length=ID_BYTES, max_length=ID_BYTES)]
@@ -54,17 +54,17 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     portable: Annotated[bytes, Meta(max_length=_PORTABLE.size)] = b""
 
     def keys(self, level: Level) -> tuple[bytes, ...]:
-        """Return the keys that refuse the claim. It is stored under the first."""
+        """Return the keys that refuse the entry. It is stored under the first."""
         is_portable = level >= STANDBY_JOBS and len(self.portable) == _PORTABLE.size
         return (self.portable, self.id) if is_portable else (self.id,)
 
 
-class ReservedClaim(Claim, frozen=True, array_like=True, gc=False):
-    """The claim of an operator's request, which publishers must not crowd out (level 6)."""
+class ReservedEntry(DedupEntry, frozen=True, array_like=True, gc=False):
+    """The entry of an operator's request, which publishers must not crowd out (level 6)."""
 
 
 class Freed(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The record that ends the windows of these keys. With a ``token``, the claims of other calls stay."""
+    """The record that ends the windows of these keys. With a ``token``, the entries of other calls stay."""
 
     keys: tuple[bytes, ...]
     token: bytes | None = None
@@ -133,7 +133,7 @@ class DedupIds:
         return Published(token, int.from_bytes(stored, "big"), max(result, -1), max(-result - 1, -1))
 
     def holder(self, key: bytes, elapsed_ms: int) -> bytes | None:
-        """Return the token of the claim with this key, unless its window has ended."""
+        """Return the token of the entry with this key, unless its window has ended."""
         record = self._table.get(key)
         if record is None:
             return None
@@ -148,21 +148,21 @@ class DedupIds:
                 _, stored, result, _ = _HEAD.unpack_from(record)
                 self._put(key, elapsed_ms, int.from_bytes(stored, "big"), result, holder)
 
-    def check(self, claim: Claim, elapsed_ms: int, level: Level, horizon_ms: int) -> None:
-        """Raise CorgiError "duplicate" or "too-many-dedup-ids" unless the claim may be added."""
-        now_ms, records = elapsed_ms + self._ahead_ms, list(map(self._table.get, claim.keys(level)))
+    def check(self, entry: DedupEntry, elapsed_ms: int, level: Level, horizon_ms: int) -> None:
+        """Raise CorgiError "duplicate" or "too-many-dedup-ids" unless the entry may be added."""
+        now_ms, records = elapsed_ms + self._ahead_ms, list(map(self._table.get, entry.keys(level)))
         for record in filter(None, records):
             expires, _, _, token = _HEAD.unpack_from(record)
-            if token == claim.token or expires > _time(now_ms):
+            if token == entry.token or expires > _time(now_ms):
                 raise CorgiError("duplicate")
         if records[0] is None:
-            reserve = RESERVED_MAX if isinstance(claim, ReservedClaim) else 0
+            reserve = RESERVED_MAX if isinstance(entry, ReservedEntry) else 0
             self._make_space(min(elapsed_ms - remembered_ms(level), horizon_ms), level, reserve)
 
-    def add(self, claim: Claim, offset: int, elapsed_ms: int, log_time_ms: int, level: Level = NEWEST) -> None:
-        """Record a claim that ``check`` has accepted."""
-        result = offset if claim.due_ms < 0 else -claim.due_ms - 1
-        self._put(claim.keys(level)[0], elapsed_ms + claim.window_ms, log_time_ms, result, claim.token)
+    def add(self, entry: DedupEntry, offset: int, elapsed_ms: int, log_time_ms: int, level: Level = NEWEST) -> None:
+        """Record an entry that ``check`` has accepted."""
+        result = offset if entry.due_ms < 0 else -entry.due_ms - 1
+        self._put(entry.keys(level)[0], elapsed_ms + entry.window_ms, log_time_ms, result, entry.token)
 
     def copy(self, topic: TopicId, partition: int, rows: bytes, elapsed_ms: int, level: Level) -> int:
         """Add the rows of a mirrored partition, and return when the last window ends. Raises CorgiError."""

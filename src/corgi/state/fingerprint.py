@@ -97,6 +97,8 @@ def _plain(thing: object) -> object:
 def _field(name: str, value: object) -> object:
     if name in _IN_ORDER and isinstance(value, dict):
         return list(value.items())
-    if name == "held" and isinstance(value, dict):  # the lists are in opening order, which is not significant
+    if name == "open_partitions" and isinstance(
+        value, dict
+    ):  # the lists are in opening order, which is not significant
         value = {topic: sorted(partitions) for topic, partitions in value.items()}
     return _plain(value)

@@ -118,7 +118,7 @@ class GroupState:
         self.closed_version = 0  # the highest version of `__meta/0` at which a partition was closed here
         self.producers_expired_below = 0
         self.partitions: dict[tuple[TopicId, int], PartitionLog] = {}
-        self.held: dict[TopicId, list[int]] = {}  # the partitions of user topics that are open here
+        self.open_partitions: dict[TopicId, list[int]] = {}  # the partitions of user topics that are open here
         self.append_time_topics: set[TopicId] = set()  # those that have LogAppendTime or are about to; not replicated
         self.tiered_topics: set[TopicId] = set()  # those that have a local retention; not replicated
         self.topics = Topics(groups) if group == 0 else None
@@ -209,22 +209,24 @@ class GroupState:
         allowed = self.level >= levels.APPEND_TIME and topic >= FIRST_USER_TOPIC
         return attributes & ~ATTRIBUTE_LOG_APPEND_TIME if allowed else attributes
 
-    def claims(self, value: Buffer, at: int, length: int) -> bool:
+    def is_placeholder(self, value: Buffer, at: int, length: int) -> bool:
         """Return whether this is a bare batch header whose records are in other batches of the command."""
         return length == HEADER_BYTES and self.level >= levels.DELAYS and _BATCH(value, at)[-1] == 0
 
-    def claim(self, value: Buffer, topic: TopicId, partition: int, at: int, _length: int) -> tuple[AppendResult, bool]:
+    def apply_placeholder(
+        self, value: Buffer, topic: TopicId, partition: int, at: int, _length: int
+    ) -> tuple[AppendResult, bool]:
         """Check a producer's batch by its header and advance the producer's sequence, without storing anything.
 
         The batch's records are in the same command. Returns the result, and whether the batch is a duplicate.
-        A claim of no sequences introduces an unknown producer, whose lower sequences may still arrive from a spool.
+        An entry of no sequences introduces an unknown producer, whose lower sequences may still arrive from a spool.
         """
         log = self.partitions.get((topic, partition))
         if log is None or log.dormant:
             result = _answer_when_closed(log, value, at, HEADER_BYTES)
             return result, not result.error
         _, magic, _, delta, _, producer_id, epoch, first, _ = _BATCH(value, at)
-        introduces = delta == -1 and self.level >= levels.EMPTY_CLAIMS and producer_id not in log.producers
+        introduces = delta == -1 and self.level >= levels.EMPTY_PLACEHOLDERS and producer_id not in log.producers
         if magic != MAGIC or (delta < 0 and not introduces) or producer_id < 0 or topic < FIRST_USER_TOPIC:
             return _CORRUPT, False
         if log.transactions is not None and producer_id in log.transactions.open:
@@ -355,7 +357,7 @@ class GroupState:
             log = self.partitions.pop(key)
             log.close()
             self.moved(log)
-        self.held, self.append_time_topics, self.tiered_topics = {}, set(), set()
+        self.open_partitions, self.append_time_topics, self.tiered_topics = {}, set(), set()
         for key, frozen in partitions.items():
             log = self.partitions.setdefault(key, PartitionLog(*key))
             log.become(frozen)
@@ -363,7 +365,7 @@ class GroupState:
                 log.configure(TIMERS_CONFIG)
             self.moved(log)
             if key[0] >= FIRST_USER_TOPIC:
-                self.held.setdefault(key[0], []).append(key[1])
+                self.open_partitions.setdefault(key[0], []).append(key[1])
                 self.opened(key[0])
         for key, ranges in aborted.items():
             self.partitions[key].transactions = PartitionTransactions(ranges)
@@ -382,10 +384,10 @@ class GroupState:
                 log.close()
                 self.moved(log)
         self.partitions = {}
-        self.held = {}
+        self.open_partitions = {}
 
     def advance_retry_horizon(self) -> int:
-        """Return the time up to which ended timers and claims may be forgotten, once they are old enough."""
+        """Return the time up to which ended timers and deduplication IDs may be forgotten, once they are old enough."""
         if not levels.LONGER_HISTORY <= self.level < levels.ELAPSED_TIME:
             return self.elapsed_ms
         self.retry_horizon = self.retry_horizon.at(self.log_time_ms)
@@ -402,7 +404,7 @@ class GroupState:
 
     def is_dormant(self, topic: TopicId) -> bool:
         """Return whether any of the topic's partitions here follows a mirror, or is frozen."""
-        return any(self.partitions[topic, partition].dormant for partition in self.held.get(topic, ()))
+        return any(self.partitions[topic, partition].dormant for partition in self.open_partitions.get(topic, ()))
 
     def tracks_void(self, log: PartitionLog) -> bool:
         """Return whether the partition's offsets that hold no job are settled as they arise."""
@@ -420,8 +422,8 @@ class GroupState:
     def opened(self, topic: TopicId) -> None:
         """Record that a topic's partitions were opened, changed or closed."""
         self._opened[topic] = None
-        held = self.held.get(topic)
-        log = self.partitions.get((topic, held[0])) if held else None
+        partitions_here = self.open_partitions.get(topic)
+        log = self.partitions.get((topic, partitions_here[0])) if partitions_here else None
         if log is not None and log.settings.uses_append_time:
             self.append_time_topics.add(topic)
         else:

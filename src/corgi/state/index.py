@@ -569,7 +569,7 @@ class PartitionLog:
 
     def close(self) -> list[Dropped]:
         """Close the partition for appends and reads, and return all its batches."""
-        dropped = self.held()
+        dropped = self.stored_ranges()
         self.open = False
         self._number(0)
         self.roll_back(Mark(0, self.end, self.epoch, 0))
@@ -578,7 +578,7 @@ class PartitionLog:
         self.transactions = None
         return dropped
 
-    def held(self) -> list[Dropped]:
+    def stored_ranges(self) -> list[Dropped]:
         """Return all indexed batches, by block."""
         found = [Dropped(block, 0, len(block.times)) for block in self._blocks]
         if found:
@@ -587,7 +587,7 @@ class PartitionLog:
 
     def stored_in(self, slots: set[Slot]) -> Iterator[int]:
         """Yield the index of each batch that is stored in these slots."""
-        for number, (block, start, stop) in enumerate(self.held()):
+        for number, (block, start, stop) in enumerate(self.stored_ranges()):
             if start == stop:
                 continue
             if block.spans is None and not any(0 <= slot - block.slot <= block.slots[-1] for slot in slots):
@@ -648,7 +648,7 @@ class PartitionLog:
         if self._blocks:
             self._sealed_bytes -= sum(self._blocks[0].lengths[: frozen.skip])
         self.remote_bytes, self.remote_end = 0, Offset(0)
-        self._count_objects(self.held(), +1)
+        self._count_objects(self.stored_ranges(), +1)
 
     def _locate(self, i: int) -> tuple[Block, int]:
         """Return the block of entry ``i``, and the entry's index in it."""

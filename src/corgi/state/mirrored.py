@@ -226,7 +226,7 @@ def _copy_cursors(state: GroupState, log: PartitionLog, mirror: MirrorState, ent
         if wanted.owner_epoch != present.owner_epoch:
             continue
         if wanted.offset < 0:
-            is_unused = copied.get(name) == present.version and not (present.member or state.cursors.held(key))
+            is_unused = copied.get(name) == present.version and not (present.member or state.cursors.is_locked(key))
             if is_unused and state.level >= levels.HANDOVERS:
                 state.cursors.put(key, None)
             continue

@@ -1,5 +1,5 @@
 """The commands of object storage: OFFLOADED replaces consecutive entries of a partition's index with one object
-(ADR 47), and OWNERSHIP changes the Paxos group's claim to the store (ADR 48).
+(ADR 47), and OWNERSHIP changes the Paxos group's ownership of the store (ADR 48).
 
 Merging batches into chunks changes neither their bytes nor their offsets, so it may happen during the upload. Only
 compaction and ``cleanup=settled`` change them. Those remove records, which the command detects by the size.
@@ -60,7 +60,7 @@ class OwnershipChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The body of the OWNERSHIP command.
 
     Attributes:
-        ownership: The new claim, whose version must follow the present one.
+        ownership: The new ownership, whose version must follow the present one.
         last: The command applies only while this is the newest object, as a move requires.
         lost: Replaces the objects that are declared lost.
     """
@@ -101,7 +101,7 @@ def apply_ownership(state: GroupState, body: Buffer) -> Verdict:
     except (msgspec.DecodeError, UnicodeDecodeError):
         return _MALFORMED
     if change.ownership.version != state.store.ownership.version + 1:
-        return errors.UNSETTLED, "the claim to the object store has changed meanwhile"
+        return errors.UNSETTLED, "the ownership of the object store has changed meanwhile"
     if change.last not in (None, state.objects.last):
         return errors.UNSETTLED, "another object has been committed meanwhile"
     lost = state.store.lost if change.lost is None else frozenset(change.lost)

@@ -87,8 +87,8 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
     accepted = _was_accepted(state, data)
     state.recording()
     for append in data.appends:
-        if not results and state.claims(value, append.at, append.length):
-            result, stored = state.claim(value, *append)
+        if not results and state.is_placeholder(value, append.at, append.length):
+            result, stored = state.apply_placeholder(value, *append)
             if stored:
                 state.keep()
                 return _DONE, (result,) * len(data.appends)
@@ -281,7 +281,7 @@ def _open(state: GroupState, body: Buffer) -> Verdict:
     for partition, log in zip(wanted.partitions, present, strict=True):
         if log is None:
             log = state.partitions[topic, partition] = PartitionLog(topic, partition)
-            state.held.setdefault(topic, []).append(partition)
+            state.open_partitions.setdefault(topic, []).append(partition)
         elif log.version >= wanted.version:
             continue
         else:
@@ -333,9 +333,9 @@ def _close(state: GroupState, body: Buffer) -> Verdict:
     state.schedules.close(gone)
     state.transactions.close(gone)
     state.queue_transactions.close(gone)
-    left = [partition for partition in state.held.pop(topic, ()) if (topic, partition) not in gone]
+    left = [partition for partition in state.open_partitions.pop(topic, ()) if (topic, partition) not in gone]
     if left:
-        state.held[topic] = left
+        state.open_partitions[topic] = left
     state.opened(topic)
     return _DONE
 
@@ -423,13 +423,13 @@ def _owner(state: GroupState, body: Buffer) -> Verdict:
         state.cursors.own(key, wanted.owner_epoch, wanted.member)
     except CorgiError as error:
         return error.kind.number, error.message
-    if wanted.term is not None and state.level >= levels.FENCED_CLAIMS:
+    if wanted.term is not None and state.level >= levels.FENCED_TRANSFERS:
         coordinators.record([wanted.term])
     return _DONE
 
 
 def _coordinator(state: GroupState, body: Buffer) -> Verdict:
-    if state.level < levels.FENCED_CLAIMS:
+    if state.level < levels.FENCED_TRANSFERS:
         return _unsupported(CommandKind.COORDINATOR)
     term = decode_coordinator_term(body)
     if term is None:

@@ -352,7 +352,7 @@ class SettledSets:
 
 def _new_set(settlement: Settlement, log: PartitionLog, level: Level, elapsed_ms: int) -> Settled:
     floor = Offset(log.start if settlement.start < 0 else min(settlement.start, log.end))
-    if level < levels.LETTER_CLAIMS:
+    if level < levels.LETTER_DEDUP_IDS:
         return Settled(floor)
     return Settled(floor, created_ms=elapsed_ms)
 

@@ -45,9 +45,9 @@ class SectionKind(IntEnum):
     DEDUP_IDS = 25  # msgpack: buckets of deduplication IDs; since levels.DATA_RECORDS
     SCHEDULES = 26  # msgpack: recurring schedules; since levels.DATA_RECORDS
     ELAPSED_TIME = 27  # msgpack: elapsed time and its companions (ADR 12); since levels.ELAPSED_TIME
-    COORDINATORS = 28  # msgpack: the latest coordinator terms; since levels.FENCED_CLAIMS, omitted if empty
+    COORDINATORS = 28  # msgpack: the latest coordinator terms; since levels.FENCED_TRANSFERS, omitted if empty
     OBJECTS = 30  # msgpack: the numbers and folders of objects; since levels.OBJECT_STORAGE, omitted if empty
-    STORE = 31  # msgpack: the claim to the object store, and lost objects; since levels.OWNED_STORE, omitted if empty
+    STORE = 31  # msgpack: the object store's owner, and lost objects; since levels.OWNED_STORE, omitted if empty
     QUEUE_TRANSACTIONS = 32  # msgpack: void offsets and open transactions of queues; since levels.QUEUE_TRANSACTIONS
     DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian

@@ -1,4 +1,4 @@
-"""A Paxos group's claim to its part of the object store (ADR 48). ``state.offloading`` has the command."""
+"""A Paxos group's ownership of its part of the object store (ADR 48). ``state.offloading`` has the command."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 MARK_MS = 1_000  # the minimum time between two marks
 MARKS_MAX = 1_024
 _HOLD_MS = int(CLOCK_HOLD_S * 1000)
-PART = 32  # the gap between marks is at most their age divided by this; a century needs 700 marks
+PART = 32  # the interval between marks is at most their age divided by this; a century needs 700 marks
 
 
 class Timeline:
@@ -79,7 +79,7 @@ class Timeline:
         older = bisect_left(self._times, log_time_ms)
         return Slot(self._slots[older - 1] + 1) if older else Slot(0)
 
-    def held_ms(self) -> int:
+    def trusted_ms(self) -> int:
         """Return log time without the forward jumps of its last CLOCK_HOLD_S, or 0 if that is unknown.
 
         A jump may be a pause, but also a wrong clock:

@@ -9,7 +9,7 @@ A client that repeats a request after a lost reply therefore does not start the 
 cancellation came too late.
 
 An id that the application has named (``base.origin_headers``) is not remembered, so it can be used again at once. A
-deduplication claim protects its request against retries instead, and the TIMERS_AT guard protects its successor
+deduplication entry protects its request against retries instead, and the TIMERS_AT guard protects its successor
 against a late release or cancellation. From feature level 7 a name applies to one partition (``timer_keys``).
 
 A client may send many timers for one key at once, and retries can reorder them. Each record can therefore name its

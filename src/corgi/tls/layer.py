@@ -75,7 +75,7 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         self._backlogged = False
         self._closed = False
         self._handshake_bytes = 0
-        self._held: list[Buffer] = []
+        self._buffered: list[Buffer] = []
         self._ciphertext = _read_buffer()
 
     @property
@@ -106,8 +106,8 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         self._established = True
         self._resolved(self)
         self._secured(certificate_name(self._session.getpeercert()))
-        held, self._held = self._held, []
-        self.writelines(held)
+        buffered, self._buffered = self._buffered, []
+        self.writelines(buffered)
         self._decrypt()
 
     # Called by the TCP transport
@@ -144,7 +144,7 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._closed = True
-        self._held.clear()
+        self._buffered.clear()
         self._session = None
         self._resolved(self)
         self._release().connection_lost(exc)
@@ -168,7 +168,7 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
             if self._plaintext:
                 self._tcp.writelines(list_of_data)
             else:
-                self._held += list_of_data
+                self._buffered += list_of_data
             return
         try:
             for data in list_of_data:
@@ -184,7 +184,7 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
 
     def get_write_buffer_size(self) -> int:
         size = self._tcp.get_write_buffer_size()
-        return size + sum(map(len, self._held)) if self._held else size
+        return size + sum(map(len, self._buffered)) if self._buffered else size
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         self._tcp.set_write_buffer_limits(high, low)
@@ -258,9 +258,9 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         self._resolved(self)
         inner, tcp = self._release(), self._tcp
         tcp.set_protocol(inner)
-        held, self._held = self._held, []
-        if held:
-            tcp.writelines(held)
+        buffered, self._buffered = self._buffered, []
+        if buffered:
+            tcp.writelines(buffered)
         while data and not tcp.is_closing():
             buffer = memoryview(inner.get_buffer(len(data)))
             count = min(len(buffer), len(data))

@@ -95,7 +95,7 @@ class Receiving(ABC):
             view = view[count:]
         return frames
 
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """Return the memory used by this connection's incomplete frame."""
         return len(self._rest) if self._buffer is None else len(self._buffer)
 

@@ -76,7 +76,7 @@ class ClassicGroupFixture:
         self.group.expire(self.now)
         if self.group.unsaved:
             self.save()
-        self.group.settled()
+        self.group.transferred()
         self.group.release(self.now)
         assert self.group.due_at > self.now, "an expired deadline was not cleared"
 
@@ -236,8 +236,8 @@ def test_generation_is_announced_only_after_it_is_stored() -> None:
     assert not synced.answers
     world.save()
     world.group.release(world.now)
-    assert not synced.answers, "the units must be claimed before the response"
-    world.group.settled()
+    assert not synced.answers, "the units must be transferred before the response"
+    world.group.transferred()
     world.group.release(world.now)
     assert synced.answer.assignment == b"a"
 

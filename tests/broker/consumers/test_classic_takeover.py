@@ -12,9 +12,9 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch
-from corgi.broker.consumers.classic.claims import GENERATION_BITS
 from corgi.broker.consumers.classic.commits import Committer, Entry, Found
 from corgi.broker.consumers.classic.member import Join, Joined, Sync, Synced
+from corgi.broker.consumers.classic.transfers import GENERATION_BITS
 from corgi.broker.consumers.protocol import encode_assignment, encode_subscription
 from corgi.state.coordinators import kept_in
 from corgi.wire import group_messages as g
@@ -127,7 +127,7 @@ class ClassicFixture:
 
     def owners(self) -> dict[int, tuple[str, int]]:
         """Return the (member, generation) of each partition, asserting that all nodes agree."""
-        self.cluster.run(0.05)  # followers learn of the last claim after the response
+        self.cluster.run(0.05)  # followers learn of the last transfer after the response
         found = [
             {
                 key.partition: (cursor.member, cursor.owner_epoch >> GENERATION_BITS)
@@ -145,7 +145,7 @@ def world() -> ClassicFixture:
     return ClassicFixture()
 
 
-def test_partitions_are_claimed_for_their_assignees(world: ClassicFixture) -> None:
+def test_partitions_are_transferred_for_their_assignees(world: ClassicFixture) -> None:
     leader, other, generation = world.stable()
     assert world.owners() == {
         0: (leader, generation), 1: (leader, generation), 2: (other, generation), 3: (other, generation),
@@ -224,10 +224,10 @@ def test_topic_deleted_during_a_commit_is_reported(world: ClassicFixture) -> Non
     node = world.cluster.nodes[world.home]
     answers: list[list[int]] = []
     held = Entry(world.topic, 0, 1, -1, "")
-    claimed = [Entry(other, number, 0, -1, "") for number in range(4)]
+    transferred = [Entry(other, number, 0, -1, "") for number in range(4)]
     node.client_request(world.client, 0, m.DeleteTopic("t"), memoryview(b""))
     who = Committer(GROUP, leader, "", generation)
-    start(node, node.services.classic_commits.commit(world.client, who, [held, *claimed], 3.0), answers.append)
+    start(node, node.services.classic_commits.commit(world.client, who, [held, *transferred], 3.0), answers.append)
     assert [code(error) for error in world.wait(answers)] == ["unknown-topic", "", "", "", ""]
 
 

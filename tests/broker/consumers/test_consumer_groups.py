@@ -15,7 +15,7 @@ from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.assignment import assign
 from corgi.broker.consumers.coordinator import TURN_S
-from corgi.broker.consumers.group import CLOSED_GRACE_S, Claim, ConsumerGroup
+from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, Transfer
 from corgi.state.commands import Owner, encode_owner
 from corgi.state.cursors import NEW, Cursor
 from corgi.wire import group_messages as g
@@ -145,20 +145,20 @@ def test_first_assignment_is_shown_only_once_stored() -> None:
     serials = count(1)
     group = ConsumerGroup("billing", None, 0.0, lambda unit: cursors[unit], lambda: next(serials))
 
-    def go_on() -> list[Claim]:
+    def go_on() -> list[Transfer]:
         group.plan(dict.fromkeys(group.members, frozenset({unit[0]})))
         while group.plan_step():
             pass
-        return group.claims(0.0)
+        return group.transfers(0.0)
 
     group.heard(g.GroupHeartbeat("billing", "a", 0, ("t",)), OneNode().client(), 0.0)
     group.set_units([unit])
-    [claim] = go_on()
-    assert claim == (unit, 1, "a")
+    [transfer] = go_on()
+    assert transfer == (unit, 1, "a")
     assert group.show() == []
     cursors[unit] = Cursor(owner_epoch=1, member="a")
-    group.claimed(unit, known=True)
-    assert group.claims(0.0) == []
+    group.transferred(unit, known=True)
+    assert group.transfers(0.0) == []
     assert group.show() == []  # not saved yet, so a new coordinator would reassign the unit
     group.saved(*group.roster(), 1)
     assert go_on() == []
@@ -500,7 +500,7 @@ def test_static_members_units_wait_through_repeated_restarts() -> None:
     assert set(second.held) == kept
 
 
-def test_late_claim_of_an_old_coordinator_is_detected() -> None:
+def test_late_transfer_of_an_old_coordinator_is_detected() -> None:
     node, topic = world(1)
     one = Consumer(node, "one")
     settle(one)
@@ -561,7 +561,7 @@ def test_incremental_plan_restarts_when_a_member_leaves(
         node.turn()
     while group.planning and turns < 7:
         turns += 1
-        assert not group.claiming
+        assert not group.transferring
         node.turn()
     assert turns == 7, "scanning the owners alone takes six steps"
     leaves.client.ask(g.GroupHeartbeat("billing", "leaves", 0, ("t",), "", "test", 1, leave=True))

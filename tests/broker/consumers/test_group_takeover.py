@@ -71,7 +71,7 @@ def test_move_completes_after_a_coordinator_failover(world: ConsumerFixture) -> 
     assert not [p for p in two.held if two.commit(p)]
 
 
-def test_claims_in_flight_during_failover_give_no_unit_two_owners(world: ConsumerFixture) -> None:
+def test_transfers_in_flight_during_failover_give_no_unit_two_owners(world: ConsumerFixture) -> None:
     one = Member(world, "one")
     rounds(2, one)
     two, three = Member(world, "two"), Member(world, "three")

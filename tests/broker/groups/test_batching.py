@@ -101,7 +101,7 @@ def test_batches_per_command_are_limited() -> None:
 
 def test_refusal_is_reported_to_every_request() -> None:
     world = BatchingFixture()
-    world.proposals.bytes_held += 2**40
+    world.proposals.pending_bytes += 2**40
     world.publish(0, a_batch(b"0"))
     world.publish(1, a_batch(b"1"))
     assert world.end_turn() == 0

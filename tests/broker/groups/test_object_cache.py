@@ -10,9 +10,9 @@ from corgi.broker.groups.object_cache import (
     BACKOFF_S,
     CACHED_OBJECTS,
     DOWNLOADS_MAX,
-    HELD_S,
     IDLE_S,
     KEPT_S,
+    PINNED_S,
     WAITERS_MAX,
     ObjectCache,
 )
@@ -103,7 +103,7 @@ def test_slow_readers_take_turns(crowded):
     while not crowded.pending:
         assert all(map(crowded.read, SLOTS[:CACHED_OBJECTS]))
         crowded.wait(IDLE_S / 2)
-    assert crowded.clock.time - began == HELD_S
+    assert crowded.clock.time - began == PINNED_S
 
 
 def test_reading_ahead_is_bounded_and_yields_to_waiting_readers(world):
@@ -179,5 +179,5 @@ def test_memory_is_freed_when_nobody_reads(world):
     world.read(SLOTS[0])
     world.answer()
     assert world.cache.size
-    world.wait(HELD_S + KEPT_S + 1)
+    world.wait(PINNED_S + KEPT_S + 1)
     assert world.cache.size == 0

@@ -11,7 +11,7 @@ from corgi.base.batch import parse_header
 from corgi.base.command import COMMAND_HEADER_BYTES, CommandKind, encode_data, encode_value, iter_commands
 from corgi.base.ids import DELAY, Ballot, GroupId, NodeId, Offset, TopicId, ballot_node, make_ballot, make_origin
 from corgi.base.limits import FORWARD_RETRY_S, SLOW_BYTES_S, VALUE_BYTES_MAX
-from corgi.base.records import encode_batch, encode_claim
+from corgi.base.records import encode_batch, encode_placeholder
 from corgi.broker.groups.proposals import Pending, Proposals
 from corgi.broker.storage.disk_space import is_message
 from corgi.state.commands import guard_producer_at
@@ -67,20 +67,20 @@ def counters(taken: list[Pending]) -> list[int]:
 def test_each_command_is_answered_once(harness: Harness) -> None:
     harness.submit("a")
     harness.take()
-    harness.proposals.settle(outcome(1))
+    harness.proposals.resolve(outcome(1))
     first = harness.done.pop("a")
-    harness.proposals.settle(outcome(1))
+    harness.proposals.resolve(outcome(1))
     assert first.error == 0
     assert not harness.done
     assert len(harness.proposals) == 0
-    assert harness.proposals.bytes_held == 0
+    assert harness.proposals.pending_bytes == 0
 
 
 def test_command_carries_the_settled_counter(harness: Harness) -> None:
     for name in "abc":
         harness.submit(name)
     harness.take()
-    harness.proposals.settle(outcome(1))
+    harness.proposals.resolve(outcome(1))
     harness.submit("d")
     encoded = harness.take()[0].encoded
     command = next(iter_commands(encode_value(0, [encoded])))
@@ -92,7 +92,7 @@ def test_new_leader_gets_in_doubt_commands_before_queued_ones(harness: Harness) 
         harness.submit(name)
     harness.take()
     harness.submit("d")
-    harness.proposals.settle(outcome(2))
+    harness.proposals.resolve(outcome(2))
     harness.proposals.new_leader(NEW)
     assert counters(harness.take(NEW)) == [1, 3, 4]
 
@@ -171,8 +171,8 @@ def test_forwarded_bytes_are_counted_per_leader(harness: Harness) -> None:
     harness.proposals.take(100, 100, OLD, 0.0)
     assert 0 < proposals.bytes_given < 100
     harness.proposals.take(100, 100, OLD, 0.0)
-    assert proposals.bytes_given == proposals.bytes_held > proposals.large_bytes_given > 2 * VALUE_BYTES_MAX
-    proposals.settle(outcome(2))
+    assert proposals.bytes_given == proposals.pending_bytes > proposals.large_bytes_given > 2 * VALUE_BYTES_MAX
+    proposals.resolve(outcome(2))
     assert proposals.large_bytes_given == 0
     proposals.new_leader(NEW)
     assert proposals.bytes_given == 0
@@ -203,13 +203,13 @@ def test_self_inflicted_gap_is_resent_after_its_predecessor(harness: Harness) ->
     harness.data("first", (0, 7, 0))
     harness.data("second", (0, 7, 1))
     harness.take()
-    harness.proposals.settle(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
+    harness.proposals.resolve(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
     assert not harness.done
     assert harness.take() == [], "it is not resent before its predecessor"
     harness.proposals.new_leader(NEW)
     assert counters(harness.take(NEW)) == [1, 3], "in the original order, with a new ID"
-    harness.proposals.settle(outcome(1, (0, 40)))
-    harness.proposals.settle(outcome(3, (0, 41)))
+    harness.proposals.resolve(outcome(1, (0, 40)))
+    harness.proposals.resolve(outcome(3, (0, 41)))
     assert harness.done["first"].appends[0].base_offset == 40
     assert harness.done["second"].appends[0].base_offset == 41
 
@@ -219,8 +219,8 @@ def test_early_remote_outcome_still_marks_a_self_inflicted_gap(harness: Harness)
     harness.data("first", (0, 7, 0))
     harness.data("second", (0, 7, 1))
     harness.take()
-    harness.proposals.settle(outcome(1, (0, 40)), late=True)
-    harness.proposals.settle(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
+    harness.proposals.resolve(outcome(1, (0, 40)), late=True)
+    harness.proposals.resolve(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
     assert "second" not in harness.done
     assert counters(harness.take()) == [3]
 
@@ -232,10 +232,10 @@ def test_gap_in_a_new_ballot_is_resent_at_once(harness: Harness) -> None:
     harness.data("second", (0, 7, 1))
     harness.take(NEW)
     harness.proposals.new_leader(NEW)
-    harness.proposals.settle(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
+    harness.proposals.resolve(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
     assert counters(harness.take(NEW)) == [1, 3]
-    harness.proposals.settle(outcome(1, (0, 40)))
-    harness.proposals.settle(outcome(3, (0, 41)))
+    harness.proposals.resolve(outcome(1, (0, 40)))
+    harness.proposals.resolve(outcome(3, (0, 41)))
     assert harness.done["second"].appends[0].base_offset == 41
 
 
@@ -247,7 +247,7 @@ def test_gap_follows_an_already_resent_predecessor(harness: Harness) -> None:
     harness.proposals.new_leader(NEW)
     assert counters(harness.take(NEW)) == [1]
     harness.data("third", (0, 7, 2))
-    harness.proposals.settle(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
+    harness.proposals.resolve(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
     assert counters(harness.take(NEW)) == [4, 3], "in the original order"
 
 
@@ -255,12 +255,12 @@ def test_only_refused_appends_are_resent(harness: Harness) -> None:
     harness.data("first", (0, 7, 0))
     harness.data("second", (1, 8, 5), (0, 7, 1), (2, 9, 0))
     harness.take()
-    harness.proposals.settle(outcome(2, (0, 10), (errors.OUT_OF_ORDER_SEQUENCE, -1), (errors.RECORD_TOO_LARGE, -1)))
+    harness.proposals.resolve(outcome(2, (0, 10), (errors.OUT_OF_ORDER_SEQUENCE, -1), (errors.RECORD_TOO_LARGE, -1)))
     harness.proposals.new_leader(NEW)
     again = harness.take(NEW)[1]
     assert again.encoded.count(batch(7, 1)[61:]) == 1
-    harness.proposals.settle(outcome(1, (0, 3)))
-    harness.proposals.settle(outcome(3, (0, 4)))
+    harness.proposals.resolve(outcome(1, (0, 3)))
+    harness.proposals.resolve(outcome(3, (0, 4)))
     assert [tuple(result) for result in harness.done["second"].appends] == [
         (0, 10),
         (0, 4),
@@ -271,18 +271,18 @@ def test_only_refused_appends_are_resent(harness: Harness) -> None:
 
 def test_split_batch_is_resent_whole(harness: Harness) -> None:
     harness.data("first", (0, 7, 0))
-    claim = encode_claim(parse_header(batch(7, 1)))
+    claim = encode_placeholder(parse_header(batch(7, 1)))
     parts = [(TOPIC, 0, claim), (TOPIC, 0, batch(-1, -1)), (DELAY, 0, batch(-1, -1))]
     harness.submit("second", encode_data(parts, [guard_producer_at(0, 0)]), kind=CommandKind.DATA)
     sent = harness.take()[1].encoded
     gap = (errors.OUT_OF_ORDER_SEQUENCE, -1)
-    harness.proposals.settle(outcome(2, gap, gap, gap))
+    harness.proposals.resolve(outcome(2, gap, gap, gap))
     assert not harness.done
     harness.proposals.new_leader(NEW)
     again = harness.take(NEW)[1]
     assert (again.counter, again.encoded[COMMAND_HEADER_BYTES:]) == (3, sent[COMMAND_HEADER_BYTES:])
-    harness.proposals.settle(outcome(1, (0, 3)))
-    harness.proposals.settle(outcome(3, (0, 4), (0, 4), (0, 0)))
+    harness.proposals.resolve(outcome(1, (0, 3)))
+    harness.proposals.resolve(outcome(3, (0, 4), (0, 4), (0, 0)))
     assert [tuple(result) for result in harness.done["second"].appends] == [(0, 4), (0, 4), (0, 0)]
 
 
@@ -290,7 +290,7 @@ def test_producer_sequence_gap_is_reported(harness: Harness) -> None:
     harness.data("other", (0, 8, 0))
     harness.data("gap", (0, 7, 5))
     harness.take()
-    harness.proposals.settle(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
+    harness.proposals.resolve(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
     assert harness.done["gap"].error == errors.OUT_OF_ORDER_SEQUENCE
 
 
@@ -307,12 +307,12 @@ def test_held_bytes_track_unsettled_commands(harness: Harness) -> None:
 
     fill(100)
     fill(200)
-    held = harness.proposals.bytes_held
+    held = harness.proposals.pending_bytes
     harness.take()
-    assert harness.proposals.bytes_held == held
-    harness.proposals.settle(outcome(1))
-    harness.proposals.settle(outcome(2))
-    assert harness.proposals.bytes_held == 0
+    assert harness.proposals.pending_bytes == held
+    harness.proposals.resolve(outcome(1))
+    harness.proposals.resolve(outcome(2))
+    assert harness.proposals.pending_bytes == 0
 
 
 def test_unsent_command_is_not_queued_twice(harness: Harness) -> None:

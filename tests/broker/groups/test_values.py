@@ -170,7 +170,7 @@ def dropped(count: int) -> Dropped:
     log = PartitionLog(TopicId(16), 0)
     for number in range(count):
         log.append(S, number * 100, 100, 1, 0, LeaderEpoch(1))
-    (held,) = log.held()
+    (held,) = log.stored_ranges()
     return held
 
 

@@ -70,7 +70,7 @@ def test_a_node_that_recovers_from_a_lost_disk_is_not_ready_and_does_not_count()
 
 def test_a_node_that_has_not_counted_its_missing_values_does_not_count() -> None:
     cluster = started()
-    cluster.nodes[THREE].values._unheld = 1  # as just after it has installed a large snapshot
+    cluster.nodes[THREE].values._uncounted_holds = 1  # as just after it has installed a large snapshot
     assert sdk_check(cluster, ONE).reasons[0].endswith("(node 3 is catching up)")
 
 

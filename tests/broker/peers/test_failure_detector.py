@@ -7,7 +7,7 @@ import pytest
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.base.impairments import Cause
 from corgi.base.limits import HEARTBEAT_S
-from corgi.broker.peers.failure_detector import FIRST_HEARTBEAT_S, GAPS_FORGIVEN, PATIENCE_MAX, FailureDetector
+from corgi.broker.peers.failure_detector import FIRST_HEARTBEAT_S, INTERVALS_FORGIVEN, PATIENCE_MAX, FailureDetector
 from corgi.paxos.node_messages import Heartbeat, Lead
 from memory_cluster import TestClock
 
@@ -92,7 +92,7 @@ def test_timeout_adapts_to_pauses_within_bounds(detector: FailureDetector, clock
     for number in range(1, 4):
         detector.on_heartbeat(PEER, beat(clock, number))
         clock.time += 0.1
-    clock.time += 0.1 * GAPS_FORGIVEN - 0.1 - 0.02
+    clock.time += 0.1 * INTERVALS_FORGIVEN - 0.1 - 0.02
     assert detector.linked(PEER), "a pause of 0.1 s was seen before"
     clock.time += 0.15 * PATIENCE_MAX
     assert not detector.linked(PEER)

@@ -34,7 +34,7 @@ def world() -> QueueCluster:
     return world
 
 
-def claim(world: QueueCluster, number: int, *named: tuple[int, bytes | None, int]) -> Client:
+def report(world: QueueCluster, number: int, *named: tuple[int, bytes | None, int]) -> Client:
     """Attach the worker of offset 0 without credit."""
     client = world.attach("A", number, held=(0,))
     if named:
@@ -43,19 +43,19 @@ def claim(world: QueueCluster, number: int, *named: tuple[int, bytes | None, int
 
 
 def test_the_leader_asks_for_the_key_and_holds_back_only_that_queue(world: QueueCluster) -> None:
-    first = claim(world, 2)
+    first = report(world, 2)
     other = world.attach("B")
     world.run(0.6, 0.05)
     assert [(type(push), push.unnamed) for push in first.pushes] == [(WorkEnded, (0,))]
     assert other.taken == []
-    first = claim(world, 3, (0, b"anna", 0))
+    first = report(world, 3, (0, b"anna", 0))
     assert other.taken == [2]
     world.ask(world.retry(0, 0), client=first)
     assert other.taken == [2, 1]
 
 
 def test_an_older_client_holds_back_all_queues_until_it_has_finished(world: QueueCluster) -> None:
-    world.client = claim(world, 2)
+    world.client = report(world, 2)
     other = world.attach("B")
     world.run(2.0, 0.05)
     assert world.client.taken + other.taken == []
@@ -64,7 +64,7 @@ def test_an_older_client_holds_back_all_queues_until_it_has_finished(world: Queu
 
 
 def test_deleted_keyless_message_blocks_no_queue(world: QueueCluster) -> None:
-    claim(world, 2, (0, None, 0))
+    report(world, 2, (0, None, 0))
     assert world.attach("B").taken == [1, 2]
 
 
@@ -89,7 +89,7 @@ def test_the_priority_selects_the_queue() -> None:
     world.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
     restart_without_the_first_message(world)
     world.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
-    world.client = claim(world, 2, (0, b"anna", 99))
+    world.client = report(world, 2, (0, b"anna", 99))
     other = world.attach("B")
     assert other.taken == []
     world.done(0)

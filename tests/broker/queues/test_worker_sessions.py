@@ -56,7 +56,9 @@ class Host:
         self.stopping = False
         self.machine = Machine(GROUP, 1)
         replica = SimpleNamespace(leading=True, ballot=Ballot(1), route=lambda: 0)
-        self.groups = [SimpleNamespace(id=GROUP, held=True, level=levels.NEWEST, machine=self.machine, replica=replica)]
+        self.groups = [
+            SimpleNamespace(id=GROUP, is_serving=True, level=levels.NEWEST, machine=self.machine, replica=replica)
+        ]
         self.values: dict[Slot, bytes] = {}
         self.awake: dict[Any, None] = {}
         self.counter = 0

@@ -86,7 +86,7 @@ async def test_deterministic_bug_stops_one_group_until_it_is_fixed(virtual_clust
     virtual_cluster.nodes.kill(1)
     virtual_cluster.nodes.start(1)  # with a fixed release; the others take its snapshot
     await mq.publish(topic, b"after")
-    await eventually(lambda: all(node.groups[GROUP].held for node in nodes_of(virtual_cluster)))
+    await eventually(lambda: all(node.groups[GROUP].is_serving for node in nodes_of(virtual_cluster)))
     assert await values_of(mq, topic) == [b"before", POISON, b"after"]
     assert await values_of(mq, other) == [b"while stopped", b"after a restart"]
 

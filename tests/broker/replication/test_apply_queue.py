@@ -20,7 +20,7 @@ class Host:
 
     def __init__(self) -> None:
         self.options = SimpleNamespace(apply_per_turn=ROOM)
-        parts = {"proposals": SimpleNamespace(bytes_held=0), "replica": SimpleNamespace(undecided=0)}
+        parts = {"proposals": SimpleNamespace(pending_bytes=0), "replica": SimpleNamespace(undecided=0)}
         self.groups = [SimpleNamespace(machine=SimpleNamespace(applied=0, work=4), **parts) for _ in "ab"]
         self.done: list[tuple[int, int]] = []
         self.applying = ApplyQueue(self, self)  # type: ignore[arg-type]

@@ -23,7 +23,7 @@ def test_snapshot_covers_only_work_from_before_it_began() -> None:
     begun = work.done(0)
     assert work.much(0)
     work.applied(0, 1)
-    work.held(0, begun)
+    work.saved(0, begun)
     assert work.due(1, [1, 1]) == []
     assert not work.much(0)
 
@@ -34,7 +34,7 @@ def test_idle_group_is_snapshotted_to_shorten_the_scan() -> None:
     assert work.due(1, [1, 1]) == []
     for _ in range(12 * READ_SHARE):
         work.applied(0, 1)
-    work.held(0, work.done(0))
+    work.saved(0, work.done(0))
     assert work.due(1, [1, 1]) == [], "within the current segment, a snapshot saves nothing"
     assert work.due(2, [2, 1]) == [1, 0]
     assert work.due(3, [2, 2]) == []
@@ -48,5 +48,5 @@ def test_after_a_start_everything_applied_counts() -> None:
     work.applied(0, 1)
     work.applied(0, 1)
     assert work.due(7, [5]) == [0]
-    work.held(0, work.done(0))
+    work.saved(0, work.done(0))
     assert work.due(7, [7]) == []

@@ -157,7 +157,7 @@ def test_nodes_without_a_date_store_messages_and_name_the_clocks(level):
     cluster.run(6.0, 0.02)
     put(cluster)
     assert errors_ms(cluster) == [None, None]
-    assert cluster.nodes[1].timekeeper.confirmed_ms() == cluster.nodes[1].timekeeper.settled_ms() == 0
+    assert cluster.nodes[1].timekeeper.confirmed_ms() == cluster.nodes[1].timekeeper.deletion_ms() == 0
     (code, text), _ = clock_problems(replies(cluster))
     assert code == "date-unknown"
     assert re.search("node 1 has no date.* the clock of node 2 is .* behind its own", text)

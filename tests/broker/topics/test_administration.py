@@ -248,7 +248,7 @@ def test_nothing_is_kept_of_deleted_topics(world: AdministrationFixture) -> None
     for node in world.nodes:
         assert node.administration._infos == {}
         assert node.administration._propagation._changes == {}
-        assert not any(group.machine.held for group in node.groups)
+        assert not any(group.machine.open_partitions for group in node.groups)
 
 
 def test_topic_can_be_deleted_before_it_opens(world: AdministrationFixture) -> None:
@@ -402,7 +402,7 @@ def test_a_large_topic_is_opened_in_pieces(world: AdministrationFixture) -> None
     ask(world.nodes[0], DeleteTopic("orders"))
     world.settle()
     world.check_partitions()
-    assert not any(group.machine.held for node in world.nodes for group in node.groups)
+    assert not any(group.machine.open_partitions for node in world.nodes for group in node.groups)
 
 
 def test_many_topics_are_opened_a_few_at_a_time(world: AdministrationFixture) -> None:

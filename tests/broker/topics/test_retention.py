@@ -75,7 +75,7 @@ def test_system_and_closed_partitions_are_left_alone() -> None:
 def test_leader_rechecks_after_its_proposal_is_applied() -> None:
     node = OneNode(groups=1)
     topic = node.create("brief", config={"retention_bytes": "1"})
-    retention = Retention(node, node.timekeeper.settled_ms, Boundaries(node, node.read_value))  # type: ignore[arg-type]
+    retention = Retention(node, node.timekeeper.deletion_ms, Boundaries(node, node.read_value))  # type: ignore[arg-type]
     for start in (2, 5):
         for _ in range(3):
             node.produce(topic, 0, b"x")
@@ -89,7 +89,7 @@ def idle_node(timestamp_ms: int | None) -> list[tuple[int, int]]:
     """Store two batches, and return the log start and the number of new slots after each of ten idle seconds."""
     node = OneNode(groups=1)
     topic = node.create("brief", config={"retention_ms": "5000"})
-    retention = Retention(node, node.timekeeper.settled_ms, Boundaries(node, node.read_value))  # type: ignore[arg-type]
+    retention = Retention(node, node.timekeeper.deletion_ms, Boundaries(node, node.read_value))  # type: ignore[arg-type]
     for time_ms in (timestamp_ms or node.wall_ms(), node.wall_ms()):
         node.client().call(*produce_of(2, (topic, 0, encode_batch([(None, b"", (), time_ms)]))))
     machine, seen = node.groups[0].machine, []

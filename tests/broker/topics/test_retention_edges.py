@@ -32,7 +32,7 @@ class Partition:
         self.run(CommandKind.FEATURE_LEVEL, encode_feature_level(level))
         self.topic = node.create(config=KEPT | settings)
         self.log = node.log(self.topic, 0)
-        self.retention = Retention(node, node.timekeeper.settled_ms, Boundaries(node, node.read_value))  # type: ignore[arg-type]
+        self.retention = Retention(node, node.timekeeper.deletion_ms, Boundaries(node, node.read_value))  # type: ignore[arg-type]
 
     def batch(self, time_ms: int | None, offset: int = 0) -> bytearray:
         batch = bytearray(encode_batch([(None, b"v", (), time_ms or self.node.wall_ms())]))

@@ -40,7 +40,7 @@ class DrainedFixture(StagedFixture):
                 self.cluster.run(0.2, step=0.02)
         self.cluster.run(0.3, step=0.02)
         self.topic = self.outside.call(m.CreateTopic("t", 2)).topic.topic
-        assert not any(self.topic in group.machine.held for group in self.node.groups)
+        assert not any(self.topic in group.machine.open_partitions for group in self.node.groups)
         self.begun = 0
 
     def stored(self) -> list[list[bytes | None]]:

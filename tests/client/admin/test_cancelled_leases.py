@@ -129,7 +129,9 @@ async def test_stream_that_cannot_claim_its_job_keeps_it(mq, name):
     """A stream with a token for one queue loses its leases whenever it attaches again."""
     await topic_with(mq, name, *JOBS)
     route, terms = await route_of(mq._shell, name), LeaseTerms("g", b"a", 1, 200.0, 5)
-    with contextlib.closing(Lender(mq._shell.core, settler_of(mq.leases), route, terms, "one", claims=False)) as lender:
+    with contextlib.closing(
+        Lender(mq._shell.core, settler_of(mq.leases), route, terms, "one", keeps_leases=False)
+    ) as lender:
         assert await lender.ready(PATIENCE_S)
         [leased] = lender.take()
         await asyncio.sleep(1)

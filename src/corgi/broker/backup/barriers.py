@@ -108,9 +108,9 @@ class CutBarriers:
         return leads and group.machine.applied == pending.slot and tenure.next_slot == pending.slot + 1
 
     def _propose(self, group: Group, cut: int, *, second: bool) -> Slot:
-        counter, settled = group.proposals.internal_id(), group.proposals.settled_mark()
+        counter, resolved = group.proposals.internal_id(), group.proposals.resolved_mark()
         command = encode_command(
-            CommandKind.CUT, self._ctx.origin, counter, settled, encode_barrier(cut, second=second)
+            CommandKind.CUT, self._ctx.origin, counter, resolved, encode_barrier(cut, second=second)
         )
         return group.replica.proposer.propose(encode_value(self._ctx.log_ms(), [command]))
 

@@ -68,7 +68,9 @@ class Backups(Service):
         return {
             "backup_exports": len(self._exports.open),
             "backup_pause_max_s": round(self._barriers.pause_max_s, 6),
-            "restore_paused_groups": sum(group.held and group.machine.backups.paused for group in self._ctx.groups),
+            "restore_paused_groups": sum(
+                group.is_serving and group.machine.backups.paused for group in self._ctx.groups
+            ),
         }
 
     # -- cuts ----------------------------------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """Deleting and resetting consumer groups, on the coordinator.
 
 Both first revoke each unit with an OWNER command that has no member and the next owner epoch, and then write the change
-under that epoch. A concurrent claim makes the change fail, so a unit is never left half changed.
+under that epoch. A concurrent transfer makes the change fail, so a unit is never left half changed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class _Move(NamedTuple):
 
 
 async def _all_applied(commands: Iterable[Future[Any]]) -> None:
-    """Wait for commands. A fencing error is retryable, since an earlier coordinator's late claim may cause it."""
+    """Wait for commands. A fencing error is retryable, since an earlier coordinator's late transfer may cause it."""
     try:
         await all_done(commands)
     except CorgiError as error:
@@ -162,7 +162,7 @@ class GroupChanges:
         """Revoke a unit and write its checkpoint, and add both to ``commands``. Return the cost in a step."""
         key = move.key
         owner = Owner(key.group, key.topic, key.partition, key.slice, move.owner_epoch, "")
-        commands.append(self._host.driver.start(term.owners.claim(move.group, owner, timeout_s)))
+        commands.append(self._host.driver.start(term.owners.transfer(move.group, owner, timeout_s)))
         commands.append(self._append(move.group, encode_checkpoint(key, move.record, self._host.wall_ms()), timeout_s))
         return COMMANDS_COST
 

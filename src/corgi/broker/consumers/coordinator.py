@@ -1,9 +1,9 @@
 """The consumer group coordinator: the leader of the Paxos group whose `__groups` partition stores the group.
 
 When a term begins, every member's session timeout restarts. The coordinator then drives each group in three steps: save
-the members, claim units for their target members (an OWNER command with the next owner epoch, in the unit's own Paxos
+the members, transfer units to their target members (an OWNER command with the next owner epoch, in the unit's own Paxos
 group), and show each member the units that the cursors say it owns. A deposed coordinator is harmless, because its
-record writes name its ballot, and its claims its term.
+record writes name its ballot, and its transfers its term.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.group import INTERVAL_MS_MAX, PATROL_S, Claim, ConsumerGroup
+from corgi.broker.consumers.group import INTERVAL_MS_MAX, PATROL_S, ConsumerGroup, Transfer
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, cursor_queries
 from corgi.broker.consumers.queries import (
     CURSORS,
@@ -177,7 +177,7 @@ class Coordinator(Service):
         for term in self._terms.all():
             term.dirty.update(dict.fromkeys(term.asking))
             if term.begun and term.groups and self._clients and not term.fence.complete:
-                term.late_claims.poll(now)
+                term.late_transfers.poll(now)
         if not self._unchecked:
             self._unchecked = [(term, group) for term in self._terms.all() for group in term.groups.values()]
         patrol_s = PATROL_S * (1 + len(self._unchecked) // GROUPS_PER_CHECK)
@@ -325,7 +325,7 @@ class Coordinator(Service):
         """Return the member's units with their checkpoints. ``shown`` has the owner epochs."""
         cursors = await self._cursors(term, name, shown, current=False)
         if any(cursor.owner_epoch < shown[unit] for unit, cursor in cursors.items()):
-            cursors = await self._cursors(term, name, shown, current=True)  # a node had not applied the claim yet
+            cursors = await self._cursors(term, name, shown, current=True)  # a node had not applied the transfer yet
         assigned = []
         for (topic, partition, slice_), cursor in cursors.items():
             assigned.append(
@@ -360,8 +360,8 @@ class Coordinator(Service):
             self._host.driver.spawn(self._save(term, group))
         if self._plans(term, group, until):
             return
-        for claim in group.claims(self._host.clock.now()):
-            self._host.driver.spawn(self._claim(term, group, claim))
+        for transfer in group.transfers(self._host.clock.now()):
+            self._host.driver.spawn(self._transfer(term, group, transfer))
         for member in group.show():
             if member.session is not None and not member.session.closed:
                 member.session.push(GroupChanged(name, member.stored.member), ())
@@ -441,14 +441,14 @@ class Coordinator(Service):
             group.units_again_at = self._host.clock.now() + UNITS_AGAIN_S
         self._mark(term, group.name)
 
-    async def _claim(self, term: Term, group: ConsumerGroup, claim: Claim) -> None:
-        topic, partition, slice_ = claim.unit
-        owner = Owner(group.name, topic, partition, slice_, claim.owner_epoch, claim.member)
+    async def _transfer(self, term: Term, group: ConsumerGroup, transfer: Transfer) -> None:
+        topic, partition, slice_ = transfer.unit
+        owner = Owner(group.name, topic, partition, slice_, transfer.owner_epoch, transfer.member)
         self._host.count("group_claims")
         number = self._topics.group_of(topic, partition)
-        error = await error_number_of(term.owners.claim(number, owner, SUBMIT_TIMEOUT_S))
+        error = await error_number_of(term.owners.transfer(number, owner, SUBMIT_TIMEOUT_S))
         known = error in (OK, errors.CONSUMER_FENCED)
-        group.claimed(claim.unit, known=known)
+        group.transferred(transfer.unit, known=known)
         if known:
             self._mark(term, group.name)
 

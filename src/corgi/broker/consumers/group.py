@@ -2,14 +2,14 @@
 
 Durable state is elsewhere: the members are in the group's record in `__groups`, and each unit's owner is in its cursor.
 This module has the soft state: when a member was last heard from, which units it reported, and which assignment it was
-shown. It does no I/O. The coordinator asks for work (``claims``) and reports the outcomes.
+shown. It does no I/O. The coordinator asks for work (``transfers``) and reports the outcomes.
 
-The target assignment is recomputed in short steps when members or partitions change, and no unit is claimed during that
-time. Otherwise only units affected by an event are checked, at most CHECKS_MAX per event loop iteration. So neither a
-plan nor a heartbeat blocks the loop, however large the group is.
+The target assignment is recomputed in short steps when members or partitions change, and no unit is transferred during
+that time. Otherwise only units affected by an event are checked, at most CHECKS_MAX per event loop iteration. So
+neither a plan nor a heartbeat blocks the loop, however large the group is.
 
-Invariant: a unit is claimed for a member only if no other live member holds it, or the holder's time to release it has
-run out. A member is shown a unit only while the unit's cursor names it and the record contains it.
+Invariant: a unit is transferred to a member only if no other live member holds it, or the holder's time to release it
+has run out. A member is shown a unit only while the unit's cursor names it and the record contains it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ CLOSED_GRACE_S = 3.0  # a member whose connection closes may reconnect within th
 INTERVAL_MS_MAX = 3_000  # between two heartbeats
 PATROL_S = 1.0
 PATROL_UNITS = 100
-CHECKS_MAX = 250  # units checked, and claims started, in one iteration
+CHECKS_MAX = 250  # units checked, and transfers started, in one iteration
 RECORD_BYTES_MAX = GROUP_BYTES_MAX - 1024  # for all members together
 
 
@@ -48,7 +48,7 @@ class KafkaHeartbeat(GroupHeartbeat, frozen=True, array_like=True, gc=False):
     assignment_interval_ms: int = 0
 
 
-class Claim(NamedTuple):
+class Transfer(NamedTuple):
     unit: Unit
     owner_epoch: int
     member: str
@@ -118,8 +118,8 @@ class ConsumerGroup:
         self.stale = True  # a new plan is needed, even if one is running
         self._planning: Generator[None, None, dict[Unit, str]] | None = None
         self.seen_through = False  # true once ``shown`` is complete; it means nothing before
-        self.claiming: dict[Unit, str] = {}
-        self._given: set[Unit] = set()  # every unit that this coordinator has claimed
+        self.transferring: dict[Unit, str] = {}
+        self._given: set[Unit] = set()  # every unit that this coordinator has transferred
         self.bytes = 0  # size of the members in the record
         self._roster = self._roster_saved = 0  # revision of the member list, and the last one saved
         self._by_session: dict[ClientSession, dict[str, None]] = {}
@@ -132,7 +132,7 @@ class ConsumerGroup:
         self._leaves: dict[Unit, str] = {}  # unit -> the member that must release it
         self._patrol: Iterator[Unit] = iter(())
         self._patrol_at = 0.0
-        self._failed: dict[Unit, None] = {}  # claims with an unknown outcome
+        self._failed: dict[Unit, None] = {}  # transfers with an unknown outcome
         self._death_at = 0.0  # no session expires before this
         self._cursor_of = cursor_of
         self._serials = serials
@@ -271,7 +271,7 @@ class ConsumerGroup:
     def _first(self) -> str:
         """Return the group's only member if it is new and replaces no other; otherwise "".
 
-        Units are claimed for this member while its record is still being written. If the write or the coordinator
+        Units are transferred to this member while its record is still being written. If the write or the coordinator
         fails, the units belong to a member that was never shown them, so the next member simply takes them.
         """
         if len(self.members) != 1:
@@ -349,7 +349,7 @@ class ConsumerGroup:
         found = tuple(units)
         for unit in set(self.units).difference(found):
             self._hide(unit)
-            self._settled(unit)
+            self._end_move(unit)
         self.units = found
         self.stale = True
 
@@ -390,7 +390,7 @@ class ConsumerGroup:
         for work, unit in enumerate(found, start=1):
             if not work % STEP:
                 yield
-            owner = self.claiming.get(unit) or self._cursor_of(unit).member
+            owner = self.transferring.get(unit) or self._cursor_of(unit).member
             owners[unit] = successors.get(owner, owner)
         # The units of a replaced instance are reserved for its new process until the record contains that process.
         ready = [unit for unit in found if owners[unit] in living or owners[unit] not in self.members]
@@ -401,8 +401,8 @@ class ConsumerGroup:
             return {unit: ranges[unit] for unit in ready if unit in ranges}
         return (yield from assigning(living, ready, owners))
 
-    def claims(self, now: float) -> list[Claim]:
-        """Return the claims to submit now. Each stays in ``claiming`` until ``claimed`` is called."""
+    def transfers(self, now: float) -> list[Transfer]:
+        """Return the transfers to submit now. Each stays in ``transferring`` until ``transferred`` is called."""
         if len(self._to_check) <= CHECKS_MAX:
             checks, self._to_check = self._to_check, {}
         else:
@@ -410,23 +410,23 @@ class ConsumerGroup:
             self._to_check = dict.fromkeys(islice(self._to_check, CHECKS_MAX, None))
         found = []
         for unit in checks:
-            claim = self._check_unit(unit, now)
-            if claim is not None:
-                self.claiming[unit] = claim.member
+            transfer = self._check_unit(unit, now)
+            if transfer is not None:
+                self.transferring[unit] = transfer.member
                 self._given.add(unit)
-                found.append(claim)
+                found.append(transfer)
         return found
 
-    def claimed(self, unit: Unit, *, known: bool) -> None:
-        """Finish a claim. If its outcome is ``known``, the cursor names the owner; otherwise it is retried later."""
-        self.claiming.pop(unit, None)
+    def transferred(self, unit: Unit, *, known: bool) -> None:
+        """Finish a transfer. If its outcome is ``known``, the cursor names the owner; otherwise it is retried later."""
+        self.transferring.pop(unit, None)
         if unit in self._target:
             (self._to_check if known else self._failed)[unit] = None
 
     def expire(self, now: float, patrol_s: float = PATROL_S) -> None:
-        """Queue overdue revocations and failed claims for a check.
+        """Queue overdue revocations and failed transfers for a check.
 
-        Every ``patrol_s``, also verify some owners, because ``late_claims`` may have found others.
+        Every ``patrol_s``, also verify some owners, because ``late_transfers`` may have found others.
         """
         self._to_check.update(self._failed)
         self._failed.clear()
@@ -437,9 +437,9 @@ class ConsumerGroup:
             self._to_check.update(dict.fromkeys(self._misassigned(PATROL_UNITS)))
 
     def bar(self, units: Iterable[Unit]) -> bool:
-        """Take these units out of the assignment. Return False if one is being claimed, or is barred already."""
+        """Take these units out of the assignment. Return False if one is being transferred, or is barred already."""
         wanted = set(units)
-        if wanted & self._barred or any(unit in self.claiming for unit in wanted):
+        if wanted & self._barred or any(unit in self.transferring for unit in wanted):
             return False
         self._barred |= wanted
         self._to_check.update(dict.fromkeys(unit for unit in wanted if unit in self._target))
@@ -470,26 +470,26 @@ class ConsumerGroup:
 
     def owes(self, member: Member, now: float) -> bool:
         """Return whether a new member's first assignment is expected shortly."""
-        return not member.shown and now < member.joined_at + FIRST_ANSWER_S and bool(self.claiming or self.busy)
+        return not member.shown and now < member.joined_at + FIRST_ANSWER_S and bool(self.transferring or self.busy)
 
     @property
     def state(self) -> str:
         """One of "empty", "stable" and "rebalancing"."""
         if not self.members:
             return "empty"
-        moving = self.claiming or self._leaving or self._barred or self._failed
+        moving = self.transferring or self._leaving or self._barred or self._failed
         return "rebalancing" if moving or self.busy else "stable"
 
-    def _check_unit(self, unit: Unit, now: float) -> Claim | None:
+    def _check_unit(self, unit: Unit, now: float) -> Transfer | None:
         cursor = self._cursor_of(unit)
         owner = cursor.member
         wanted = self._target.get(unit)
         barred = unit in self._barred
-        if unit in self.claiming:  # checked again when the claim is decided
+        if unit in self.transferring:  # checked again when the transfer is decided
             self._hide(unit)
-            self._settled(unit)
+            self._end_move(unit)
             return None
-        user = self._due_to.get(unit) or self._leaves.get(unit)  # not the owner after a late claim (``late_claims``)
+        user = self._due_to.get(unit) or self._leaves.get(unit)  # not the owner after a late transfer
         if user is not None and user not in (owner, wanted) and not self._revoke(unit, user, now):
             return None
         holder = self.members.get(owner)
@@ -499,23 +499,23 @@ class ConsumerGroup:
                 holder.due[unit] = cursor.owner_epoch
                 self._due_to[unit] = owner
                 self._news[owner] = None
-            self._settled(unit)
+            self._end_move(unit)
             return None
         self._hide(unit)
         if wanted is None or barred:
-            self._settled(unit)
+            self._end_move(unit)
             return None
         if holder is not None and not self._revoke(unit, owner, now):
             return None
-        self._settled(unit)
-        return Claim(unit, cursor.owner_epoch + 1, wanted)
+        self._end_move(unit)
+        return Transfer(unit, cursor.owner_epoch + 1, wanted)
 
     def _revoke(self, unit: Unit, name: str, now: float) -> bool:
         """Take the unit from a member. Return whether it has released the unit, or has run out of time."""
         holder = self.members[name]
         self._hide(unit)
         if self._leaves.get(unit) != name:
-            self._settled(unit)
+            self._end_move(unit)
             self._leaves[unit] = name
             # A member that never even sees the revocation gets its session timeout plus its rebalance timeout.
             patience_ms = holder.stored.session_ms + holder.stored.rebalance_ms
@@ -538,7 +538,7 @@ class ConsumerGroup:
             shown = self._due_to.get(unit)
             known = shown is None or (shown, self.members[shown].due[unit]) == (cursor.member, cursor.owner_epoch)
             wanted = shown is not None or unit not in self._target or unit in self._leaves or unit in self._barred
-            if not known or not (wanted or unit in self.claiming):
+            if not known or not (wanted or unit in self.transferring):
                 found.append(unit)
         return found
 
@@ -548,7 +548,7 @@ class ConsumerGroup:
             del self.members[name].due[unit]
             self._news[name] = None
 
-    def _settled(self, unit: Unit) -> None:
+    def _end_move(self, unit: Unit) -> None:
         """Clear any pending revocation of the unit."""
         name = self._leaves.pop(unit, None)
         if name is not None:

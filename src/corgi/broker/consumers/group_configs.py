@@ -73,7 +73,7 @@ class GroupConfigs:
         """Return a share group's settings as far as this node knows them. Call ``load`` first."""
         home = self._host.groups[self._home(name)]
         cached = self._cached.get(name)
-        if not home.held:
+        if not home.is_serving:
             if not self._requested.get(name):
                 self._host.driver.spawn(self._query_settings(name))
         elif cached is None or cached.version != home.machine.consumer_groups.version(name):
@@ -87,7 +87,7 @@ class GroupConfigs:
 
     def load(self, name: str, then: Callable[[int], None]) -> None:
         """Call ``then`` with 0 once ``share_settings`` knows this group, or with the number of an error."""
-        if self._host.groups[self._home(name)].held:
+        if self._host.groups[self._home(name)].is_serving:
             self.share_settings(name)  # cache them now, in case the Paxos group moves away
             then(OK)
             return

@@ -1,8 +1,8 @@
 """A coordinator's view of which member owns each unit, during one term.
 
 It is loaded from the leaders of all Paxos groups when the term begins. It is then updated from the outcomes of the
-coordinator's own claims, and from the leader whenever a claim is refused. Nothing else changes an owner, because the
-term is recorded in each Paxos group before it is read (``term_fence``).
+coordinator's own transfers, and from the leader whenever a transfer is refused. Nothing else changes an owner, because
+the term is recorded in each Paxos group before it is read (``term_fence``).
 
 Invariant: an answer never overwrites anything learned after its query was sent.
 """
@@ -106,10 +106,10 @@ class Owners:
         else:
             known[unit] = cursor
 
-    # -- claims and queries --------------------------------------------------------------------------------------------
+    # -- transfers and queries -----------------------------------------------------------------------------------------
 
-    async def claim(self, number: GroupId, wanted: Owner, timeout_s: float) -> None:
-        """Claim a unit for a member.
+    async def transfer(self, number: GroupId, wanted: Owner, timeout_s: float) -> None:
+        """Transfer a unit to a member.
 
         Raises:
             CorgiError: After "consumer-fenced", the winner is known here. After "not-leader", a later term has begun.

@@ -1,6 +1,9 @@
 """Queries to the leader of a Paxos group about consumer groups: their names, cursors and settled sets.
 
 They read only applied state, which does not include what members have reported to their coordinator.
+
+Each query is a generator of rows. It yields None for work that gives no row, so that ``service.answers`` can pause a
+long search between steps.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ class CursorsOf(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class PartitionCursors(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An open partition from ``start`` to ``end``, with the group's cursors by slice.
 
-    ``held`` lists the slices whose cursor is part of an open transaction.
+    ``locked`` lists the slices whose cursor is part of an open transaction.
     """
 
     group: str
@@ -51,7 +54,7 @@ class PartitionCursors(msgspec.Struct, frozen=True, array_like=True, gc=False):
     start: Offset
     end: Offset
     cursors: dict[int, Cursor]
-    held: tuple[int, ...] = ()
+    locked: tuple[int, ...] = ()
 
 
 class SettledIn(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -170,8 +173,8 @@ def _cursors(group: PaxosGroup, asked: CursorsOf) -> Iterator[PartitionCursors |
             continue
         mine = cursors.in_partition(name, topic, partition)
         slices = mine or (0,)  # a transaction can lock a cursor that its commit will create
-        held = tuple([slice_ for slice_ in slices if cursors.held(CursorKey(name, topic, partition, slice_))])
-        yield PartitionCursors(name, topic, partition, log.start, log.end, mine, held)
+        locked = tuple([slice_ for slice_ in slices if cursors.is_locked(CursorKey(name, topic, partition, slice_))])
+        yield PartitionCursors(name, topic, partition, log.start, log.end, mine, locked)
 
 
 def _settled(group: PaxosGroup, name: str) -> Iterator[SettledIn | None]:

@@ -79,10 +79,10 @@ class StoredClassicMember(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredClassic(msgspec.Struct, frozen=True, array_like=True, tag=2, tag_field="format"):
-    """``settled`` is true once the leader has sent the assignments. An empty group has no members."""
+    """``is_assigned`` is true once the leader has sent the assignments. An empty group has no members."""
 
     generation: int
-    settled: bool
+    is_assigned: bool
     protocol_type: str
     protocol: str
     leader: str

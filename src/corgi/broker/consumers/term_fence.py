@@ -1,6 +1,6 @@
 """Recording a coordinator's term in the Paxos groups whose owners it reads (``state.coordinators``).
 
-Invariant: from feature level 5, a term reads owners only from Paxos groups that refuse the claims of earlier terms.
+Invariant: from feature level 5, a term reads owners only from Paxos groups that refuse the transfers of earlier terms.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class TermFence:
 
     @property
     def complete(self) -> bool:
-        """Whether no claim of an earlier term can change what this one has read."""
+        """Whether no transfer of an earlier term can change what this one has read."""
         return self.term is not None and not self.too_old
 
     async def query(

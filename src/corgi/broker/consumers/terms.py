@@ -20,11 +20,11 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GROUPS, Ballot, GroupId
 from corgi.base.ports import ClientSession
-from corgi.broker.consumers.classic.claims import Claims
 from corgi.broker.consumers.classic.group import ClassicGroup
 from corgi.broker.consumers.classic.member import NEVER
+from corgi.broker.consumers.classic.transfers import Transfers
 from corgi.broker.consumers.group import ConsumerGroup
-from corgi.broker.consumers.late_claims import LateClaims
+from corgi.broker.consumers.late_transfers import LateTransfers
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.consumers.queries import HELD, Held, NamesOf
 from corgi.broker.consumers.records import Stored, check_group_name, decode_record
@@ -62,14 +62,20 @@ class Term:
     """The state that this node coordinates as the leader of one Paxos group, in one ballot."""
 
     def __init__(
-        self, group: GroupId, ballot: int, fence: TermFence, owners: Owners, late_claims: LateClaims, last_serial: int
+        self,
+        group: GroupId,
+        ballot: int,
+        fence: TermFence,
+        owners: Owners,
+        late_transfers: LateTransfers,
+        last_serial: int,
     ) -> None:
         """``last_serial`` is the last serial used by an earlier term in the same ballot."""
         self.group = group
         self.ballot = ballot
         self.fence = fence
         self.owners = owners
-        self.late_claims = late_claims
+        self.late_transfers = late_transfers
         self.begun = False  # true once every leader has been queried
         self.ended = False
         self.unseen: set[GroupId] = set()  # Paxos groups that were stalled when the term began
@@ -103,14 +109,14 @@ class Term:
 class CoordinatedGroup:
     """A classic group and its coordinator's bookkeeping."""
 
-    __slots__ = ("armed_at", "claiming", "claims", "group", "name", "retry_at", "saving", "term")
+    __slots__ = ("armed_at", "group", "name", "retry_at", "saving", "term", "transferring", "transfers")
 
-    def __init__(self, name: str, term: Term, group: ClassicGroup, claims: Claims) -> None:
+    def __init__(self, name: str, term: Term, group: ClassicGroup, transfers: Transfers) -> None:
         self.name = name
         self.term = term
         self.group = group
-        self.claims = claims
-        self.claiming = False  # the claims for the current assignments have started
+        self.transfers = transfers
+        self.transferring = False  # the transfers for the current assignments have started
         self.saving = False
         self.retry_at = NEVER  # when to retry a failed write of the record
         self.armed_at = NEVER
@@ -255,10 +261,10 @@ class Terms(Service):
         ballot = int(group.replica.ballot)
         self._started += 1
         named = CoordinatorTerm(host.options.groups, group.id, ballot, self._started)
-        fence = TermFence(host, self._queries, named if group.level >= levels.FENCED_CLAIMS else None)
+        fence = TermFence(host, self._queries, named if group.level >= levels.FENCED_TRANSFERS else None)
         owners = Owners(host, fence)
-        late_claims = LateClaims(host, self._queries, group.id, owners)
-        return Term(group.id, ballot, fence, owners, late_claims, self._last_serials.get(group.id, 0))
+        late_transfers = LateTransfers(host, self._queries, group.id, owners)
+        return Term(group.id, ballot, fence, owners, late_transfers, self._last_serials.get(group.id, 0))
 
     def _is_current(self, term: Term) -> bool:
         replica = self._host.groups[term.group].replica
@@ -267,7 +273,7 @@ class Terms(Service):
     def _could_be_fenced(self, term: Term) -> bool:
         """Return whether a Paxos group has reached the feature level that it lacked to record the term."""
         too_old = (term.group,) if term.fence.term is None else term.fence.too_old
-        return any(self._host.groups[number].level >= levels.FENCED_CLAIMS for number in too_old)
+        return any(self._host.groups[number].level >= levels.FENCED_TRANSFERS for number in too_old)
 
     async def _begin(self, term: Term) -> None:
         """Read the owners in all Paxos groups. If this returns before the term has begun, the term is ended."""

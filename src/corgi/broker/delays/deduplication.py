@@ -27,7 +27,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
 from corgi.broker.service.waits import write
 from corgi.state.data_records import data_record
-from corgi.state.dedup import ID_BYTES, Claim, Freed, Published, portable_key
+from corgi.state.dedup import ID_BYTES, DedupEntry, Freed, Published, portable_key
 from corgi.state.outcomes import Outcome
 from corgi.state.timer_keys import is_topic_key, new_key, public_id
 from corgi.state.timers import encode_timer
@@ -59,19 +59,19 @@ class Deduplication(Service):
         check_plain_batch(payload)
         check_repeatable(self._host, route.group, message.repeat_until_ms)
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
-        claim = Claim(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
+        dedup_entry = DedupEntry(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
         named = b""
         if message.timer_name:
             named = new_key(message.topic, message.partition, message.timer_name, self._host.groups[route.group].level)
         if due_ms < 0:
-            body = encode_data([(message.topic, message.partition, payload)], records=[data_record(claim)])
+            body = encode_data([(message.topic, message.partition, payload)], records=[data_record(dedup_entry)])
         else:
             timer = encode_timer(named or message.token, due_ms, message.topic, message.partition, payload, now_ms)
-            body = encode_data([(DELAY, int(route.group), timer)], records=[data_record(claim)])
+            body = encode_data([(DELAY, int(route.group), timer)], records=[data_record(dedup_entry)])
 
         def applied(outcome: Outcome) -> None:  # a hot path, so only a refusal starts a coroutine
             if outcome.error:
-                reply = self._after_refusal(route.group, message, claim, named, outcome)
+                reply = self._after_refusal(route.group, message, dedup_entry, named, outcome)
                 self._host.driver.spawn(answer(client, correlation, reply, PublishOnceReply))
             elif not client.closed:
                 offset = outcome.appends[0].base_offset if due_ms < 0 else -1
@@ -82,14 +82,14 @@ class Deduplication(Service):
         self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
 
     async def _after_refusal(
-        self, group: GroupId, message: PublishOnce, claim: Claim, named: bytes, outcome: Outcome
+        self, group: GroupId, message: PublishOnce, dedup_entry: DedupEntry, named: bytes, outcome: Outcome
     ) -> PublishOnceReply:
         """Return the result of the first publish, or raise the error of the command."""
         wait_s = timeout_s(message.timeout_ms)
         first: Published | None = None
         if outcome.error == DUPLICATE:
             is_portable = self._host.groups[group].level >= levels.STANDBY_JOBS
-            keys = claim.id + (claim.portable if is_portable else b"")
+            keys = dedup_entry.id + (dedup_entry.portable if is_portable else b"")
             first = await self._queries.query_one(PUBLISHED, group, keys, wait_s)
         elif outcome.error == UNSETTLED and named and outcome.appends:
             named, first = await self._name_holder(group, named, wait_s)
@@ -136,11 +136,11 @@ class Deduplication(Service):
         return FreeDedupIdReply(OK)
 
     def gauges(self) -> dict[str, float]:
-        return {"dedup_ids": sum([len(group.machine.dedup_ids) for group in self._host.groups if group.held])}
+        return {"dedup_ids": sum([len(group.machine.dedup_ids) for group in self._host.groups if group.is_serving])}
 
 
 def _table_id(message: PublishOnce | FreeDedupId) -> bytes:
-    """Without a deduplication ID the token is claimed, which protects the call only against its own retries."""
+    """Without a deduplication ID the token is taken, which protects the call only against its own retries."""
     scope = b"%d/%d/%d/" % (message.topic, message.partition, bool(message.dedup_id))
     token = message.token if isinstance(message, PublishOnce) else b""
     return blake2b(scope + (message.dedup_id or token), digest_size=ID_BYTES).digest()
@@ -153,7 +153,7 @@ def _portable_key(message: PublishOnce | FreeDedupId) -> bytes:
 
 
 def _published(group: PaxosGroup, keys: bytes) -> Iterator[Published | None]:
-    """``keys`` is a claim's id, followed by its portable key if it has one. That entry is always the later one."""
+    """``keys`` is an entry's id, followed by its portable key if it has one. That entry is always the later one."""
     ids = group.machine.dedup_ids
     yield ids.find(keys[ID_BYTES:]) or ids.find(keys[:ID_BYTES])
 

@@ -128,7 +128,7 @@ class EarlyRelease(Service):
 
 
 def _refusal(group: PaxosGroup) -> CorgiError | None:
-    if group.held and group.replica.leading:
+    if group.is_serving and group.replica.leading:
         return None
     return CorgiError("not-leader", "another node leads the partition")
 

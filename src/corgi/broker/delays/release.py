@@ -233,7 +233,7 @@ class Release(Service):
 
     def _hold_back(self, group: PaxosGroup, term: _Term, id_: bytes, *, error: int) -> None:
         """Let the timers of a topic wait, because it has refused the message of this one."""
-        timer = group.machine.timers.by_id.get(id_) if group.held else None
+        timer = group.machine.timers.by_id.get(id_) if group.is_serving else None
         if timer is None:
             return
         term.refused.add(timer.topic)
@@ -270,5 +270,5 @@ class Release(Service):
         return {"timers_released": float(self._released)}
 
     def gauges(self) -> dict[str, float]:
-        pending = sum(len(group.machine.timers.by_id) for group in self._host.groups if group.held)
+        pending = sum(len(group.machine.timers.by_id) for group in self._host.groups if group.is_serving)
         return {"timers": float(pending), "timers_late_max_ms": float(self._late_ms)}

@@ -46,8 +46,8 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
 from corgi.broker.service.waits import submit
 from corgi.state.commands import guard_timers_at
-from corgi.state.data_records import request_claim
-from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, Claim
+from corgi.state.data_records import request_entry
+from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
 from corgi.state.outcomes import Outcome
 from corgi.state.timer_keys import key_of, name_holders, public_id
 from corgi.state.timer_table import id_of
@@ -55,7 +55,7 @@ from corgi.state.timers import encode_ended, encode_timer
 from corgi.wire import delay_messages as d
 
 _DUPLICATE = BY_CODE["duplicate"].number
-_CLAIMS_FULL = BY_CODE["too-many-dedup-ids"].number
+_DEDUP_IDS_FULL = BY_CODE["too-many-dedup-ids"].number
 
 
 class _AppendCallback:
@@ -175,7 +175,7 @@ class DelayRequests(Service):
         return msgspec.structs.replace(message, id=as_partition_id(own) if is_partition_id(message.id) else own)
 
     async def _cancel_named(self, message: d.CancelTimer, group: GroupId) -> d.CancelTimerReply:
-        """Cancel the timers up to one offset only. A claim remembers that for a minute, for repeated requests.
+        """Cancel the timers up to one offset only. A deduplication ID lasts a minute, for repeated requests.
 
         A topic's id means all timers with the name in this Paxos group, because SDKs send one request to each group.
         """
@@ -189,11 +189,11 @@ class DelayRequests(Service):
         if message.find:
             return d.CancelTimerReply(OK, "", offset)
         timers = {holder: at for holder, at in pending.items() if at <= offset}
-        timers = timers or {key: offset}  # its guard fails, and the claim shows whether the request is a repetition
+        timers = timers or {key: offset}  # its guard fails, and the ID shows whether the request is a repetition
         await self._notices.write_for_timers(group, message.topic, timers, CANCELLED, before=offset + 1)
-        outcome = await self._end_named(message, group, timers, offset, claim=True)
-        if outcome.error == _CLAIMS_FULL:
-            outcome = await self._end_named(message, group, timers, offset, claim=False)
+        outcome = await self._end_named(message, group, timers, offset, remember=True)
+        if outcome.error == _DEDUP_IDS_FULL:
+            outcome = await self._end_named(message, group, timers, offset, remember=False)
         if outcome.error == UNSETTLED and len(timers) > 1:
             raise CorgiError("unsettled", "one of the timers has just ended")
         if outcome.error == UNSETTLED:
@@ -210,12 +210,12 @@ class DelayRequests(Service):
         return {} if status is None or status.offset is None else {key: status.offset}
 
     def _end_named(
-        self, message: d.CancelTimer, group: GroupId, timers: dict[bytes, Offset], offset: Offset, *, claim: bool
+        self, message: d.CancelTimer, group: GroupId, timers: dict[bytes, Offset], offset: Offset, *, remember: bool
     ) -> Future[Outcome]:
         ended = encode_ended(timers, self._host.wall_ms(), cancelled=True)
-        claim_id = blake2b(b"cancel/%d/%b" % (offset, message.id), digest_size=ID_BYTES).digest()
+        dedup_id = blake2b(b"cancel/%d/%b" % (offset, message.id), digest_size=ID_BYTES).digest()
         level = self._host.groups[group].level
-        records = [request_claim(Claim(claim_id, bytes(TOKEN_BYTES), 0), level)] if claim else []
+        records = [request_entry(DedupEntry(dedup_id, bytes(TOKEN_BYTES), 0), level)] if remember else []
         body = encode_data([(DELAY, int(group), ended)], [guard_timers_at(list(timers.items()))], records)
         wait_s = timeout_s(message.timeout_ms)
         return submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
@@ -259,7 +259,9 @@ class TimerPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 def _timers(group: PaxosGroup, asked: TimerQuery) -> Iterator[TimerPage | None]:
     machine = group.machine
     timers = machine.timers.by_id
-    topics = timers.counts.keys() & machine.held.keys()  # the timers of deleted topics stay until they are due
+    topics = (
+        timers.counts.keys() & machine.open_partitions.keys()
+    )  # the timers of deleted topics stay until they are due
     if asked.topics is not None:
         topics &= set(asked.topics)
     first: list[d.TimerInfo] = []
@@ -314,7 +316,7 @@ def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus]:
 def _holders(group: PaxosGroup, key: bytes) -> tuple[NameHolder, ...] | None:
     if not (is_partition_id(key) or (is_named(key) and group.level >= levels.PARTITION_TIMER_NAMES)):
         return None
-    partitions = group.machine.held.get(TopicId(timer_topic(key)), ())
+    partitions = group.machine.open_partitions.get(TopicId(timer_topic(key)), ())
     found = name_holders(group.machine.timers.by_id, key, partitions)
     return tuple([NameHolder(holder, timer.offset, timer.due_ms) for holder, timer in found])
 
@@ -326,5 +328,8 @@ TIMERS = QueryKind(8, TimerQuery, TimerPage, _timers)
 def check_repeatable(host: ServiceHost, group: GroupId, until_ms: int) -> None:
     """Refuse a retry whose first attempt may be forgotten, because the clocks have stepped forward since."""
     found = host.groups[group]
-    if until_ms and max(host.wall_ms(), found.machine.log_time_ms if found.held else 0) > until_ms + CLOCK_SKEW_MS_MAX:
+    if (
+        until_ms
+        and max(host.wall_ms(), found.machine.log_time_ms if found.is_serving else 0) > until_ms + CLOCK_SKEW_MS_MAX
+    ):
         raise CorgiError("timer-over", "the cluster would no longer recognise this retry")

@@ -75,7 +75,7 @@ class Scheduler(Service):
             self._plan(_Key(group.id, key))
 
     def leader_changed(self, group: PaxosGroup) -> None:
-        if group.held and group.replica.leading:
+        if group.is_serving and group.replica.leading:
             for key in group.machine.schedules.by_key:
                 self._plan(_Key(group.id, key))
 
@@ -108,11 +108,15 @@ class Scheduler(Service):
         self._in_flight.clear()
 
     def gauges(self) -> dict[str, float]:
-        return {"schedules": sum([len(group.machine.schedules.by_key) for group in self._host.groups if group.held])}
+        return {
+            "schedules": sum([len(group.machine.schedules.by_key) for group in self._host.groups if group.is_serving])
+        }
 
     def _led(self, key: _Key) -> Schedule | None:
         group = self._host.groups[key.group]
-        schedule = group.machine.schedules.by_key.get(key.schedule) if group.held and group.replica.leading else None
+        schedule = (
+            group.machine.schedules.by_key.get(key.schedule) if group.is_serving and group.replica.leading else None
+        )
         if schedule is None or schedule.next_ms < 0:
             return None
         return None if group.machine.partitions[schedule.topic, schedule.partition].dormant else schedule
@@ -133,7 +137,7 @@ class Scheduler(Service):
 
     def _fire(self, key: _Key, now_ms: int) -> None:
         schedule, group = self._led(key), self._host.groups[key.group]
-        if schedule is None or not group.held:
+        if schedule is None or not group.is_serving:
             return
         if schedule.next_ms > now_ms or group.machine.backups.paused:
             self._plan(key, now_ms + PAUSED_CHECK_MS)

@@ -96,7 +96,7 @@ class Splitter(Service):
             if (index := log.find(position)) >= log.count:
                 break
             entry = log.entry(index)
-            value = self._delivering.values.get(group.id, entry.slot, task, urgent=False, held=False)
+            value = self._delivering.values.get(group.id, entry.slot, task, urgent=False, pinned=False)
             if value is None:
                 yield WAIT
                 continue
@@ -108,13 +108,13 @@ class Splitter(Service):
 
 
 def _leads(group: PaxosGroup) -> bool:
-    return group.held and group.replica.leading
+    return group.is_serving and group.replica.leading
 
 
 def _has_delay_headers(group: PaxosGroup) -> bool:
     machine = group.machine
-    topics = machine.timers.by_id.counts.keys() & machine.held.keys()
-    return any(machine.partitions[topic, machine.held[topic][0]].settings.delays for topic in topics)
+    topics = machine.timers.by_id.counts.keys() & machine.open_partitions.keys()
+    return any(machine.partitions[topic, machine.open_partitions[topic][0]].settings.delays for topic in topics)
 
 
 def _shared_in(group: PaxosGroup, batch: Buffer) -> Iterator[_Shared]:

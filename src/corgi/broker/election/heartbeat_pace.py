@@ -92,5 +92,5 @@ class HeartbeatPace:
         for view in neighbours.values():
             if min(view.heard_at, view.acknowledged_at + view.slack_s) < since or not view.connected:
                 groups = [self._ctx.groups[number] for number in self._ctx.active | self._ctx.sending]
-                return any(group.busy for group in groups if not group.absent)
+                return any(group.busy for group in groups if not group.is_absent)
         return False

@@ -170,7 +170,7 @@ class Heartbeats:
         for number in sorted(ctx.active & view.leads.keys()):
             lead, group = view.leads[number], groups[number]
             replica = group.replica
-            if group.absent or (lead.learner and replica.acceptor.lazy):  # it may know slots that members gave up
+            if group.is_absent or (lead.learner and replica.acceptor.lazy):  # it may know slots that members gave up
                 continue
             if replica.on_heartbeat_entry(peer, lead.ballot, lead.prefix, lives=0 <= lead.quorum_age_ms < fresh_ms):
                 news = True

@@ -61,7 +61,7 @@ class LeadTable:
         version = self.version + 1
         for number in sorted(ctx.active):
             group = ctx.groups[number]
-            if group.absent:
+            if group.is_absent:
                 if group.replica.takeover.at is None:
                     ctx.active.discard(number)
                 continue
@@ -129,14 +129,14 @@ class LeadTable:
             age_ms = detector.leader_age_of(replica) if ballot else -1
         if 0 < age_ms < 1000 * detector.suspicion_s:
             age_ms = 0
-        return Lead(group.id, ballot, prefix, age_ms, not (leads or group.held))
+        return Lead(group.id, ballot, prefix, age_ms, not (leads or group.is_serving))
 
     def _can_rest(self, group: Group) -> bool:
         """Return whether neither ``Replica.tick`` nor an unchanged entry from a prompt peer would do anything."""
         replica = group.replica
         view, learner, proposer = replica.view, replica.learner, replica.proposer
         has_timers = proposer.candidate is not None or replica.takeover.at is not None or learner.known > learner.prefix
-        if has_timers or not group.held:
+        if has_timers or not group.is_serving:
             return False
         if proposer.tenure is not None:
             has_majority = 1 + len(self.prompt.keys() & replica.members.bit) >= replica.members.majority

@@ -134,7 +134,7 @@ class Leadership:
     def _behind(self) -> bool:
         """Return whether a peer is ahead of this node in the group that hosts topic metadata."""
         ctx = self._ctx
-        if not ctx.groups[META_GROUP].held:
+        if not ctx.groups[META_GROUP].is_serving:
             return False
         leads = [
             view.leads.get(META_GROUP) for peer, view in self._detector.peers.items() if self._detector.linked(peer)

@@ -20,7 +20,7 @@ PartitionKey = tuple[int, int]  # topic and partition
 class CommandQueue(Generic[T]):
     """``encoded`` returns the encoded command of an item. A command above ``large_bytes`` is large."""
 
-    __slots__ = ("_barriers", "_encoded", "_held", "_large", "_partitions", "_small", "large_bytes", "waiting")
+    __slots__ = ("_barriers", "_encoded", "_large", "_large_appends", "_partitions", "_small", "large_bytes", "waiting")
 
     def __init__(self, encoded: Callable[[T], Buffer], large_bytes: int, items: Iterable[T] = ()) -> None:
         self.large_bytes = large_bytes
@@ -29,7 +29,7 @@ class CommandQueue(Generic[T]):
         self._small: deque[T] = deque()
         self._large: deque[T] = deque()  # the first large command, and all that may not overtake it
         self._partitions: deque[set[PartitionKey] | None] = deque()  # per item of _large; None: a barrier
-        self._held: Counter[PartitionKey] = Counter()  # items of _large that append to each partition
+        self._large_appends: Counter[PartitionKey] = Counter()  # items of _large that append to each partition
         self._barriers = 0  # items of _large that nothing may overtake
         for item in items:
             self.put(item)
@@ -47,7 +47,12 @@ class CommandQueue(Generic[T]):
             self._small.append(item)
             return
         partitions = _partitions(encoded)
-        if small and partitions is not None and not self._barriers and self._held.keys().isdisjoint(partitions):
+        if (
+            small
+            and partitions is not None
+            and not self._barriers
+            and self._large_appends.keys().isdisjoint(partitions)
+        ):
             self._small.append(item)
             return
         self._large.append(item)
@@ -55,7 +60,7 @@ class CommandQueue(Generic[T]):
         if partitions is None:
             self._barriers += 1
         else:
-            self._held.update(partitions)
+            self._large_appends.update(partitions)
 
     def take(self, bytes_max: int, count_max: int, *, large: bool) -> list[T]:
         """Remove and return the items for one value; the first may exceed ``bytes_max``.
@@ -82,9 +87,9 @@ class CommandQueue(Generic[T]):
             self._barriers -= 1
             return
         for partition_key in partitions:
-            self._held[partition_key] -= 1
-            if not self._held[partition_key]:
-                del self._held[partition_key]
+            self._large_appends[partition_key] -= 1
+            if not self._large_appends[partition_key]:
+                del self._large_appends[partition_key]
 
 
 def _partitions(encoded: Buffer) -> set[PartitionKey] | None:

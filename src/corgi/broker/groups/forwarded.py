@@ -20,17 +20,17 @@ COMMANDS_MAX = 100_000
 class ForwardedCommands:
     """The queue of forwarded commands, and the ids of those that were accepted in this ballot but not yet applied."""
 
-    __slots__ = ("_ballot", "_bytes", "held", "queue")
+    __slots__ = ("_ballot", "_bytes", "accepted", "queue")
 
     def __init__(self, large_bytes: int) -> None:
         self._ballot = Ballot(0)
         self._bytes = 0
-        self.held: set[tuple[Origin, int]] = set()
+        self.accepted: set[tuple[Origin, int]] = set()
         self.queue: CommandQueue[Buffer] = CommandQueue(_identity_function, large_bytes)
 
     def __bool__(self) -> bool:
         """Return whether any accepted command is not yet applied."""
-        return bool(self.held)
+        return bool(self.accepted)
 
     @property
     def waiting(self) -> bool:
@@ -46,9 +46,9 @@ class ForwardedCommands:
             self.clear()
             self._ballot = ballot
         _, origin, counter = peek_command(command)
-        if (origin, counter) in self.held or self._bytes >= PENDING_BYTES_MAX or len(self.held) >= COMMANDS_MAX:
+        if (origin, counter) in self.accepted or self._bytes >= PENDING_BYTES_MAX or len(self.accepted) >= COMMANDS_MAX:
             return False
-        self.held.add((origin, counter))
+        self.accepted.add((origin, counter))
         self._bytes += len(command)
         self.queue.put(command)
         return True
@@ -61,13 +61,13 @@ class ForwardedCommands:
 
     def applied(self, origin: Origin, counter: int) -> None:
         """Forget an applied command. From now on the state machine detects its duplicates."""
-        self.held.discard((origin, counter))
+        self.accepted.discard((origin, counter))
 
     def clear(self) -> None:
         """Drop all commands. Only the ballot that they name could propose them, so their origins resubmit them."""
-        if not self.held and not self.queue.waiting:
+        if not self.accepted and not self.queue.waiting:
             return
-        self.held.clear()
+        self.accepted.clear()
         self._bytes = 0
         self.queue = CommandQueue(_identity_function, self.queue.large_bytes)
 
@@ -78,7 +78,7 @@ class ForwardedCommands:
         kept = []
         for command in self.queue:
             if which(command):
-                self.held.discard(peek_command(command)[1:])
+                self.accepted.discard(peek_command(command)[1:])
                 self._bytes -= len(command)
             else:
                 kept.append(command)

@@ -1,6 +1,14 @@
-"""One node's replica of a Paxos group, or what it knows of a group that is hosted elsewhere."""
+"""One node's replica of a Paxos group, or what it knows of a group that is hosted elsewhere.
+
+Every node has a ``Group`` for every Paxos group, so that it can route requests to any of them. The state of the
+replica says what else the node does with it. A move takes the new node from ABSENT through LEFT_OUT and
+LEARNING to SERVING, and the old node through LEFT_OUT to ABSENT. Announcements count as well as the log, because a
+removed replica may never receive the slot that removes it.
+"""
 
 from __future__ import annotations
+
+from enum import Enum, auto
 
 from corgi.base import levels
 from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Slot
@@ -18,31 +26,52 @@ from corgi.paxos.replica import Replica
 from corgi.state.machine import Machine
 
 
+class ReplicaState(Enum):
+    """What this node does with a Paxos group. If several descriptions apply, the first one counts.
+
+    Attributes:
+        ABSENT: It has no copy. Its state machine is empty, and it casts no votes.
+        STOPPED: Applying the slot ``Group.stopped_at`` has failed. It still votes, but applies and serves nothing.
+        LEFT_OUT: It has a copy, and the latest replica set that a leader has announced does not include it. It is
+            either catching up to become a member, or waiting until the copy is safe to drop.
+        LEARNING: It has a copy, but is no voter in the latest replica set that it has applied.
+        SERVING: It is a voter, and serves clients from its copy. Only in this state may services read ``machine``.
+    """
+
+    ABSENT = auto()
+    STOPPED = auto()
+    LEFT_OUT = auto()
+    LEARNING = auto()
+    SERVING = auto()
+
+
 class Group:
     """The consensus state, state machine and command queues of one group.
 
     Attributes:
-        absent: This node has no copy of the group.
-        held: This node is a member and serves clients from its copy. A learner is neither absent nor held.
-        stopped_at: The slot whose application failed, or 0. A stopped group still votes, but is not held.
+        state: Only the methods of this class change it.
+        is_absent: Whether ``state`` is ABSENT. It is stored, because every message of the group checks it.
+        is_serving: Whether ``state`` is SERVING. It is stored, because every request checks it.
+        stopped_at: The slot whose application failed, or 0.
         founders: The voters until the log names another replica set. May be unknown for a group added later.
         announced: The latest announcement from the group's leaders.
     """
 
     __slots__ = (
-        "absent",
         "announced",
         "awaited_to",
         "forwarded",
         "founders",
-        "held",
         "id",
+        "is_absent",
+        "is_serving",
         "machine",
         "paused_until",
         "proposals",
         "remote",
         "replica",
         "slots",
+        "state",
         "stopped_at",
         "stopwatch",
         "values",
@@ -53,9 +82,10 @@ class Group:
         self, group: GroupId, replica: Replica, machine: Machine, proposals: Proposals, values: Values
     ) -> None:
         self.id = group
-        self.absent = False
+        self.state = ReplicaState.SERVING if replica.votes else ReplicaState.LEARNING
+        self.is_absent = False
+        self.is_serving = replica.votes
         self.stopped_at = Slot(0)
-        self.held = replica.votes
         self.founders: tuple[NodeId, ...] = ()
         self.announced: Announcement | None = None
         self.replica = replica
@@ -72,14 +102,14 @@ class Group:
 
     @property
     def level(self) -> Level:
-        if self.held or self.stopped_at:
+        if self.is_serving or self.stopped_at:
             return self.machine.level
         return max(levels.REPLICA_SETS, self.announced.level if self.announced else levels.FIRST)
 
     @property
     def epoch(self) -> LeaderEpoch:
         announced = self.announced
-        return self.machine.epoch if self.held or announced is None else max(announced.epoch, self.machine.epoch)
+        return self.machine.epoch if self.is_serving or announced is None else max(announced.epoch, self.machine.epoch)
 
     @property
     def newest_set(self) -> ReplicaSet:
@@ -88,7 +118,7 @@ class Group:
         return announced.members if announced is not None and announced.members.slot >= own.slot else own
 
     @property
-    def left_out(self) -> bool:
+    def is_left_out(self) -> bool:
         """Whether a leader has announced a latest replica set that excludes this node."""
         announced = self.announced
         return (
@@ -105,19 +135,44 @@ class Group:
 
     def announce(self, announced: Announcement) -> None:
         self.announced = announced
-        if self.absent:
+        if self.is_absent:
             self.update_replica_set()
-        self.update_held()
+        self._update_state()
 
     def update_replica_set(self) -> None:
         """Update the voters after the state was changed or replaced in a way that may affect the replica set."""
-        nodes = (self.newest_set if self.absent else self.machine.replica_set).nodes
+        nodes = (self.newest_set if self.is_absent else self.machine.replica_set).nodes
         members = Members(nodes, nodes[0]) if nodes else Members(self.founders or (NOBODY,))
         self.replica.set_decided(members, self.machine.applied)
-        self.update_held()
+        self._update_state()
 
-    def update_held(self) -> None:
-        self.held = not self.absent and self.replica.votes and not self.left_out and not self.stopped_at
+    def set_absent(self, *, absent: bool) -> None:
+        self.is_absent = absent
+        self._update_state()
+
+    def stop(self, slot: Slot) -> None:
+        """Stop serving, because applying ``slot`` has failed."""
+        self.stopped_at = slot
+        self._update_state()
+
+    def resume(self) -> None:
+        self.stopped_at = Slot(0)
+        self._update_state()
+
+    def _current_state(self) -> ReplicaState:
+        if self.is_absent:
+            return ReplicaState.ABSENT
+        if self.stopped_at:
+            return ReplicaState.STOPPED
+        if self.is_left_out:
+            return ReplicaState.LEFT_OUT
+        if not self.replica.votes:
+            return ReplicaState.LEARNING
+        return ReplicaState.SERVING
+
+    def _update_state(self) -> None:
+        self.state = self._current_state()
+        self.is_serving = self.state is ReplicaState.SERVING
         self.replica.host.active.add(self.id)
 
     @property

@@ -49,13 +49,12 @@ class LocalGroups:
         replica = group.replica
         unknown = not replica.prefix and not replica.acceptor.votes
         elsewhere = unknown and bool(group.founders) and not replica.votes and self._has_snapshots
-        self.set_absent(group, absent=group.absent or elsewhere)
+        self.set_absent(group, absent=group.is_absent or elsewhere)
 
     def set_absent(self, group: Group, *, absent: bool) -> None:
-        group.absent = absent
-        group.update_held()
+        group.set_absent(absent=absent)
         (self.absent.add if absent else self.absent.discard)(group.id)
-        self.here = [one for one in self._ctx.groups if not one.absent]
+        self.here = [one for one in self._ctx.groups if not one.is_absent]
         if absent:
             self._ctx.spread = True
             group.replica.acceptor.voting, group.replica.acceptor.lossy = False, 0
@@ -68,7 +67,7 @@ class LocalGroups:
     def _neighbours(self) -> frozenset[NodeId]:
         ctx, found = self._ctx, set[NodeId]()
         for group in ctx.groups:
-            if not group.absent or group.wanted:
+            if not group.is_absent or group.wanted:
                 found.update(group.replica.members.nodes, self._known_sets.members(group.id).nodes)
                 if group.announced is not None:
                     found.update(group.announced.learners)
@@ -90,7 +89,7 @@ class LocalGroups:
         return [number for number in sorted(self._ctx.active) if self.is_unfit(groups[number])]
 
     def is_unfit(self, group: Group) -> bool:
-        if group.absent or group.replica.votes:
+        if group.is_absent or group.replica.votes:
             return False
         return self.may_differ(group, group.replica.ballot) or self._may_go(group)
 

@@ -33,7 +33,7 @@ SLOW_DOWNLOADS_MAX = 32
 RETRIES_MAX = 4  # downloads of objects that have failed before
 AHEAD_OBJECTS = 3  # for each reader
 IDLE_S = 0.5  # a part that nobody has read for this long may be evicted,
-HELD_S = 5.0  # and so may one that was cached for this long, so that slow readers take turns with others
+PINNED_S = 5.0  # and so may one that was cached for this long, so that slow readers take turns with others
 UNWANTED_S = 30.0  # after this much more time, it may also be evicted for a part that is read ahead
 KEPT_S = 120.0  # after that, its memory is freed in any case
 BACKOFF_S = 0.5
@@ -70,11 +70,11 @@ class Trouble(NamedTuple):
 
 
 class _Cached:
-    __slots__ = ("content", "evictable_at", "held_until")
+    __slots__ = ("content", "evictable_at", "pinned_until")
 
     def __init__(self, content: bytes, now: float) -> None:
         self.content = content
-        self.held_until = now + HELD_S
+        self.pinned_until = now + PINNED_S
         self.evictable_at = now + IDLE_S
 
 
@@ -105,8 +105,8 @@ class ObjectCache:
 
     @property
     def size(self) -> int:
-        held: list[_Cached | Head] = [*self._cached.values(), *self._heads.values()]
-        return sum([len(one.content) for one in held])
+        entries: list[_Cached | Head] = [*self._cached.values(), *self._heads.values()]
+        return sum([len(one.content) for one in entries])
 
     @property
     def waiting(self) -> int:
@@ -122,7 +122,7 @@ class ObjectCache:
         now = self._clock.now()
         self.wake()
         if (cached := self._cached.get(key)) is not None:
-            cached.evictable_at = min(now + IDLE_S, cached.held_until)
+            cached.evictable_at = min(now + IDLE_S, cached.pinned_until)
             return cached.content
         if now < self._retry_at(group, part):
             error = self._error(group, object_of(part))
@@ -204,8 +204,8 @@ class ObjectCache:
             self.queued.remove(download)
             self._start(download)
         if self._cached and now >= self._free_at:
-            self._free_at = now + HELD_S
-            for key in [key for key, cached in self._cached.items() if now > cached.held_until + KEPT_S]:
+            self._free_at = now + PINNED_S
+            for key in [key for key, cached in self._cached.items() if now > cached.pinned_until + KEPT_S]:
                 self._evict(key)
 
     def next_deadline(self) -> float | None:

@@ -10,7 +10,7 @@ How order survives a takeover:
 1. A producer's batches 0-9 and 10-19 go out in two commands.
 2. The leader dies. The first command becomes a no-op, and the second is chosen.
 3. When applied, the second leaves a sequence gap, so it is rejected and changes no state.
-4. The first is still unsettled on this node, so the node keeps the rejected part.
+4. The first is still unresolved on this node, so the node keeps the rejected part.
 5. When the new leader's epoch record is applied, both are resubmitted in their original order.
 """
 
@@ -50,7 +50,7 @@ class Pending:
 
     __slots__ = (
         "attempts", "ballot", "counter", "deadline", "done", "encoded", "fence", "given_at", "kind", "leader_ack",
-        "lost", "order", "partial", "repeats", "settled", "turn",
+        "lost", "order", "partial", "repeats", "resolved", "turn",
     )  # fmt: skip
 
     def __init__(
@@ -76,12 +76,12 @@ class Pending:
         self.lost = False  # the connection on which it was forwarded broke
         self.turn = 0  # the order in which commands were sent to leaders
         self.attempts = 0
-        self.settled = False
+        self.resolved = False
         self.partial: tuple[Outcome, tuple[int, ...]] | None = None  # the first outcome, and the appends being retried
 
 
 class Proposals:
-    """This node's unsettled commands in one group, in order."""
+    """This node's unresolved commands in one group, in order."""
 
     def __init__(
         self,
@@ -92,29 +92,29 @@ class Proposals:
     ) -> None:
         self.group = group
         self.origin = origin
-        self.bytes_held = 0
-        self.bytes_given = 0  # the part of bytes_held that was sent to a leader
+        self.pending_bytes = 0
+        self.bytes_given = 0  # the part of pending_bytes that was sent to a leader
         self.large_bytes_given = 0  # the part of bytes_given that is in large commands
         self.large_bytes = large_bytes
         self._count = count
         self._counter = 0
-        self._settled = 1  # every counter below this has an outcome
-        self._unsettled: dict[int, Pending] = {}  # by counter, ascending
+        self._resolved = 1  # every counter below this has an outcome
+        self._unresolved: dict[int, Pending] = {}  # by counter, ascending
         self.queue = self._make_queue(())
         self._soonest = float("inf")
         self._turn = 0
         self._applied_ballot = Ballot(0)  # of the last epoch record that was applied
-        self._settled_early_to = 0  # commands up to this counter were unsettled when one was settled out of order
+        self._resolved_early_to = 0  # commands up to this counter were unresolved when one was resolved out of order
         self.fence = Ballot(0)  # the oldest ballot that fences a queued command, or 0; see ``depose``
         self.due_at = 0.0  # the queued commands need no value of their own before this time
         self.shared: SharedCommand | None = None  # this iteration's small batches; goes after everything queued
 
     def __len__(self) -> int:
-        return len(self._unsettled)
+        return len(self._unresolved)
 
     def counters(self) -> list[int]:
         """Return the counters of the commands that have no outcome yet."""
-        return list(self._unsettled)
+        return list(self._unresolved)
 
     @property
     def queued(self) -> bool:
@@ -122,7 +122,7 @@ class Proposals:
 
     @property
     def full(self) -> bool:
-        return self.bytes_held >= PENDING_BYTES_MAX
+        return self.pending_bytes >= PENDING_BYTES_MAX
 
     def submit(
         self,
@@ -164,13 +164,13 @@ class Proposals:
         """Return an id for a command that the node proposes outside this queue, and that nothing waits for."""
         return self._next()
 
-    def settled_mark(self) -> int:
+    def resolved_mark(self) -> int:
         """Return the counter below which every command has an outcome or was abandoned."""
-        unsettled, settled = self._unsettled, self._settled
-        while settled < self._counter and settled not in unsettled:
-            settled += 1
-        self._settled = settled
-        return settled
+        unresolved, resolved = self._unresolved, self._resolved
+        while resolved < self._counter and resolved not in unresolved:
+            resolved += 1
+        self._resolved = resolved
+        return resolved
 
     def _next(self) -> int:
         self._counter += 1
@@ -178,16 +178,16 @@ class Proposals:
 
     def _add(self, pending: Pending, body: Buffer, flags: int = 0) -> None:
         counter = pending.counter
-        pending.encoded = encode_command(pending.kind, self.origin, counter, self.settled_mark(), body, flags)
-        self._unsettled[counter] = pending
-        self.bytes_held += len(pending.encoded)
+        pending.encoded = encode_command(pending.kind, self.origin, counter, self.resolved_mark(), body, flags)
+        self._unresolved[counter] = pending
+        self.pending_bytes += len(pending.encoded)
         if pending.deadline < self._soonest:
             self._soonest = pending.deadline
 
     def renew(self, origin: Origin) -> list[Pending]:
         """Switch to a new origin. Return the commands pending under the old one, whose outcomes stay unknown."""
         self.origin = origin
-        given_up = list(self._unsettled.values())
+        given_up = list(self._unresolved.values())
         for pending in given_up:
             self._drop(pending)
         return given_up
@@ -200,7 +200,7 @@ class Proposals:
         Large ones are taken only with ``large``.
         """
         while taken := self.queue.take(bytes_max, commands_max, large=large):
-            waiting = [pending for pending in taken if not pending.settled]
+            waiting = [pending for pending in taken if not pending.resolved]
             if waiting:
                 for pending in waiting:
                     self._give(pending, ballot, now)
@@ -221,13 +221,13 @@ class Proposals:
         if size > self.large_bytes:
             self.large_bytes_given += sign * size
 
-    def settle(self, outcome: Outcome, *, late: bool = False) -> None:
+    def resolve(self, outcome: Outcome, *, late: bool = False) -> None:
         """Deliver the outcome of an applied command, or retry the appends that failed on a gap of this node's making.
 
         ``late`` means that the outcome arrived out of order, so the command that was missing before a gap may have been
-        settled since.
+        resolved since.
         """
-        pending = self._unsettled.get(outcome.counter)
+        pending = self._unresolved.get(outcome.counter)
         if pending is None:
             return
         appends = outcome.appends
@@ -236,8 +236,8 @@ class Proposals:
             pending.done(outcome)
             return
         if late:
-            self._settled_early_to = self._counter
-        late = pending.counter <= self._settled_early_to and pending.attempts < LATE_RETRIES_MAX
+            self._resolved_early_to = self._counter
+        late = pending.counter <= self._resolved_early_to and pending.attempts < LATE_RETRIES_MAX
         gaps = self._own_gaps(pending, outcome, late=late) if outcome.appends else ()
         if gaps and pending.attempts < GAP_RETRIES_MAX:
             self._keep_gaps(pending, outcome, gaps)
@@ -246,19 +246,19 @@ class Proposals:
         pending.done(_merged(pending, outcome))
 
     def _drop(self, pending: Pending) -> None:
-        del self._unsettled[pending.counter]
-        pending.settled = True
-        self.bytes_held -= len(pending.encoded)
+        del self._unresolved[pending.counter]
+        pending.resolved = True
+        self.pending_bytes -= len(pending.encoded)
         if pending.ballot:
             self._count_given(pending, -1)
 
     def _own_gaps(self, pending: Pending, outcome: Outcome, *, late: bool) -> tuple[int, ...]:
-        """Return the appends rejected for a gap whose missing predecessor is, or may have been, unsettled here."""
+        """Return the appends rejected for a gap whose missing predecessor is, or may have been, unresolved here."""
         refused = [i for i, result in enumerate(outcome.appends) if result.error == errors.OUT_OF_ORDER_SEQUENCE]
         if not refused or pending.fence:
             return ()
         whole = is_atomic(pending.encoded)
-        if whole and not _has_claim(pending.encoded):
+        if whole and not _has_placeholder(pending.encoded):
             return ()
         mine = _producers(pending.encoded)
         earlier: set[tuple[int, int, int]] = set()
@@ -268,8 +268,8 @@ class Proposals:
         return tuple(refused) if gaps and whole else gaps
 
     def _earlier(self, pending: Pending) -> Iterator[Pending]:
-        """Yield the unsettled DATA commands that were submitted before this one."""
-        for other in self._unsettled.values():
+        """Yield the unresolved DATA commands that were submitted before this one."""
+        for other in self._unresolved.values():
             if other.order < pending.order and other.kind is CommandKind.DATA:
                 yield other
 
@@ -298,13 +298,13 @@ class Proposals:
     def new_leader(self, ballot: Ballot) -> None:
         """Resubmit the commands sent to older leaders, now that the epoch record of ``ballot`` is applied."""
         self._applied_ballot = ballot
-        overtaken = [pending for pending in self._unsettled.values() if 0 < pending.ballot < ballot]
+        overtaken = [pending for pending in self._unresolved.values() if 0 < pending.ballot < ballot]
         self._again([pending for pending in overtaken if not pending.fence])
         self._fail_fenced([pending for pending in overtaken if pending.fence])
 
     def depose(self, ballot: Ballot) -> None:
         """Fail the queued commands that another ballot fences. This node leads in ``ballot``, or not at all if 0."""
-        stale = [pending for pending in self.queue if pending.fence not in (0, ballot) and not pending.settled]
+        stale = [pending for pending in self.queue if pending.fence not in (0, ballot) and not pending.resolved]
         self.fence = ballot
         self._fail_fenced(stale)
 
@@ -321,7 +321,7 @@ class Proposals:
 
     def peer_lost(self, peer: NodeId) -> None:
         """Mark the commands forwarded to a peer as possibly lost, because its connection broke."""
-        for pending in self._unsettled.values():
+        for pending in self._unresolved.values():
             if ballot_node(pending.ballot) == peer:
                 pending.lost = True
 
@@ -337,11 +337,11 @@ class Proposals:
             return False  # commands without a ballot are still queued
         written_s = self.bytes_given / SLOW_BYTES_S
         ended_below = min(ballot, self._applied_ballot)
-        misdirected = [pending for pending in self._unsettled.values() if 0 < pending.ballot < ended_below]
+        misdirected = [pending for pending in self._unresolved.values() if 0 < pending.ballot < ended_below]
         doubtful = [pending for pending in misdirected if not pending.fence]
         doubtful += [
             pending
-            for pending in self._unsettled.values()
+            for pending in self._unresolved.values()
             if pending.ballot == ballot
             and not pending.fence
             and ((linked and pending.lost) or now - pending.given_at > _patience_s(pending) + written_s)
@@ -361,13 +361,13 @@ class Proposals:
         self.queue = self._make_queue((*doubtful, *self.queue))
 
     def _make_queue(self, queued: Iterable[Pending]) -> CommandQueue[Pending]:
-        """Build a queue of the unsettled commands, in their original submission order."""
-        waiting = sorted((pending for pending in queued if not pending.settled), key=lambda pending: pending.order)
+        """Build a queue of the unresolved commands, in their original submission order."""
+        waiting = sorted((pending for pending in queued if not pending.resolved), key=lambda pending: pending.order)
         return CommandQueue(attrgetter("encoded"), self.large_bytes, waiting)
 
     def refuse(self, which: Callable[[Buffer], bool], reason: int) -> list[tuple[Pending, Outcome]]:
         """Drop the queued commands for which ``which`` returns True. Return them with the outcomes to report."""
-        refused = [pending for pending in self.queue if not pending.settled and which(pending.encoded)]
+        refused = [pending for pending in self.queue if not pending.resolved and which(pending.encoded)]
         outcomes: list[tuple[Pending, Outcome]] = []
         for pending in refused:
             self._drop(pending)
@@ -380,10 +380,10 @@ class Proposals:
         """Fail the commands that are past their deadline. Their outcome is unknown, and they are never resubmitted."""
         if now < self._soonest:
             return
-        late = [p for p in self._unsettled.values() if p.deadline <= now]
+        late = [p for p in self._unresolved.values() if p.deadline <= now]
         for pending in late:
             self._drop(pending)
-        self._soonest = min((p.deadline for p in self._unsettled.values()), default=float("inf"))
+        self._soonest = min((p.deadline for p in self._unresolved.values()), default=float("inf"))
         for pending in late:
             error = reason if pending.ballot == 0 and pending.partial is None else errors.TIMEOUT
             pending.done(Outcome(self.origin, pending.counter, error, (), -1))
@@ -403,7 +403,7 @@ def _producers(encoded: bytes) -> list[tuple[int, int, int]]:
     return found
 
 
-def _has_claim(encoded: bytes) -> bool:
+def _has_placeholder(encoded: bytes) -> bool:
     """Return whether an encoded DATA command holds one producer batch that was split into several appends."""
     for _, _, batch in iter_data(encoded):
         return len(batch) == HEADER_BYTES and not parse_header(batch).record_count

@@ -105,7 +105,7 @@ class Values:
         self.uncounted: deque[tuple[GroupId, Dropped, int]] = deque()  # index references to add (+1) or drop (-1)
         self.replaced: list[tuple[GroupId, Slot, Sequence[Dropped]]] = []  # kept until the value of that slot is synced
         self._pinned: dict[GroupId, list[Dropped]] = {}  # references that are kept for a backup
-        self._unheld = 0  # the number of +1 entries in _uncounted
+        self._uncounted_holds = 0  # the number of +1 entries in _uncounted
 
     def add_group(self) -> None:
         self.tables.append(SlotTable(self.space))
@@ -119,9 +119,9 @@ class Values:
         self.faulty[group].clear()
         self.tail.drop(group)
         self._chosen[group] = Slot(0)
-        for held in (self._placed, self._unplaced):
-            for key in [(owner, slot) for owner, slot in held if owner == group]:
-                del held[key]
+        for values in (self._placed, self._unplaced):
+            for key in [(owner, slot) for owner, slot in values if owner == group]:
+                del values[key]
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         self.tail.put(group, slot, value)
@@ -209,7 +209,7 @@ class Values:
         """Record the new position of a moved value that a snapshot covers, if it is still live."""
         group, slot = record.group, record.slot
         table = self.tables[group]
-        if slot > self._chosen[group] or not (table.count(slot) or self._unheld):
+        if slot > self._chosen[group] or not (table.count(slot) or self._uncounted_holds):
             return
         if isinstance(record, FaultyRecord):
             self._lose(group, slot, Faulty(record.position, record.length, Ballot(0)))
@@ -274,16 +274,16 @@ class Values:
         this node from applying it.
         """
         self._chosen[group] = max(slot, known or slot)
-        for held in (self._placed, self._unplaced):
-            for key in [(owner, number) for owner, number in held if owner == group and number <= slot]:
-                del held[key]
+        for values in (self._placed, self._unplaced):
+            for key in [(owner, number) for owner, number in values if owner == group and number <= slot]:
+                del values[key]
         for gone in [gone for gone in self.faulty[group] if gone <= slot]:
             del self.faulty[group][gone]
         self._pinned.pop(group, None)
         self.replaced = [(owner, last, parts) for owner, last, parts in self.replaced if owner != group]
         self.uncounted = deque((owner, part, sign) for owner, part, sign in self.uncounted if owner != group)
         self.uncounted.extend((group, part, 1) for part in index)
-        self._unheld = sum(1 for _, _, sign in self.uncounted if sign > 0)
+        self._uncounted_holds = sum(1 for _, _, sign in self.uncounted if sign > 0)
         self.tables[group].release_all()
         for voted, vote in (votes or {}).items():
             self._voted(group, voted, vote)
@@ -304,7 +304,7 @@ class Values:
     @property
     def counting(self) -> bool:
         """Whether some live values may not be counted yet."""
-        return self._unheld > 0
+        return self._uncounted_holds > 0
 
     def recount(self, batches_max: int) -> bool:
         """Process pending reference changes in order, for at most ``batches_max`` batches.
@@ -319,7 +319,7 @@ class Values:
             if until < stop:
                 self.uncounted.appendleft((group, Dropped(block, until, stop), sign))
             elif sign > 0:
-                self._unheld -= 1
+                self._uncounted_holds -= 1
             batches_max -= until - start
             table, faulty = self.tables[group], self.faulty[group]
             for at, count in Counter(block.slots[start:until]).items():

@@ -137,7 +137,7 @@ class Indexer:
                 return cost + RECORD_COST, table.full
             if entry.chunk:
                 entry = self._environment.values.part_of(self.group, log, entry, table.end)
-            value = self._environment.values.get(self.group, entry.slot, task, urgent=task.urgent, held=False)
+            value = self._environment.values.get(self.group, entry.slot, task, urgent=task.urgent, pinned=False)
             if value is None or (isinstance(value, CorgiError) and value.code != "record-lost"):
                 break  # the value arrives, or the next ``retry`` asks again
             if not isinstance(value, CorgiError):
@@ -234,7 +234,7 @@ class Indexer:
             if i == log.count or log.entry(i).base_offset > lost[0]:  # it has been deleted
                 lost.popleft()
                 continue
-            value = self._environment.values.get(self.group, log.entry(i).slot, task, urgent=False, held=False)
+            value = self._environment.values.get(self.group, log.entry(i).slot, task, urgent=False, pinned=False)
             if value is None:
                 return
             if not isinstance(value, CorgiError):

@@ -108,7 +108,7 @@ class KeySearch:
                 del offsets[0]
                 return []
             entry = self._values.part_of(self._group, self._log, entry, Offset(offsets[0]))
-            value = self._values.get(self._group, entry.slot, self._task, urgent=False, held=False)
+            value = self._values.get(self._group, entry.slot, self._task, urgent=False, pinned=False)
             if value is not None:
                 break
             yield WAIT

@@ -84,7 +84,7 @@ class KeyIndexes(Service):
                 found.setdefault((int(match[1]), int(match[2])), []).append(run)
         for group in self._host.groups:
             trusted = not self._host.options.is_memory(group.id)  # a memory topic may reuse the offsets it has lost
-            for partition, log in group.machine.partitions.items() if group.held else ():
+            for partition, log in group.machine.partitions.items() if group.is_serving else ():
                 if log.settings.queues:
                     runs = self._usable(log, found.get(partition, [])) if trusted else []
                     index = self._start(group.id, log, runs).index
@@ -123,7 +123,11 @@ class KeyIndexes(Service):
     def sets_of(self, group: GroupId, log: PartitionLog) -> Collection[Settled]:
         """Return the settled sets of a partition's consumer groups."""
         hosted = self._host.groups[group]
-        return hosted.machine.settled.by_partition.get((log.topic, log.partition), {}).values() if hosted.held else ()
+        return (
+            hosted.machine.settled.by_partition.get((log.topic, log.partition), {}).values()
+            if hosted.is_serving
+            else ()
+        )
 
     def _start(self, group: GroupId, log: PartitionLog, runs: Sequence[Run]) -> Indexer:
         """Start at the oldest unsettled message on the disk. Older messages are indexed in the background."""

@@ -1,7 +1,7 @@
 """Balancing by load: preferred leaders by the traffic of their groups, and replicas by their bytes.
 
 A node's load is compared with two levels above the mean. Above ``high``, the node gives groups away. Up to ``ceiling``,
-it accepts groups for any reason, such as equal counts. The gap between the two absorbs noise.
+it accepts groups for any reason, such as equal counts. The margin between the two absorbs noise.
 
 Invariant: no move for equal counts increases the load above a ceiling, and no move for traffic increases the bytes
 above theirs. The three kinds of moves therefore cannot undo each other for ever.

@@ -65,7 +65,7 @@ class MetaSync:
         """Request an update from a peer that knows `__meta/0` up to ``end``, if this node cannot get it from
         the log."""
         ctx, group = self._ctx, self._ctx.groups[META_GROUP]
-        if end > ctx.meta.end and not (group.held and group.replica.route()) and ctx.clock.now() >= self._ask_at:
+        if end > ctx.meta.end and not (group.is_serving and group.replica.route()) and ctx.clock.now() >= self._ask_at:
             self._ask_at = ctx.clock.now() + ASK_AGAIN_S
             ctx.network.send(peer, AskMeta(ctx.meta.end))
 

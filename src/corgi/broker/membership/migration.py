@@ -101,7 +101,7 @@ class Migration:
             group.announce(announcement)
             self.reconcile(group)
             self._local_groups.update_neighbours()
-        if group.held:
+        if group.is_serving:
             return
         if group.id == META_GROUP and announcement.level > self._ctx.meta.level:
             # Raising the level changes nothing in `__meta`, so no MetaUpdate reports it.
@@ -124,7 +124,7 @@ class Migration:
         if announcement.lives:
             view.set(ballot_node(announcement.ballot), announcement.ballot)
             view.heard_at = self._ctx.clock.now()
-        elif group.absent:
+        elif group.is_absent:
             view.leader = NodeId(0)
 
     def advance(self, now: float) -> None:
@@ -138,8 +138,8 @@ class Migration:
 
     def reconcile(self, group: Group) -> None:
         """Drop or fetch the group, as its last announcement requires."""
-        if not group.absent:
-            if not group.held and self._should_drop(group):
+        if not group.is_absent:
+            if not group.is_serving and self._should_drop(group):
                 self._give_up(group)
         elif group.wanted and not self._snapshots.is_leaving(group.id):
             self._identity.arrive(group.id)
@@ -147,7 +147,7 @@ class Migration:
 
     def _should_drop(self, group: Group) -> bool:
         announcement, snapshots = group.announced, self._snapshots
-        if announcement is None or not group.left_out or not snapshots.possible or snapshots.busy:
+        if announcement is None or not group.is_left_out or not snapshots.possible or snapshots.busy:
             return False
         if self._promises.must_keep(group.id, announcement.ballot):
             return False

@@ -145,7 +145,7 @@ class ReplicaMover(Service):
 
     def unannounced(self) -> list[GroupId]:
         """Return the durable groups that any node may host, as far as this one knows, so that none may be removed."""
-        unknown = [group.id for group in self._host.groups if not (group.held or group.newest_set.nodes)]
+        unknown = [group.id for group in self._host.groups if not (group.is_serving or group.newest_set.nodes)]
         return [group for group in unknown if not self._host.options.is_memory(group)]
 
     def discard(self) -> None:
@@ -192,7 +192,7 @@ class ReplicaMover(Service):
         place = self._view.places.get(group.id) or GroupPlacement(
             replicas_of(group) or self._host.options.first_replicas
         )
-        known = group.held or group.newest_set.nodes  # otherwise no leader has announced it yet
+        known = group.is_serving or group.newest_set.nodes  # otherwise no leader has announced it yet
         present = replicas_of(group) if known else place.nodes
         return GroupFacts(present, place, self.replicas_of(group.id), self._host.options.is_memory(group.id))
 

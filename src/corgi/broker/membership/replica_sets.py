@@ -74,8 +74,8 @@ class ReplicaSets:
                 return
         body = encode_change(state.replica_set, replica.members.nodes, nodes)
         proposals = group.proposals
-        counter, settled = proposals.internal_id(), proposals.settled_mark()
-        command = encode_command(CommandKind.RECONFIGURE, ctx.origin, counter, settled, body)
+        counter, resolved = proposals.internal_id(), proposals.resolved_mark()
+        command = encode_command(CommandKind.RECONFIGURE, ctx.origin, counter, resolved, body)
         if not replica.change_set(encode_value(ctx.log_ms(), [command])):
             raise _busy(number)
         ctx.count("set_changes")

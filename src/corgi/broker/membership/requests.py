@@ -237,10 +237,10 @@ class MembershipRequests(Service):
             if view.is_removed(message.node):
                 return []  # a repeated request: the reply may have been lost with the node
             record = _known(self._recorded(view), message.node)
-            if held := self._movers.holds(message.node):
+            if hosted := self._movers.holds(message.node):
                 if record.leaving and not any(message.node in replicas_of(group) for group in self._host.groups):
                     raise CorgiError("unsettled", f"a move to node {message.node} is still being cancelled")
-                what = f"node {message.node} still hosts {held} Paxos groups: drain it first"
+                what = f"node {message.node} still hosts {hosted} Paxos groups: drain it first"
                 raise CorgiError("invalid-argument", what)
             if unknown := self._movers.unannounced():
                 raise CorgiError("unsettled", f"Paxos group {unknown[0]} has no leader, and may still need the node")

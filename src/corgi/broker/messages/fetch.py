@@ -108,8 +108,8 @@ class Fetches(Service):
         def confirmed(errors: dict[GroupId, int]) -> None:
             for part in ahead:
                 if part.log is not None and part.offset > part.log.end:
-                    held = self._host.groups[part.group].held
-                    part.error = errors.get(part.group, OFFSET_OUT_OF_RANGE if held else NOT_LEADER)
+                    is_serving = self._host.groups[part.group].is_serving
+                    part.error = errors.get(part.group, OFFSET_OUT_OF_RANGE if is_serving else NOT_LEADER)
             now = self._host.clock.now()
             self._polls.start(client, parts, bytes_min, bytes_max, deadline, now, answer, watchlist)
 

@@ -125,7 +125,7 @@ class JobReads(Service):
 
         def confirmed(failed: dict[GroupId, int]) -> None:
             group = self._host.groups[number]
-            if failed or not group.held or (feed is not None and feed.group is not group):
+            if failed or not group.is_serving or (feed is not None and feed.group is not group):
                 client.reply(correlation, ReadJobStateReply(failed.get(number, errors.NOT_LEADER)))
                 return
             page = _Page(correlation, request, restarted=feed is None)
@@ -157,7 +157,7 @@ class JobReads(Service):
         if feed.rest is None:
             feed.rest = self._begin(feed, page.request)
         while not (page.full or feed.client.closed):
-            if not feed.group.held:
+            if not feed.group.is_serving:
                 feed.client.reply(page.correlation, ReadJobStateReply(errors.NOT_LEADER))
                 return
             if not feed.ahead:

@@ -126,7 +126,7 @@ def _earlier_keys(group: PaxosGroup, key: bytes) -> list[bytes]:
 
     No such timer starts any more, so a replica that lags can only return one that has ended, which is harmless.
     """
-    if not group.held:
+    if not group.is_serving:
         raise CorgiError("not-leader", "another node leads the partition")
     return [holder for holder, _ in name_holders(group.machine.timers.by_id, key) if holder != key]
 

@@ -99,7 +99,7 @@ class Mirrors(Service):
 
     async def _describe(self, client: ClientSession, message: DescribeMirror, group: GroupId) -> DescribeMirrorReply:
         await self._barriers.current(client, group, timeout_s(message.timeout_ms))
-        if not self._host.groups[group].held:
+        if not self._host.groups[group].is_serving:
             raise CorgiError("not-leader")
         state = self._host.groups[group].machine
         now_ms = self._host.wall_ms()

@@ -277,11 +277,11 @@ class Produces(Service):
             return True
         if request.message.acks == ACKS_NONE:
             client = request.client
-            held = self._silent.get(client, 0)
-            if held and held + size > SILENT_BYTES_MAX:
+            unanswered = self._silent.get(client, 0)
+            if unanswered and unanswered + size > SILENT_BYTES_MAX:
                 return True
-            self._silent[client] = held + size
-            if held <= SILENT_BYTES_HIGH < held + size and isinstance(client, Pausable):
+            self._silent[client] = unanswered + size
+            if unanswered <= SILENT_BYTES_HIGH < unanswered + size and isinstance(client, Pausable):
                 client.pause()
         return False
 
@@ -372,7 +372,7 @@ class Produces(Service):
                 )
                 if parts is not None:
                     self._keep_divided(request, i, route.group, parts)
-            if not group.held:
+            if not group.is_serving:
                 if header.producer_id >= 0 and not self._known.get((topic, partition, header.producer_id)):
                     self.gaps.begin(request.client, topic, partition, header)
             elif 0 <= header.producer_id < group.machine.producers_expired_below:
@@ -429,15 +429,15 @@ class Produces(Service):
             client.reply(request.correlation, ProduceReply(tuple(request.results), request.detail))
 
     def _release_unacknowledged(self, client: ClientSession, size: int) -> None:
-        held = self._silent.get(client)
-        if held is None:
+        unanswered = self._silent.get(client)
+        if unanswered is None:
             return
-        left = held - size
+        left = unanswered - size
         if left > 0:
             self._silent[client] = left
         else:
             del self._silent[client]
-        if left <= SILENT_BYTES_LOW < held and isinstance(client, Pausable):
+        if left <= SILENT_BYTES_LOW < unanswered and isinstance(client, Pausable):
             client.resume()
 
 

@@ -84,7 +84,10 @@ class ProducerExpiry(Service):
         if self._host.clock.now() >= self._drained_at:
             return idle_s
         machine = group.machine
-        if any(machine.partitions[topic, held[0]].settings.is_available for topic, held in machine.held.items()):
+        if any(
+            machine.partitions[topic, partitions_here[0]].settings.is_available
+            for topic, partitions_here in machine.open_partitions.items()
+        ):
             return idle_s * SPOOL_IDLE_FACTOR
         return idle_s
 

@@ -119,7 +119,7 @@ class Subscriptions(Service):
 
         def confirmed(errors: dict[GroupId, int]) -> None:
             self._started(client, message.subscription)
-            if not self._host.groups[group].held:
+            if not self._host.groups[group].is_serving:
                 errors = {group: NOT_LEADER}
             elif message.offset <= log.end:
                 self._begin(client, correlation, message, group, log, starting.credit)

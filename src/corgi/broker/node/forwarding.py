@@ -19,7 +19,7 @@ EARLY_MAX = 256  # Outcomes messages that wait for a `__meta` update; beyond thi
 
 
 class Forwarding:
-    """Queues, relays or refuses the commands of peers, and settles this node's commands in groups hosted elsewhere."""
+    """Queues, relays or refuses the commands of peers, and resolves this node's commands in groups hosted elsewhere."""
 
     def __init__(self, ctx: NodeContext, detector: FailureDetector, submitter: Submitter, meta_sync: MetaSync) -> None:
         self._ctx = ctx
@@ -70,14 +70,14 @@ class Forwarding:
         if message.origin > ctx.origin:
             self._submitter.renew_origin(message.origin)
             return
-        if group.held or message.origin != ctx.origin:
+        if group.is_serving or message.origin != ctx.origin:
             return  # the group has moved here and is applied locally, or the outcomes are for an earlier process
         if message.meta_end > ctx.meta.end:
             self._meta_sync.on_peer_meta_end(sender, message.meta_end)
             self._early.append((sender, message))
             return
         for outcome in outcomes_of(ctx.origin, message.outcomes):
-            group.proposals.settle(outcome, late=True)
+            group.proposals.resolve(outcome, late=True)
 
     def _retry_early(self) -> None:
         for early in [self._early.popleft() for _ in range(len(self._early))]:

@@ -74,8 +74,8 @@ def _level_for(message: Any, feature: Feature, host: ServiceHost, router: Partit
     if number >= len(host.groups):
         raise CorgiError("partition-not-open", f"this node has not started Paxos group {number} yet")
     group = host.groups[number]
-    if feature.at_leader and group.level < feature.level and not (group.held and group.replica.leading):
-        if group.held and not group.replica.route():  # an idle Paxos group elects a leader only for a command
+    if feature.at_leader and group.level < feature.level and not (group.is_serving and group.replica.leading):
+        if group.is_serving and not group.replica.route():  # an idle Paxos group elects a leader only for a command
             host.submit(number, CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
         raise CorgiError("not-leader", f"this node does not lead Paxos group {number}")
     return group.level

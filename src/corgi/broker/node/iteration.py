@@ -114,6 +114,6 @@ class Iteration:
         """Send outcomes to the origins that do not host the group."""
         for number in sorted(self._ctx.sending):
             group = self._ctx.groups[number]
-            if group.remote and not group.absent:
+            if group.remote and not group.is_absent:
                 for peer, message in group.remote.take(group.id, group.machine):
                     self._ctx.network.send(peer, message)

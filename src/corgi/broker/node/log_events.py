@@ -76,7 +76,7 @@ class LogEvents:
             if not 0 <= record.group < len(groups):
                 what = f"the log refers to Paxos group {record.group}, but this node has only {len(groups)}"
                 raise CorgiError("log-damaged", what)
-            if groups[record.group].absent or 0 <= record.position < self._snapshots.void_before[record.group]:
+            if groups[record.group].is_absent or 0 <= record.position < self._snapshots.void_before[record.group]:
                 groups[record.group].replica.recover_promise(record)
                 return
             if record.kind is RecordKind.STORE:

@@ -72,8 +72,8 @@ def estimate(node: Node, sizes: Sizes, states: StateSizes | None = None) -> Iter
     Without ``states`` from an earlier estimate, all Paxos groups are measured.
     """
     services = node.services
-    sizes["value_caches"] += node.values.tail.bytes_held + node.values.objects.size
-    sizes["value_caches"] += services.delivering.values.bytes_held + services.led_partitions.cached_bytes
+    sizes["value_caches"] += node.values.tail.cached_bytes + node.values.objects.size
+    sizes["value_caches"] += services.delivering.values.cached_bytes + services.led_partitions.cached_bytes
     postings = sum(index.postings + len(index.live.segment.postings) for index in services.traces.indexes)
     sizes["trace_indexes"] += postings * TRACE_POSTING_BYTES
     yield from (states or StateSizes(node.groups.copy)).add_to(sizes)

@@ -93,7 +93,7 @@ class PaxosHost:
         proposals = found.proposals
         body = msgspec.msgpack.encode((self._ctx.options.node, ballot))
         command = encode_command(
-            CommandKind.EPOCH, self._ctx.origin, proposals.internal_id(), proposals.settled_mark(), body
+            CommandKind.EPOCH, self._ctx.origin, proposals.internal_id(), proposals.resolved_mark(), body
         )
         tenure = found.replica.proposer.tenure
         follows_applied = tenure is not None and tenure.next_slot == found.machine.applied + 1

@@ -64,7 +64,7 @@ def _groups_in_use(node: Node) -> list[Group]:
     """Return the groups in which this node votes. Memory groups count only if there is a memory topic."""
     is_memory = node.options.is_memory
     memory_used = any(is_memory(topic.first) for topic in node.meta.topics.by_id.values())
-    voting = [group for group in node.groups if group.held or group.stopped_at]
+    voting = [group for group in node.groups if group.is_serving or group.stopped_at]
     return [group for group in voting if memory_used or not is_memory(group.id)]
 
 

@@ -220,12 +220,12 @@ class Services:
             self.router,
             self.led_partitions,
             letters,
-            node.timekeeper.settled_ms,
+            node.timekeeper.deletion_ms,
             boundaries,
             lambda: node.disk_space.restricted,
             self.end_notices,
         )
-        self.retention = Retention(node, node.timekeeper.settled_ms, boundaries, self.limits.hold)
+        self.retention = Retention(node, node.timekeeper.deletion_ms, boundaries, self.limits.hold)
         self.expiry = Expiry(node, self.led_partitions, letters, self.end_notices)
         self.rate_shares = RateShares(node, self.led_partitions, self.queries)
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)

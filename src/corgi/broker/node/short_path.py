@@ -75,7 +75,7 @@ class ShortPath:
         replica = group.replica
         is_routine = self._apply_queue.deferring = message.ballot == replica.view.ballot
         try:
-            is_usual = not (group.absent or replica.acceptor.lazy or self._disk_space.full)
+            is_usual = not (group.is_absent or replica.acceptor.lazy or self._disk_space.full)
             value = bytes(payload) if len(payload) < SMALL_VALUE_BYTES else payload
             if not (is_usual and replica.on_next_accept(sender, message, value)):
                 self._dispatch.received(sender, message, payload)

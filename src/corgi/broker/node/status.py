@@ -88,7 +88,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
 def placement_gauges(node: StatusSource) -> dict[str, float]:
     """Return how many groups are hosted here or moving here, and how many of those led here lack a replica."""
     view, movers = node.meta.nodes.view, node.services.movers
-    others = [group for group in node.groups if not group.held]
+    others = [group for group in node.groups if not group.is_serving]
     coming = [group for group in others if group.id in view.places and node.options.node in view.places[group.id].nodes]
     led = [group for group in node.groups if group.replica.leading]
     staying = len(node.options.members) - sum(record.leaving for record in view.nodes.values())
@@ -114,9 +114,9 @@ def memory_gauges(node: StatusSource) -> dict[str, float]:
     return {
         "memory_groups": float(options.memory_groups),
         "memory_groups_in_doubt": float(
-            sum(node.groups[g].held and node.recovery.identity.recovers(g) for g in options.memory)
+            sum(node.groups[g].is_serving and node.recovery.identity.recovers(g) for g in options.memory)
         ),
-        "memory_log_bytes_held": float(node.storage.snapshots.held_in_doubt(node.recovery.identity.recovers)),
+        "memory_log_bytes_held": float(node.storage.snapshots.bytes_in_doubt(node.recovery.identity.recovers)),
         "memory_topics": float(sum(options.is_memory(topic.first) for topic in topics.by_id.values())),
     }
 
@@ -127,13 +127,13 @@ def group_status(group: Group) -> GroupStatus:
         group.id,
         replica.leader,
         replica.ballot,
-        replica.role if group.held else "absent" if group.absent else "learner",
+        replica.role if group.is_serving else "absent" if group.is_absent else "learner",
         replica.prefix,
         group.machine.applied,
         replica.open_slots,
         len(group.proposals),
         replica.leadership_changes,
-        group.machine.digest if group.held else 0,
+        group.machine.digest if group.is_serving else 0,
         replica.replicas,
         group.slots.live_bytes,
         group.slots.live_values,

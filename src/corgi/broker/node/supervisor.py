@@ -85,6 +85,6 @@ class Supervisor:
         service.topics_changed(list(self._host.meta.topics.by_name))
         for group in self._host.groups:
             service.leader_changed(group)
-            if group.held:
+            if group.is_serving:
                 service.values_applied(group)
                 service.applied(group)

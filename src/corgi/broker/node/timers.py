@@ -110,7 +110,7 @@ class Timers:
         """Run the timers of the Paxos groups."""
         self._ctx.tick_at = inf
         for number in sorted(self._ctx.active):
-            if not self._ctx.groups[number].absent:
+            if not self._ctx.groups[number].is_absent:
                 self._ctx.groups[number].replica.tick(now)
         if self._ctx.sending:
             self._outgoing.expire(now)

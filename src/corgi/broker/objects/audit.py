@@ -16,7 +16,7 @@ from corgi.base.objects import Listed, Span
 from corgi.broker.groups.object_cache import ObjectCache
 from corgi.broker.groups.object_downloads import Fault, Harm, fault_of
 from corgi.broker.objects import inventory
-from corgi.broker.objects.claim import Claim
+from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import Standing, name_in
 from corgi.state.store_ownership import LOST_MAX
 
@@ -33,26 +33,26 @@ class Audit:
         ended: Whether the results are in the cache's ``troubles``, or there is an ``error``.
     """
 
-    def __init__(self, claim: Claim, cache: ObjectCache, *, checksums: bool = False) -> None:
+    def __init__(self, custody: Custody, cache: ObjectCache, *, checksums: bool = False) -> None:
         self.total = self.checked = 0
         self.ended = False
         self.error = ""
-        self._claim = claim
+        self._custody = custody
         self._cache = cache
         self._checksums = checksums
 
     async def run(self) -> dict[str, Listed]:
         """Compare, and return the listing."""
-        claim = self._claim
-        group = claim.group.id
-        location = claim.ownership.location
+        custody = self._custody
+        group = custody.group.id
+        location = custody.ownership.location
         await self._prove()
-        declared = claim.machine.store.lost
-        sizes = await inventory.referenced(claim)
+        declared = custody.machine.store.lost
+        sizes = await inventory.referenced(custody)
         self.total = len(sizes)
-        prefixes = [claim.prefix, *[one.name for one in claim.machine.objects.prefixes]]
-        present = await inventory.listed(claim, claim.store, prefixes)
-        suspects = {*(await inventory.lacking(claim, sizes, present))}
+        prefixes = [custody.prefix, *[one.name for one in custody.machine.objects.prefixes]]
+        present = await inventory.listed(custody, custody.store, prefixes)
+        suspects = {*(await inventory.lacking(custody, sizes, present))}
         suspects.update([slot for one, slot in self._cache.troubles if one == group and slot in sizes])
         suspects.update(declared & sizes.keys())
         doubtful = sorted(sizes if self._checksums else suspects)
@@ -60,8 +60,8 @@ class Audit:
         faults = await self._read(doubtful)
         if faults:
             await self._prove()
-        still = await inventory.referenced(claim)
-        if claim.ownership.location != location:
+        still = await inventory.referenced(custody)
+        if custody.ownership.location != location:
             raise CorgiError("unsettled", "the objects have just got another location")
         for one, slot in list(self._cache.troubles):
             if one == group and (slot not in still or (slot in suspects and slot not in faults)):
@@ -69,22 +69,22 @@ class Audit:
         for slot in sorted(faults.keys() & still.keys()):
             self._cache.failed(group, slot, faults[slot])
         if recovered := {slot for slot in declared if slot not in faults or slot not in still}:
-            async with claim.alone:
+            async with custody.alone:
                 await self._change_losses(added=(), removed=recovered)
         return present
 
     async def recheck(self) -> None:
         """Look for a few objects that were missing or unreadable, in turns. Damage needs a whole read."""
-        claim, troubles = self._claim, self._cache.troubles
-        group = claim.group.id
+        custody, troubles = self._custody, self._cache.troubles
+        group = custody.group.id
         absent = (
             slot
             for (one, slot), trouble in troubles.items()
-            if one == group and trouble.fault.harm is not Harm.DAMAGED and slot not in claim.machine.store.lost
+            if one == group and trouble.fault.harm is not Harm.DAMAGED and slot not in custody.machine.store.lost
         )
         slots = list(islice(absent, RECHECKED_MAX))
-        names = [name_in(claim.machine, slot) for slot in slots]
-        answers = await claim.jobs.together([partial(claim.store.get, name, Span(0, 1)) for name in names])
+        names = [name_in(custody.machine, slot) for slot in slots]
+        answers = await custody.jobs.together([partial(custody.store.get, name, Span(0, 1)) for name in names])
         for slot, name, answer in zip(slots, names, answers, strict=True):
             trouble = troubles.pop((group, slot), None)
             if trouble is not None and not isinstance(answer, bytes):  # its backoff stays, or readers would starve
@@ -96,31 +96,31 @@ class Audit:
 
     async def accept_loss(self, slots: list[Slot]) -> None:
         """Declare those of these objects lost that are missing or damaged now."""
-        await self._claim.prove()
-        needed = await inventory.referenced(self._claim)
+        await self._custody.prove()
+        needed = await inventory.referenced(self._custody)
         faults = await self._read([slot for slot in slots if slot in needed])
-        await self._claim.prove()
+        await self._custody.prove()
         for fault in faults.values():
             if fault.harm is Harm.UNREADABLE:
                 raise CorgiError("store-unusable", fault.text)
-        async with self._claim.alone:
+        async with self._custody.alone:
             await self._change_losses(added=faults.keys(), removed=())
 
     async def _prove(self) -> None:
         """A displaced cluster may read, and needs to know what the new owner has deleted."""
         try:
-            await self._claim.prove()
+            await self._custody.prove()
         except CorgiError as error:
-            if error.code != "store-unusable" or self._claim.standing is not Standing.DISPLACED:
+            if error.code != "store-unusable" or self._custody.standing is not Standing.DISPLACED:
                 raise
 
     async def _read(self, slots: list[Slot]) -> dict[Slot, Fault]:
-        claim = self._claim
+        custody = self._custody
         faults: dict[Slot, Fault] = {}
         unreadable = 0
         for batch in inventory.in_batches(slots):
-            reads = [partial(inventory.read_whole, claim, claim.store, slot) for slot in batch]
-            results = await claim.jobs.together(reads)
+            reads = [partial(inventory.read_whole, custody, custody.store, slot) for slot in batch]
+            results = await custody.jobs.together(reads)
             self.checked += len(batch)
             for slot, result in zip(batch, results, strict=True):
                 if not isinstance(result, Fault):
@@ -133,8 +133,8 @@ class Audit:
         return faults
 
     async def _change_losses(self, *, added: Collection[Slot], removed: Collection[Slot]) -> None:
-        lost = self._claim.machine.store.lost.union(added).difference(removed)
+        lost = self._custody.machine.store.lost.union(added).difference(removed)
         if len(lost) > LOST_MAX:
             what = f"at most {LOST_MAX} objects of a Paxos group can be declared lost; trim their topics instead"
             raise CorgiError("invalid-argument", what)
-        await self._claim.commit(self._claim.ownership, lost=tuple(sorted(lost)))
+        await self._custody.commit(self._custody.ownership, lost=tuple(sorted(lost)))

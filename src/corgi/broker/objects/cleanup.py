@@ -19,7 +19,7 @@ from itertools import islice
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, LeaderEpoch, Slot
 from corgi.base.objects import Listed, epoch_of, slot_in, was_owned
-from corgi.broker.objects.claim import Claim
+from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import name_in
 from corgi.broker.objects.inventory import NAMES_PER_STEP, referenced
 from corgi.broker.service.host import ServiceHost
@@ -37,34 +37,34 @@ class Cleanup:
 
     Args:
         withheld: Returns the old entries that a backup is still reading.
-        held_until: When this process has run for ``object_hold_s``.
+        postponed_until: When this process has run for ``object_hold_s``.
         first_epoch: The first leader epoch of this process in the Paxos group.
     """
 
     def __init__(
         self,
         host: ServiceHost,
-        claim: Claim,
+        custody: Custody,
         withheld: Callable[[GroupId], list[Dropped]],
-        held_until: float,
+        postponed_until: float,
         first_epoch: LeaderEpoch,
     ) -> None:
         self.queued: dict[str, None] = {}
         self._host = host
-        self._claim = claim
+        self._custody = custody
         self._withheld = withheld
-        self._held_until = held_until
+        self._postponed_until = postponed_until
         self._first_epoch = first_epoch
         self._discarded: deque[str] = deque(maxlen=DISCARDED_MAX)
 
     @property
-    def is_held(self) -> bool:
-        return self._host.clock.now() < self._held_until
+    def is_postponed(self) -> bool:
+        return self._host.clock.now() < self._postponed_until
 
     def dropped(self, slot: Slot) -> None:
         """Delete an object that has left its index, unless it must wait for a sweep."""
-        if epoch_of(slot) >= self._first_epoch or not self.is_held:
-            self._queue(name_in(self._claim.machine, slot))
+        if epoch_of(slot) >= self._first_epoch or not self.is_postponed:
+            self._queue(name_in(self._custody.machine, slot))
 
     def discard(self, name: str) -> None:
         """Delete an upload that will never be committed. After a failed request it may appear even later."""
@@ -73,19 +73,19 @@ class Cleanup:
 
     async def delete(self) -> None:
         """Delete the next queued objects. One that fails goes to the end of the queue."""
-        claim = self._claim
+        custody = self._custody
         names = list(islice(self.queued, PROVEN_DELETIONS))  # before the proof, which covers only earlier decisions
-        await claim.prove_for_change()
+        await custody.prove_for_change()
         owned = self._owned_prefixes()
         for name in [name for name in names if _prefix_of(name) not in owned]:  # those of an original
             names.remove(name)
             del self.queued[name]
-        store = claim.store
+        store = custody.store
         failure: CorgiError | None = None
         deleted = 0
         for first in range(0, len(names), DELETIONS_MAX):
             some = names[first : first + DELETIONS_MAX]
-            results = await claim.jobs.together([partial(store.delete, name) for name in some])
+            results = await custody.jobs.together([partial(store.delete, name) for name in some])
             for name, result in zip(some, results, strict=True):
                 del self.queued[name]
                 if result is None:
@@ -101,13 +101,13 @@ class Cleanup:
 
     async def sweep(self, present: dict[str, Listed]) -> None:
         """Queue the orphans in a listing. It also renews the record, so that no snapshot of an idle group owns it."""
-        claim = self._claim
-        if self.is_held or not claim.has_records:
+        custody = self._custody
+        if self.is_postponed or not custody.has_records:
             return
-        await claim.prove_for_change()
-        machine = claim.machine
+        await custody.prove_for_change()
+        machine = custody.machine
         decided_to = machine.objects.decided_to(machine.epoch)
-        needed = await referenced(claim, self._withheld(claim.group.id))
+        needed = await referenced(custody, self._withheld(custody.group.id))
         owned = self._owned_prefixes()
         old_ms = self._host.timekeeper.confirmed_ms() - ORPHAN_HOLDS * self._host.options.object_hold_s * 1000
         for count, one in enumerate(present.values(), 1):
@@ -117,10 +117,10 @@ class Cleanup:
                 self._host.count("objects_swept")
                 self._queue(one.name)
             if not count % NAMES_PER_STEP:
-                await claim.jobs.pause()
+                await custody.jobs.pause()
 
     def _owned_prefixes(self) -> set[str]:
-        return {self._claim.prefix, *[one.name for one in self._claim.machine.objects.prefixes if one.adopted]}
+        return {self._custody.prefix, *[one.name for one in self._custody.machine.objects.prefixes if one.adopted]}
 
     def _is_orphan(self, name: str, slot: Slot, decided_to: Slot) -> bool:
         """Return whether an object without a reference is this cluster's, and will never get one.
@@ -128,7 +128,7 @@ class Cleanup:
         An original that has no ownership record cannot defend its uploads against a copy that has been upgraded. So
         such an object must be older than the last one that was committed before the first record.
         """
-        is_own = was_owned(slot) or slot <= self._claim.ownership.adopted_to
+        is_own = was_owned(slot) or slot <= self._custody.ownership.adopted_to
         return is_own and (slot <= decided_to or name in self._discarded)
 
     def _queue(self, name: str) -> None:

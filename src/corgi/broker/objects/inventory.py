@@ -8,7 +8,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
 from corgi.base.objects import Listed, folder_of, is_intact
 from corgi.broker.groups.object_downloads import Fault, fault_of
-from corgi.broker.objects.claim import Claim
+from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import name_in
 from corgi.broker.objects.jobs import Requests
 from corgi.state.blocks import Dropped, objects_in
@@ -17,47 +17,47 @@ NAMES_PER_STEP = 1_000
 TRANSFERS_MAX = 4  # whole objects at a time
 
 
-async def referenced(claim: Claim, withheld: Iterable[Dropped] = ()) -> dict[Slot, int]:
+async def referenced(custody: Custody, withheld: Iterable[Dropped] = ()) -> dict[Slot, int]:
     """Return each object that the indexes refer to at the call, and a size that it exceeds."""
-    parts = [part for log in claim.machine.partitions.values() if log.remote_bytes for part in log.held()]
+    parts = [part for log in custody.machine.partitions.values() if log.remote_bytes for part in log.stored_ranges()]
     sizes: dict[Slot, int] = {}
     for part in [*parts, *withheld]:
         sizes.update({slot: part.block.places[j] + part.block.lengths[j] for slot, j in objects_in(part)})
-        await claim.jobs.pause()
+        await custody.jobs.pause()
     return sizes
 
 
-async def listed(claim: Claim, store: Requests, prefixes: Iterable[str]) -> dict[str, Listed]:
+async def listed(custody: Custody, store: Requests, prefixes: Iterable[str]) -> dict[str, Listed]:
     """Return what the group's folders under these prefixes hold, by name."""
     found: dict[str, Listed] = {}
     for prefix in dict.fromkeys(prefixes):
-        listing = await store.listing(folder_of(prefix, claim.group.id))
+        listing = await store.listing(folder_of(prefix, custody.group.id))
         for first in range(0, len(listing), NAMES_PER_STEP):
             found.update({one.name: one for one in listing[first : first + NAMES_PER_STEP]})
-            await claim.jobs.pause()
+            await custody.jobs.pause()
     return found
 
 
-async def lacking(claim: Claim, sizes: dict[Slot, int], present: dict[str, Listed]) -> list[Slot]:
+async def lacking(custody: Custody, sizes: dict[Slot, int], present: dict[str, Listed]) -> list[Slot]:
     """Return the objects that a listing lacks, or that are too small in it."""
     slots: list[Slot] = []
     for count, (slot, size) in enumerate(sizes.items(), 1):
-        one = present.get(name_in(claim.machine, slot))
+        one = present.get(name_in(custody.machine, slot))
         if one is None or one.size <= size:
             slots.append(slot)
         if not count % NAMES_PER_STEP:
-            await claim.jobs.pause()
+            await custody.jobs.pause()
     return slots
 
 
-async def read_whole(claim: Claim, store: Requests, slot: Slot) -> bytes | Fault:
+async def read_whole(custody: Custody, store: Requests, slot: Slot) -> bytes | Fault:
     """Download an object, and verify its checksum."""
-    name = name_in(claim.machine, slot)
+    name = name_in(custody.machine, slot)
     try:
         content = await store.get(name)
     except CorgiError as error:
         return fault_of(name, error)
-    return content if content is not None and is_intact(content, claim.group.id, slot) else fault_of(name, content)
+    return content if content is not None and is_intact(content, custody.group.id, slot) else fault_of(name, content)
 
 
 def in_batches(slots: list[Slot]) -> list[list[Slot]]:

@@ -18,7 +18,7 @@ from corgi.base.objects import folder_of
 from corgi.broker.groups.object_downloads import Fault, Harm
 from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.objects import evidence, inventory
-from corgi.broker.objects.claim import Claim
+from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.jobs import Requests
 from corgi.broker.service.host import ServiceHost
 from corgi.state.blocks import Dropped
@@ -39,30 +39,30 @@ class Move:
     """
 
     def __init__(
-        self, host: ServiceHost, stores: ObjectStores, claim: Claim, withheld: Callable[[GroupId], list[Dropped]]
+        self, host: ServiceHost, stores: ObjectStores, custody: Custody, withheld: Callable[[GroupId], list[Dropped]]
     ) -> None:
         self.target = stores.target
         self.remaining = 0
         self.closing = False
         self._host = host
         self._stores = stores
-        self._claim = claim
+        self._custody = custody
         self._withheld = withheld
         self._store = Requests(stores.at(self.target))
         self._name = stores.resolve(self.target)
 
     async def run(self) -> None:
-        claim = self._claim
-        await claim.check_markers(self.target)
+        custody = self._custody
+        await custody.check_markers(self.target)
         await self._target_record()
         await self._prove()
-        if evidence.has_evidence(claim.machine):
-            await check_distinct(self._host, self._stores, claim, self.target)
+        if evidence.has_evidence(custody.machine):
+            await check_distinct(self._host, self._stores, custody, self.target)
         for passes in range(2 * PASSES_MAX):
-            last = claim.machine.objects.last
+            last = custody.machine.objects.last
             slots = await self._uncopied()
-            if not slots and last == claim.machine.objects.last:
-                async with claim.alone:
+            if not slots and last == custody.machine.objects.last:
+                async with custody.alone:
                     await self._switch(last)
                 return
             self.closing = len(slots) <= LAST_PASS_OBJECTS or passes >= PASSES_MAX
@@ -71,57 +71,57 @@ class Move:
 
     async def _prove(self) -> None:
         """Check that this cluster owns its objects. A target with the current record shows that, without the source."""
-        claim = self._claim
-        record = await evidence.read_record(self._store, self._host.options, claim.machine)
-        is_known = record.token != NO_RECORD and record.token in claim.ownership.tokens
-        if not is_known and evidence.has_evidence(claim.machine):
-            await claim.prove_for_change()
+        custody = self._custody
+        record = await evidence.read_record(self._store, self._host.options, custody.machine)
+        is_known = record.token != NO_RECORD and record.token in custody.ownership.tokens
+        if not is_known and evidence.has_evidence(custody.machine):
+            await custody.prove_for_change()
 
     async def _target_record(self) -> evidence.Record:
         """Return the record at the target, if it is absent or one of this cluster's own."""
-        record = await evidence.read_record(self._store, self._host.options, self._claim.machine)
-        ownership = self._claim.ownership
+        record = await evidence.read_record(self._store, self._host.options, self._custody.machine)
+        ownership = self._custody.ownership
         if record.token not in (NO_RECORD, *ownership.tokens, *ownership.left_behind):
             what = f"{self._name} has the ownership record of another copy of this cluster; choose an empty location"
             raise CorgiError("store-unusable", what)
         return record
 
     async def _uncopied(self) -> list[Slot]:
-        claim = self._claim
-        sizes = await inventory.referenced(claim, self._withheld(claim.group.id))
-        present = await inventory.listed(claim, self._store, [one.name for one in claim.machine.objects.prefixes])
-        absent = {*(await inventory.lacking(claim, sizes, present))} - claim.machine.store.lost
+        custody = self._custody
+        sizes = await inventory.referenced(custody, self._withheld(custody.group.id))
+        present = await inventory.listed(custody, self._store, [one.name for one in custody.machine.objects.prefixes])
+        absent = {*(await inventory.lacking(custody, sizes, present))} - custody.machine.store.lost
         copied_to = self._copied_to
         return sorted(absent.union([slot for slot in sizes if slot > copied_to]))
 
     @property
     def _copied_to(self) -> Slot:
-        ownership = self._claim.ownership
+        ownership = self._custody.ownership
         return ownership.copied_to if ownership.copied_at == self._name else Slot(0)
 
     async def _copy_all(self, slots: list[Slot]) -> None:
         self.remaining = len(slots)
         for count, batch in enumerate(inventory.in_batches(slots), 1):
             self._check_wanted()
-            results = await self._claim.jobs.together([partial(self._copy, item) for item in batch])
+            results = await self._custody.jobs.together([partial(self._copy, item) for item in batch])
             for slot, result in zip(batch, results, strict=True):
-                if result is not None and slot in (await inventory.referenced(self._claim)):
+                if result is not None and slot in (await inventory.referenced(self._custody)):
                     raise result
             self.remaining -= len(batch)
             if not count % RECORDED_BATCHES or not self.remaining:
-                async with self._claim.alone:
+                async with self._custody.alone:
                     await self._record(batch[-1])
 
     async def _copy(self, slot: Slot) -> None:
-        claim = self._claim
-        if isinstance((await inventory.read_whole(claim, self._store, slot)), bytes):
+        custody = self._custody
+        if isinstance((await inventory.read_whole(custody, self._store, slot)), bytes):
             return
-        content = await inventory.read_whole(claim, claim.store, slot)
+        content = await inventory.read_whole(custody, custody.store, slot)
         if isinstance(content, bytes):
-            await self._store.put(evidence.name_in(claim.machine, slot), content)
+            await self._store.put(evidence.name_in(custody.machine, slot), content)
             self._host.count("objects_moved")
-            content = await inventory.read_whole(claim, self._store, slot)
-        elif content.harm is not Harm.UNREADABLE and slot in claim.machine.store.lost:
+            content = await inventory.read_whole(custody, self._store, slot)
+        elif content.harm is not Harm.UNREADABLE and slot in custody.machine.store.lost:
             return
         if isinstance(content, Fault):
             raise CorgiError("store-unusable", content.text)
@@ -129,28 +129,30 @@ class Move:
     async def _record(self, slot: Slot) -> None:
         self._check_wanted()
         copied_to = max(slot, self._copied_to)
-        await self._claim.commit(self._claim.ownership._replace(copied_to=copied_to, copied_at=self._name))
+        await self._custody.commit(self._custody.ownership._replace(copied_to=copied_to, copied_at=self._name))
 
     async def _switch(self, last: Slot) -> None:
         """The target's record must be found with the objects, in case the target has been unmounted meanwhile."""
-        claim = self._claim
+        custody = self._custody
         self._check_wanted()
-        await claim.check_markers(self.target)
-        new = await claim.write_record(self._store, (await self._target_record()))
-        if not (await evidence.has_objects(self._store, claim.machine)):
+        await custody.check_markers(self.target)
+        new = await custody.write_record(self._store, (await self._target_record()))
+        if not (await evidence.has_objects(self._store, custody.machine)):
             raise CorgiError("store-unusable", f"{self._name} no longer has the objects that were copied to it")
-        await commit_location(self._host, claim, self.target, new, last)
+        await commit_location(self._host, custody, self.target, new, last)
 
     def _check_wanted(self) -> None:
         if self._stores.target != self.target:
             raise CorgiError("unsettled", "the move has got another target")
-        if self._claim.ownership.location == self.target:
+        if self._custody.ownership.location == self.target:
             raise CorgiError("unsettled", "the Paxos group has failed over to the target meanwhile")
 
 
-async def commit_location(host: ServiceHost, claim: Claim, target: str, record: evidence.Record, last: Slot) -> None:
+async def commit_location(
+    host: ServiceHost, custody: Custody, target: str, record: evidence.Record, last: Slot
+) -> None:
     """Switch to a location that has this record, unless an object has been committed after ``last``."""
-    ownership = claim.ownership
+    ownership = custody.ownership
     left = [token for token in (*ownership.left_behind, *ownership.tokens) if token not in (record.token, NO_RECORD)]
     moved = ownership._replace(
         tokens=(record.token,),
@@ -160,23 +162,23 @@ async def commit_location(host: ServiceHost, claim: Claim, target: str, record: 
         moved_in=host.meta.nodes.view.version,
         left_behind=tuple(left[-LEFT_BEHIND_MAX:]),
     )
-    await claim.commit(moved, last=last)
+    await custody.commit(moved, last=last)
 
 
-async def check_distinct(host: ServiceHost, stores: ObjectStores, claim: Claim, target: str) -> None:
+async def check_distinct(host: ServiceHost, stores: ObjectStores, custody: Custody, target: str) -> None:
     """Refuse a target that is the present store under another name, or is nested with it.
 
     The operator would delete the old location afterwards, and with it the only copy.
     """
-    names = sorted([f"{one.partition('?')[0].rstrip('/')}/" for one in (claim.location, stores.resolve(target))])
-    is_same = bool(claim.location) and names[0] != names[1] and names[1].startswith(names[0])
-    if claim.location and not is_same:
-        probe = f"{folder_of(claim.prefix, claim.group.id)}/probe-{host.random.getrandbits(64):016x}"
+    names = sorted([f"{one.partition('?')[0].rstrip('/')}/" for one in (custody.location, stores.resolve(target))])
+    is_same = bool(custody.location) and names[0] != names[1] and names[1].startswith(names[0])
+    if custody.location and not is_same:
+        probe = f"{folder_of(custody.prefix, custody.group.id)}/probe-{host.random.getrandbits(64):016x}"
         store = Requests(stores.at(target))
         await store.put(probe, b"?")
-        (found,) = await claim.jobs.together([partial(claim.store.has, probe)])  # the old store may be gone
+        (found,) = await custody.jobs.together([partial(custody.store.has, probe)])  # the old store may be gone
         await store.delete(probe)
         is_same = found is True
     if is_same:
-        what = f"{stores.resolve(target)} is the same store as {claim.location}, or one is inside the other"
+        what = f"{stores.resolve(target)} is the same store as {custody.location}, or one is inside the other"
         raise CorgiError("invalid-argument", f"{what}; to end a move, use corgi store cancel-move")

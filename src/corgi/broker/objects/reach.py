@@ -77,7 +77,7 @@ class Probe:
         places: dict[str, list[Machine]] = {}
         groups = self._host.groups if target else self._watch.select(lambda group: may_use_objects(group.machine))
         for group in groups:
-            if group.held and not self._host.options.is_memory(group.id):
+            if group.is_serving and not self._host.options.is_memory(group.id):
                 location = stores.resolve(group.machine.store.ownership.location)
                 if (location and location == target) or uses_objects(group.machine):
                     places.setdefault(location, []).append(group.machine)

@@ -73,14 +73,14 @@ class StoreRequests(Service):
                 if oldest is None:
                     raise CorgiError("overloaded", f"{AUDITS_MAX} verifications of the object store are running")
                 del audits[oldest]
-            audit = audits[message.ticket] = Audit(steward.claim, self._storage.cache, checksums=message.checksums)
-            steward.claim.jobs.start(audit.run).when_done(lambda ended: audit.finish(ended.error))
+            audit = audits[message.ticket] = Audit(steward.custody, self._storage.cache, checksums=message.checksums)
+            steward.custody.jobs.start(audit.run).when_done(lambda ended: audit.finish(ended.error))
         return audits[message.ticket]
 
     async def _description(self, steward: Steward, audit: Audit | None) -> DescribeStoreReply:
-        claim = steward.claim
+        custody = steward.custody
         has_ended = audit is not None and audit.ended  # before the results are collected
-        harms = dict.fromkeys(sorted(claim.machine.store.lost), "lost")
+        harms = dict.fromkeys(sorted(custody.machine.store.lost), "lost")
         troubles = steward.troubles()
         harms = {slot: str(troubles[slot].fault.harm) for slot in sorted(troubles.keys() - harms.keys())} | harms
         bad = await self._bad_objects(steward, dict(islice(harms.items(), OBJECTS_LISTED_MAX)))
@@ -91,10 +91,10 @@ class StoreRequests(Service):
             OK,
             groups=self._host.options.durable,
             leader=self._host.options.node,
-            location=claim.location,
-            standing=claim.standing,
-            problem=next(filter(None, (claim.problem, probe.problem, *unreadable, *of_peers)), ""),
-            remote_bytes=sum([log.remote_bytes for log in claim.machine.partitions.values()]),
+            location=custody.location,
+            standing=custody.standing,
+            problem=next(filter(None, (custody.problem, probe.problem, *unreadable, *of_peers)), ""),
+            remote_bytes=sum([log.remote_bytes for log in custody.machine.partitions.values()]),
             target=self._storage.stores.resolve(self._storage.stores.target),
             moving=steward.must_move,
             uncopied=0 if steward.move is None else steward.move.remaining,
@@ -109,7 +109,7 @@ class StoreRequests(Service):
         )
 
     async def _bad_objects(self, steward: Steward, harms: dict[Slot, str]) -> list[BadObject]:
-        machine = steward.claim.machine
+        machine = steward.custody.machine
         bad: list[BadObject] = []
         for log in [log for log in machine.partitions.values() if log.remote_bytes] if harms else ():
             topic = self._host.meta.topics.by_id.get(log.topic)
@@ -117,7 +117,7 @@ class StoreRequests(Service):
                 place = topic.name if topic else "", log.partition, max(entry.base_offset, log.start)
                 last = entry.end_offset - 1
                 bad.append(BadObject(entry.slot, name_in(machine, entry.slot), harms[entry.slot], *place, last))
-            await steward.claim.jobs.pause()
+            await steward.custody.jobs.pause()
         return bad
 
     # -- changing -----------------------------------------------------------------------------------------------------
@@ -125,60 +125,62 @@ class StoreRequests(Service):
     @handles(ChangeStore, permission=admin_only, audit=rules.audit_change)
     def _change(self, client: ClientSession, message: ChangeStore) -> Awaitable[ChangeStoreReply]:
         steward = self._steward(message.group)
-        self._host.require_level(steward.claim.group.level, levels.OWNED_STORE, "changes to the object store")
+        self._host.require_level(steward.custody.group.level, levels.OWNED_STORE, "changes to the object store")
         if not cluster_prefix(self._host.options):
             raise CorgiError("store-unusable", "an embedded broker has no object store")
         return _as_job(steward, partial(self._changed, steward, message))
 
     async def _changed(self, steward: Steward, message: ChangeStore) -> ChangeStoreReply:
-        claim = steward.claim
+        custody = steward.custody
         reply = ChangeStoreReply(OK)
         match message.action:
             case StoreAction.MOVE:
                 await self._move(steward, message.location, force=message.force)
                 return reply
             case StoreAction.CANCEL_MOVE:
-                await self._record_target(claim.ownership.location)
+                await self._record_target(custody.ownership.location)
                 return reply
             case StoreAction.CHECK_REPLICA:
-                return _counts(await FailOver(self._host, self._storage.stores, claim, message.location).check())
+                return _counts(await FailOver(self._host, self._storage.stores, custody, message.location).check())
             case StoreAction.FAIL_OVER:
                 reply = _counts(await steward.fail_over(message.location))
             case StoreAction.TAKE_OVER:
                 if not message.force:
                     await self._check_complete(steward)
-                async with claim.alone:
-                    await claim.take_over()
+                async with custody.alone:
+                    await custody.take_over()
             case StoreAction.DETACH:
                 prefix = f"{cluster_prefix(self._host.options)}-{message.ticket:016x}"
-                async with claim.alone:
-                    await claim.detach(prefix)
+                async with custody.alone:
+                    await custody.detach(prefix)
             case StoreAction.ACCEPT_LOSS:
-                await Audit(claim, self._storage.cache).accept_loss(list(message.objects))
-        claim.ended(None)
+                await Audit(custody, self._storage.cache).accept_loss(list(message.objects))
+        custody.ended(None)
         self._storage.probe.soon()
         steward.sweep_at = 0.0
         return reply
 
     async def _check_complete(self, steward: Steward) -> None:
         """Refuse a store that lacks a marker or an object, so that no wrong mount or old copy is taken over."""
-        claim = steward.claim
+        custody = steward.custody
         try:
-            await claim.check_markers(claim.ownership.location)
-            sizes = await inventory.referenced(claim)
-            present = await inventory.listed(claim, claim.store, [one.name for one in claim.machine.objects.prefixes])
-            absent = {*(await inventory.lacking(claim, sizes, present))} - claim.machine.store.lost
-            if count := len(absent.intersection(await inventory.referenced(claim))):
-                raise CorgiError("store-unusable", f"it lacks {count} objects of Paxos group {claim.group.id}")
+            await custody.check_markers(custody.ownership.location)
+            sizes = await inventory.referenced(custody)
+            present = await inventory.listed(
+                custody, custody.store, [one.name for one in custody.machine.objects.prefixes]
+            )
+            absent = {*(await inventory.lacking(custody, sizes, present))} - custody.machine.store.lost
+            if count := len(absent.intersection(await inventory.referenced(custody))):
+                raise CorgiError("store-unusable", f"it lacks {count} objects of Paxos group {custody.group.id}")
         except CorgiError as error:
             remedy = "check its mount, or use --force if what it lacks is permanently gone"
-            raise CorgiError("store-unusable", f"{claim.location}: {error.message}; {remedy}") from None
+            raise CorgiError("store-unusable", f"{custody.location}: {error.message}; {remedy}") from None
 
     async def _move(self, steward: Steward, target: str, *, force: bool) -> None:
         """Check that this node can use the target, and then record it. With ``force`` it may be the present store."""
         options, stores = self._host.options, self._storage.stores
-        if not force and target not in (stores.target, steward.claim.ownership.location):
-            await check_distinct(self._host, stores, steward.claim, target)
+        if not force and target not in (stores.target, steward.custody.ownership.location):
+            await check_distinct(self._host, stores, steward.custody, target)
         await Requests(stores.at(target)).put(marker_of(cluster_prefix(options), options.node), b"")
         await self._record_target(target)
 
@@ -193,7 +195,7 @@ def _counts(comparison: Comparison) -> ChangeStoreReply:
 async def _as_job(steward: Steward, request: Job[T]) -> T:
     """Run a request for as long as this node leads the Paxos group."""
     try:
-        return await steward.claim.jobs.start(request)
+        return await steward.custody.jobs.start(request)
     except CorgiError as error:
         if error.code == "backup-store-failed":
             raise CorgiError("store-unusable", error.message) from None

@@ -8,8 +8,8 @@ from corgi.base.wake import Wake
 from corgi.broker.groups.object_downloads import Harm
 from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.groups.values import Values
-from corgi.broker.objects.claim import Claim
 from corgi.broker.objects.cleanup import Cleanup
+from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import Standing, cluster_prefix
 from corgi.broker.objects.location import LocationRecord
 from corgi.broker.objects.reach import Probe
@@ -41,31 +41,31 @@ class ObjectStorage(Service):
 
     @property
     def stewards(self) -> list[Steward]:
-        return [steward for steward in self._stewards.values() if steward.claim.current]
+        return [steward for steward in self._stewards.values() if steward.custody.current]
 
     @property
     def problem(self) -> str:
         """Why this node cannot use object storage as its topics require, or ""."""
-        claims = [steward.claim for steward in self.stewards if steward.claim.standing is not Standing.DISPLACED]
+        custodies = [steward.custody for steward in self.stewards if steward.custody.standing is not Standing.DISPLACED]
         troubles = [trouble for steward in self.stewards for trouble in steward.troubles().values()]
         unreadable = [trouble.fault.text for trouble in troubles if trouble.fault.harm is Harm.UNREADABLE]
-        return next(filter(None, [self.probe.problem, *[claim.problem for claim in claims], *unreadable]), "")
+        return next(filter(None, [self.probe.problem, *[custody.problem for custody in custodies], *unreadable]), "")
 
     def steward_of(self, group: PaxosGroup) -> Steward | None:
         """Return None unless this node leads the group, and has applied the first command of its term."""
         host = self._host
         steward = self._stewards.get(group.id)
-        if steward is not None and steward.claim.current:
+        if steward is not None and steward.custody.current:
             return steward
         is_active = group.replica.leading and group.machine.leader_ballot == group.replica.ballot
         is_possible = group.level >= levels.OBJECT_STORAGE and not host.options.is_memory(group.id)
         if not (is_active and is_possible):
             return None
-        claim = Claim(host, self.stores, group)
+        custody = Custody(host, self.stores, group)
         first_epoch = self._first_epochs.setdefault(group.id, group.machine.epoch)
-        held_until = self._started_at + host.options.object_hold_s
-        cleanup = Cleanup(host, claim, self._values.withheld, held_until, first_epoch)
-        steward = self._stewards[group.id] = Steward(host, self.stores, self._values, claim, cleanup)
+        postponed_until = self._started_at + host.options.object_hold_s
+        cleanup = Cleanup(host, custody, self._values.withheld, postponed_until, first_epoch)
+        steward = self._stewards[group.id] = Steward(host, self.stores, self._values, custody, cleanup)
         return steward
 
     def declared_lost(self) -> list[tuple[GroupId, Slot]]:
@@ -92,7 +92,7 @@ class ObjectStorage(Service):
     def restart(self) -> None:
         """Begin new terms. A steward may wait for a job that has failed, and only the end of its ballot ends it."""
         for steward in self.stewards:
-            steward.claim.group.replica.prepare_fresh_ballot()
+            steward.custody.group.replica.prepare_fresh_ballot()
 
     def _check(self, now: float) -> None:
         self.cache.advance(now)
@@ -102,7 +102,7 @@ class ObjectStorage(Service):
         if self.stores.configured and cluster_prefix(self._host.options):
             self.location.advance()
             stewards = list(filter(None, map(self.steward_of, self._host.groups)))
-            self._stewards = {steward.claim.group.id: steward for steward in stewards}
+            self._stewards = {steward.custody.group.id: steward for steward in stewards}
             for group, slot in dropped:
                 if group in self._stewards:
                     self._stewards[group].cleanup.dropped(slot)
@@ -117,7 +117,7 @@ class ObjectStorage(Service):
             if not sweeping:
                 steward.start_sweep(now)
                 sweeping = steward.sweeping
-            has_objects = bool(steward.claim.machine.objects.last)
+            has_objects = bool(steward.custody.machine.objects.last)
             if steward.move is None and (moves < MOVES_MAX or not has_objects):
                 steward.start_move(now)
                 moves += has_objects and steward.move is not None
@@ -133,17 +133,17 @@ class ObjectStorage(Service):
         if displaced and not was_displaced:
             self._host.note("object-store-displaced", displaced[0].group.id, displaced[0].problem)
 
-    def _displaced(self) -> list[Claim]:
-        return [steward.claim for steward in self.stewards if steward.claim.standing is Standing.DISPLACED]
+    def _displaced(self) -> list[Custody]:
+        return [steward.custody for steward in self.stewards if steward.custody.standing is Standing.DISPLACED]
 
     def gauges(self) -> dict[str, float]:
         stewards = self.stewards
         missing = [
             slot
             for steward in stewards
-            if not (steward.claim.problem or self.probe.problem) or steward.claim.standing is Standing.DISPLACED
+            if not (steward.custody.problem or self.probe.problem) or steward.custody.standing is Standing.DISPLACED
             for slot, trouble in steward.troubles().items()
-            if trouble.fault.harm is not Harm.UNREADABLE and slot not in steward.claim.machine.store.lost
+            if trouble.fault.harm is not Harm.UNREADABLE and slot not in steward.custody.machine.store.lost
         ]
         return {
             "object_store_failing": float(bool(self.problem)),
@@ -151,7 +151,7 @@ class ObjectStorage(Service):
             "object_store_moving": sum([steward.must_move for steward in stewards]),
             "object_moves_failing": sum([steward.must_move and bool(steward.move_problem) for steward in stewards]),
             "objects_lost": len(missing),
-            "objects_declared_lost": sum([len(steward.claim.machine.store.lost) for steward in stewards]),
+            "objects_declared_lost": sum([len(steward.custody.machine.store.lost) for steward in stewards]),
             "objects_awaited": self.cache.waiting,
             "objects_to_delete": sum([len(steward.cleanup.queued) for steward in stewards]),
             "object_cache_bytes": self.cache.size,

@@ -1,4 +1,12 @@
-"""The background work on the objects of one Paxos group, for as long as this node leads it (ADR 48)."""
+"""The background work on the objects of one Paxos group, for as long as this node leads it (ADR 48).
+
+Only the leader writes to the store, so that a group's objects have one writer. When it takes office, it gets a
+``Custody``, which checks that the group's part of the store belongs to this copy of the log. Uploads, deletions,
+verification and moves run as jobs of that custody, so they all end with the term.
+
+A store is slow and may fail for a long time. So no command of the log waits for it: the steward starts each kind of
+work when it is due, records a failure for the status, and tries again later.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +19,8 @@ from corgi.broker.groups.object_cache import Trouble
 from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.groups.values import Values
 from corgi.broker.objects.audit import Audit
-from corgi.broker.objects.claim import Claim
 from corgi.broker.objects.cleanup import Cleanup
+from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import cluster_prefix, has_evidence
 from corgi.broker.objects.fail_over import Comparison, FailOver
 from corgi.broker.objects.move import Move
@@ -35,8 +43,10 @@ class Steward:
         audits: The verifications that operators have requested, by ticket.
     """
 
-    def __init__(self, host: ServiceHost, stores: ObjectStores, values: Values, claim: Claim, cleanup: Cleanup) -> None:
-        self.claim = claim
+    def __init__(
+        self, host: ServiceHost, stores: ObjectStores, values: Values, custody: Custody, cleanup: Cleanup
+    ) -> None:
+        self.custody = custody
         self.cleanup = cleanup
         self.move: Move | None = None
         self.move_problem = ""
@@ -52,9 +62,9 @@ class Steward:
 
     @property
     def must_move(self) -> bool:
-        ownership = self.claim.ownership
+        ownership = self.custody.ownership
         is_informed = self._host.meta.nodes.view.version >= ownership.moved_in
-        return self._stores.target != ownership.location and is_informed and self.claim.has_records
+        return self._stores.target != ownership.location and is_informed and self.custody.has_records
 
     @property
     def _is_switching(self) -> bool:
@@ -65,50 +75,50 @@ class Steward:
         2. A Paxos group is added. It starts in the cluster's first location, and uploads an object there.
         3. The operator deletes that location.
         """
-        if not self.claim.machine.objects.last and self._stores.target != self.claim.ownership.location:
+        if not self.custody.machine.objects.last and self._stores.target != self.custody.ownership.location:
             return True
         return self._fail_overs > 0 or (self.move is not None and self.move.closing)
 
     def troubles(self) -> dict[Slot, Trouble]:
         """Return the objects that failed when they were last read or verified."""
-        group = self.claim.group.id
+        group = self.custody.group.id
         return {slot: trouble for (one, slot), trouble in self._values.objects.troubles.items() if one == group}
 
     def may_upload(self) -> bool:
         """Return whether an upload may begin now. If not, work towards that."""
         if self._is_switching or not cluster_prefix(self._host.options):
             return False
-        if not self.claim.may_upload:
-            self._run("uploads", self.claim.prepare_uploads)
-        return self.claim.may_upload
+        if not self.custody.may_upload:
+            self._run("uploads", self.custody.prepare_uploads)
+        return self.custody.may_upload
 
     async def upload(self, name: str, content: bytes) -> None:
-        """Store an object, from a job of the claim. Raises CorgiError."""
-        failure = await failure_of(self.claim.upload(name, content))
-        self.claim.ended(failure)
+        """Store an object, from a job of the custody. Raises CorgiError."""
+        failure = await failure_of(self.custody.upload(name, content))
+        self.custody.ended(failure)
         if failure is not None:
             raise failure
 
     def advance(self, now: float) -> None:
-        claim = self.claim
+        custody = self.custody
         if self.cleanup.queued:
             self._run("deletions", self._delete_all)
-        elif now >= claim.check_at and not self._running and (claim.problem or has_evidence(claim.machine)):
-            self._run("check", claim.check)
+        elif now >= custody.check_at and not self._running and (custody.problem or has_evidence(custody.machine)):
+            self._run("check", custody.check)
         if now >= self._recheck_at and self._values.objects.troubles:
             self._recheck_at = inf
-            claim.jobs.spawn(self._recheck)
+            custody.jobs.spawn(self._recheck)
 
     async def _recheck(self) -> None:
         try:
-            await Audit(self.claim, self._values.objects).recheck()
+            await Audit(self.custody, self._values.objects).recheck()
         finally:
             self._recheck_at = self._host.clock.now() + RECHECK_S
 
     def start_move(self, now: float) -> None:
         if self.move is None and self.must_move and now >= self._move_at:
-            self.move = Move(self._host, self._stores, self.claim, self._values.withheld)
-            self.claim.jobs.spawn(partial(self._run_move, self.move))
+            self.move = Move(self._host, self._stores, self.custody, self._values.withheld)
+            self.custody.jobs.spawn(partial(self._run_move, self.move))
 
     async def _run_move(self, move: Move) -> None:
         failure = await failure_of(move.run())
@@ -116,24 +126,24 @@ class Steward:
         self._move_at = self._host.clock.now() + MOVE_RETRY_S
         if failure is None:
             self.move_problem = ""
-            self.claim.ended(None)
-            self._host.note("objects-moved", self.claim.group.id, self.claim.location)
+            self.custody.ended(None)
+            self._host.note("objects-moved", self.custody.group.id, self.custody.location)
         else:
             self.move_problem = failure.message
 
     async def fail_over(self, target: str) -> Comparison:
-        """Switch to a replica of the store, from a job of the claim. Raises CorgiError."""
+        """Switch to a replica of the store, from a job of the custody. Raises CorgiError."""
         self._fail_overs += 1
         try:
-            return await FailOver(self._host, self._stores, self.claim, target).run()
+            return await FailOver(self._host, self._stores, self.custody, target).run()
         finally:
             self._fail_overs -= 1
 
     def start_sweep(self, now: float) -> None:
-        has_uploaded = self.claim.machine.objects.last or self.claim.ownership.has_record
-        if has_uploaded and now >= max(self.sweep_at, self.claim.retry_at):
+        has_uploaded = self.custody.machine.objects.last or self.custody.ownership.has_record
+        if has_uploaded and now >= max(self.sweep_at, self.custody.retry_at):
             self.sweeping = True
-            self.claim.jobs.spawn(self._run_sweep)
+            self.custody.jobs.spawn(self._run_sweep)
 
     async def _run_sweep(self) -> None:
         failure = await failure_of(self._sweep())
@@ -142,20 +152,20 @@ class Steward:
             self.sweep_at = self._host.clock.now() + SWEEP_S
         else:
             self.sweep_at = self._host.clock.now() + SWEEP_RETRY_S
-            self.claim.ended(failure)
+            self.custody.ended(failure)
 
     async def _sweep(self) -> None:
-        present = await Audit(self.claim, self._values.objects).run()
+        present = await Audit(self.custody, self._values.objects).run()
         await self.cleanup.sweep(present)
 
     def _run(self, kind: str, job: Callable[[], Awaitable[object]]) -> None:
-        if kind not in self._running and self._host.clock.now() >= self.claim.retry_at:
+        if kind not in self._running and self._host.clock.now() >= self.custody.retry_at:
             self._running.add(kind)
-            running = self.claim.jobs.start(partial(self._record_result, job))
+            running = self.custody.jobs.start(partial(self._record_result, job))
             running.when_done(lambda _: self._running.remove(kind))
 
     async def _record_result(self, job: Callable[[], Awaitable[object]]) -> None:
-        self.claim.ended(await failure_of(job()))
+        self.custody.ended(await failure_of(job()))
 
     async def _delete_all(self) -> None:
         await self.cleanup.delete()

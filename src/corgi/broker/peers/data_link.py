@@ -80,13 +80,13 @@ class DataLink:
         """Whether a new connection is the best remedy. TCP would retry the old one for many minutes."""
         return self._frozen_s > max(RECONNECT_S, 2 * STALL_PATIENCE * self._suspicion_s)
 
-    def on_report(self, queued: int, received: int | None, gap_s: float, trip_s: float) -> None:
-        """Take the peer's count of ``received`` bytes, from a heartbeat that follows the last one by ``gap_s``."""
+    def on_report(self, queued: int, received: int | None, interval_s: float, trip_s: float) -> None:
+        """Take the peer's count of ``received`` bytes, from a heartbeat that follows the last one by ``interval_s``."""
         if received is None or not self._received <= received <= queued:  # not reading, or of another connection
             self.congested = True
             return
         if self._received >= self._probe_end:
-            self._pause_left_s -= gap_s
+            self._pause_left_s -= interval_s
         if received == queued == self._received:
             self.congested = False
             return
@@ -95,7 +95,7 @@ class DataLink:
             self._received = self._start = self._target = received
             self._waited_s = self._behind_s = self._frozen_s = 0.0
             return
-        elapsed_s = min(gap_s, self._suspicion_s)
+        elapsed_s = min(interval_s, self._suspicion_s)
         patience_s = max(STALL_PATIENCE * self._suspicion_s, STALL_TRIPS * trip_s)
         delivered = received >= self._target
         caught_up = delivered and (received == queued or not self.congested)

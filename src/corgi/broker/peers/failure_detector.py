@@ -30,9 +30,9 @@ from corgi.paxos.quorum import Members
 from corgi.paxos.replica import Replica
 
 NEVER = float("-inf")
-GAP_DECAY = 0.98  # per heartbeat: the half-life is 35 heartbeats, about a second
+INTERVAL_DECAY = 0.98  # per heartbeat: the half-life is 35 heartbeats, about a second
 SYNC_DECAY = 0.998  # the same for the longest local write: the half-life is ten seconds
-GAPS_FORGIVEN = 3.0
+INTERVALS_FORGIVEN = 3.0
 PATIENCE_MAX = 2.5  # in multiples of the suspicion time
 TRIP_LEARNED = 0.02  # how far one heartbeat moves the estimate towards a longer round trip
 WATCH_S = 0.5  # heartbeats go to a distant peer for this long after either side last requested them
@@ -55,11 +55,11 @@ class PeerView:
         "echoed",
         "echoed_at",
         "full",
-        "gap_s",
         "has_heartbeat",
         "heard_at",
         "heartbeat_at",
         "idle",
+        "interval_s",
         "known",
         "lacking",
         "leads",
@@ -102,7 +102,7 @@ class PeerView:
         self.slack_s = 0.0  # the slack that it has announced, which ``patience_s`` does not include
         self.trip_s = 0.0  # the usual round-trip time of a heartbeat's echo
         self.disk_age_ms = 0
-        self.gap_s = 0.0  # the longest recent pause between its heartbeats, decaying
+        self.interval_s = 0.0  # the longest recent pause between its heartbeats, decaying
         self.leads: dict[GroupId, Lead] = {}
         self.version = 0  # of ``leads``, or 0 if they cannot be amended
         self.known = 0  # the version of this node's entries that it has
@@ -265,14 +265,14 @@ class FailureDetector:
             view.version = 0
             return False
         view.number = message.number
-        gap = now - view.heartbeat_at - view.pause_s - view.slack_s if view.has_heartbeat else 0.0
+        interval = now - view.heartbeat_at - view.pause_s - view.slack_s if view.has_heartbeat else 0.0
         view.slack_s = min(message.slack_ms / 1000, BUSY_SLACK_S) if message.slack_ms > 0 else 0.0
-        view.gap_s = max(gap, view.gap_s * GAP_DECAY)
+        view.interval_s = max(interval, view.interval_s * INTERVAL_DECAY)
         view.idle = message.idle
         view.pause_s = 0.0
         if message.pause_ms > 0:
             view.pause_s = min(message.pause_ms / 1000, IDLE_PAUSE_S, inf if self.idle else view.trip_s)
-        view.patience_s = self._patience_s(view.gap_s) + view.pause_s
+        view.patience_s = self._patience_s(view.interval_s) + view.pause_s
         self._take_echo(view, message.echo, now)
         view.acknowledged_at = max(view.acknowledged_at, view.echoed_at + view.pause_s)
         view.heartbeat_at = now
@@ -416,9 +416,9 @@ class FailureDetector:
         is_stalled = view.avoided is Cause.LINK_STALLED
         return is_stalled and any(self.fresh(lead.quorum_age_ms) for lead in view.leads.values())
 
-    def _patience_s(self, gap_s: float) -> float:
+    def _patience_s(self, interval_s: float) -> float:
         """Return the silence to tolerate. A peer that paused recently (a busy machine) gets more, up to a limit."""
-        usual_s = min(max(self.suspicion_s, GAPS_FORGIVEN * gap_s), PATIENCE_MAX * self.suspicion_s)
+        usual_s = min(max(self.suspicion_s, INTERVALS_FORGIVEN * interval_s), PATIENCE_MAX * self.suspicion_s)
         return max(usual_s, self.suspicion_s + self.stalls.margin_s)
 
     def quorum_age_s(self, members: Members | None = None) -> float:

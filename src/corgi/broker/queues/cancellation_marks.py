@@ -5,7 +5,7 @@ From that level on, ``Settled.cancelled`` records them, and marks are only read 
 A new leader releases a lender's settled messages, because their consumer has acknowledged them through another
 connection. A cancelled job is settled too, but may still run. Its mark tells the two apart.
 
-A mark is a deduplication ID that is claimed just before the cancellation. So it outlives the message, and expires
+A mark is a deduplication ID that is taken just before the cancellation. So it outlives the message, and expires
 without a write. A mark that no cancellation follows can only make the key wait until the lender's lease lapses.
 """
 
@@ -19,7 +19,7 @@ from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.queues.workers import Worker
 from corgi.state import dedup
 from corgi.state.data_records import data_record
-from corgi.state.dedup import Claim
+from corgi.state.dedup import DedupEntry
 from corgi.wire.queue_bounds import LEASE_MS_MAX
 
 
@@ -35,9 +35,9 @@ def is_marked(worker: Worker, offset: Offset) -> bool:
     return part.shared.host.groups[part.group].machine.dedup_ids.find(_mark(worker, offset).id) is not None
 
 
-def _mark(worker: Worker, offset: Offset) -> Claim:
-    """Return a claim that lasts as long as the longest lease of a stream."""
+def _mark(worker: Worker, offset: Offset) -> DedupEntry:
+    """Return an entry that lasts as long as the longest lease of a stream."""
     log = worker.at.part.log
     job = b"cancelled job/%d/%d/%d/%b" % (log.topic, log.partition, offset, worker.name.encode())
     id_ = blake2b(job, digest_size=dedup.ID_BYTES).digest()
-    return Claim(id_, id_[: dedup.TOKEN_BYTES], window_ms=LEASE_MS_MAX)
+    return DedupEntry(id_, id_[: dedup.TOKEN_BYTES], window_ms=LEASE_MS_MAX)

@@ -61,7 +61,7 @@ class Inspection(Service):
         def out_of_time() -> bool:
             return message.budget_ms > 0 and (clock.now() - began) * 1000 >= message.budget_ms
 
-        read = partial(part.shared.values.get, part.group, waiter=task, urgent=False, held=False)
+        read = partial(part.shared.values.get, part.group, waiter=task, urgent=False, pinned=False)
         removals = RemovalCheck(part.log, read)
         date_of = self._host.groups[part.group].machine.date_of
         lister = Lister(index, settled, end, worker_of, date_of, removals if message.stored else None)

@@ -111,14 +111,14 @@ class JobCensus:
     def _find_consumer_groups(self) -> Iterator[None]:
         """Use followers' replicas too, because a consumer group may have used only some partitions so far."""
         for group in list(self._host.groups):
-            for (topic, _), sets in list(group.machine.settled.by_partition.items()) if group.held else ():
+            for (topic, _), sets in list(group.machine.settled.by_partition.items()) if group.is_serving else ():
                 self._groups[topic].update(sets)
                 yield
 
     def _find_letter_topics(self) -> Iterator[None]:
         configs = {topic.name: topic.config for topic in self._host.meta.topics.by_id.values()}
         names: set[str] = set().union(*self._groups.values())
-        names.update(*[group.machine.cursors.groups() for group in self._host.groups if group.held])
+        names.update(*[group.machine.cursors.groups() for group in self._host.groups if group.is_serving])
         for name in configs:
             for letters in letter_topics(name, configs, names):
                 if self._counts_here(letters.group, configs[letters.source]):
@@ -156,7 +156,7 @@ class JobCensus:
     def _consumers_of(self, group: PaxosGroup, topic: Topic, log: PartitionLog) -> list[str]:
         if topic.settings.queues:
             return sorted({*self._groups.get(log.topic, ()), *topic.settings.settling_groups}) or [NO_GROUP]
-        shares = group.machine.settled.by_partition.get((log.topic, log.partition), ()) if group.held else ()
+        shares = group.machine.settled.by_partition.get((log.topic, log.partition), ()) if group.is_serving else ()
         return sorted(shares)
 
     def _count_jobs(self, group: PaxosGroup, topic: Topic, log: PartitionLog, name: str) -> None:
@@ -189,7 +189,7 @@ def _first_failing(log: PartitionLog, settled: Settled) -> Offset:
 
 
 def _leads(group: PaxosGroup) -> bool:
-    return group.held and group.replica.leading
+    return group.is_serving and group.replica.leading
 
 
 def _count_dead(group: PaxosGroup, log: PartitionLog, letters: LetterTopic) -> int:

@@ -1,4 +1,13 @@
-"""A partition whose messages this node dispatches as the leader, and the consumer groups that work on it."""
+"""A partition whose messages this node dispatches as the leader, and the consumer groups that work on it.
+
+The log says which messages exist and which are settled. Who holds which message is known only here, in a dispatcher
+for each consumer group, so a delivery to a worker costs no round of consensus. The consumer groups share the
+partition's key index and its cache of batches.
+
+All of this is derived state. A new leader rebuilds it from the log, and from what the workers report when they attach
+(``sessions``). It delivers nothing to a consumer group until each of its sessions has returned or has timed out,
+because an absent worker may still be running a message.
+"""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ PATIENT_SESSION_MS = 3_000  # with such a session timeout, the answer to a heart
 DATED_SHARE = 0.1  # of the session timeout: the oldest barrier that answers a dated heartbeat
 EXPIRIES_AT_ONCE = 250
 SOON_S = 1.0  # between scans of all clients for sessions that may time out
-RECONFIRM_S = 0.5  # after this, a worker that claims a settled message is asked whether it still has it
+RECONFIRM_S = 0.5  # after this, a worker that reports a settled message is asked whether it still has it
 
 
 class Attached(Protocol):
@@ -388,7 +388,7 @@ class WorkerSessions(Service):
         for worker in [worker for worker, at in self._reconfirm_at.items() if now >= at]:
             if worker.ended or (
                 worker.ready and not worker.at.dispatch.handover.awaits_index
-            ):  # else its claims are still open
+            ):  # else its reports are still open
                 del self._reconfirm_at[worker]
                 self._report_settlements(worker)
                 self._reconfirm(worker)
@@ -420,8 +420,8 @@ class WorkerSessions(Service):
         """Have a worker attach again if it occupies a queue with a settled message.
 
         Either the message was purged or deleted while its handler runs, or the worker's own acknowledgement overtook
-        its claim. In the second case nothing else would release the queue. If the queue is unknown, the worker is asked
-        for the message's key.
+        its report. In the second case nothing else would release the queue. If the queue is unknown, the worker is
+        asked for the message's key.
         """
         dispatch = worker.at.dispatch
         if worker.ready and (dispatch.handover.unnamed(worker) or any(map(dispatch.settled.has, worker.out))):

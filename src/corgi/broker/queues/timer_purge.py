@@ -39,7 +39,7 @@ async def purge_timers(host: ServiceHost, notices: EndNotices, part: Partition, 
     cancelled = 0
     for first in range(0, len(timers), CANCELLED_TOGETHER):
         group = host.groups[part.group]
-        if not group.held:
+        if not group.is_serving:
             raise CorgiError("not-leader", "another node leads the partition")
         pending = group.machine.timers.by_id
         batch = [timer for timer in timers[first : first + CANCELLED_TOGETHER] if timer.id in pending]

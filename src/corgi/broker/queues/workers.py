@@ -120,7 +120,7 @@ class Worker:
         started_ms = self.at.steady_ms() - age_ms
         for offset in offsets:
             self.started.setdefault(offset, started_ms)
-        if len(self.started) > (ROOM_MAX if self.at.dispatch.blocked else 2 * len(self.out)):  # claims are not in out
+        if len(self.started) > (ROOM_MAX if self.at.dispatch.blocked else 2 * len(self.out)):  # reports are not in out
             self.started = {offset: ms for offset, ms in self.started.items() if offset in self.out}
 
     def note_continuing(self, jobs: Sequence[Continuing]) -> None:

@@ -92,7 +92,7 @@ class Backfill:
                 self.forget(group.id)
                 continue
             self.unasked.add(group.id)
-            if not group.held:
+            if not group.is_serving:
                 self.due = now + max(STEP_S, -self._credit_bytes / per_s)
 
     def _ask(self, group: Group) -> bool:
@@ -101,12 +101,12 @@ class Backfill:
         if values.unwritten_bytes > UNWRITTEN_BYTES_MAX or self._disk_space.full:
             return False
         for _ in range(VALUES_MAX - self._repairs.recoverable):
-            if self._credit_bytes <= 0 and not group.held:
+            if self._credit_bytes <= 0 and not group.is_serving:
                 break
             slot = self._next(group)
             if slot is None:
                 return True
-            if not group.held:
+            if not group.is_serving:
                 self._credit_bytes -= group.slots.length(slot) + MOVED_VALUE_BYTES
                 ctx.count("moved_bytes", group.slots.length(slot))
             values.absent(group.id, slot)

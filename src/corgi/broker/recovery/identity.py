@@ -201,7 +201,7 @@ class Identity:
                 max(group.replica.acceptor.highest, group.replica.prefix),
             )
             for group in self._local_groups.here
-            if group.id not in self._nonces  # nothing is claimed for groups in doubt
+            if group.id not in self._nonces  # nothing is reported for groups in doubt
         )
         voted = tuple([group.replica.acceptor.highest_ballot for group in self._ctx.groups])
         return Recall(self._ctx.options.incarnation, marks, self._ctx.durable_to, voted)
@@ -281,7 +281,7 @@ class Identity:
 
     def _set_voting(self, voting: bool) -> None:
         for group in self._ctx.groups:
-            group.replica.acceptor.voting = voting and group.id not in self._nonces and not group.absent
+            group.replica.acceptor.voting = voting and group.id not in self._nonces and not group.is_absent
 
     # -- recovering -----------------------------------------------------------------------------------------------
 
@@ -345,7 +345,7 @@ class Identity:
         """
         self._reaffirm_at = float("inf")
         if self.state != VotingStatus.VOTING:
-            return  # the running recovery, or the peers, will settle it
+            return  # the running recovery, or the peers, will decide it
         every = [group.replica.acceptor for group in self._ctx.groups]
         acceptors = [acceptor for acceptor in every if acceptor.voting]  # the others are recovering anyway
         if any(vote.value is None for acceptor in acceptors for vote in acceptor.votes.values()):
@@ -419,10 +419,10 @@ class Identity:
                 self._recall(peer)
         for group, nonce in self._nonces.items():
             found = self._ctx.groups[group]
-            if group not in self._targets and (found.wanted or not found.absent):
-                above = max(self._promised(group), found.replica.acceptor.promised if found.absent else Ballot(0))
+            if group not in self._targets and (found.wanted or not found.is_absent):
+                above = max(self._promised(group), found.replica.acceptor.promised if found.is_absent else Ballot(0))
                 for peer in self.peer_disks.of:
-                    self._ctx.network.send(peer, Rejoin(group, nonce, above, found.absent and self.voting))
+                    self._ctx.network.send(peer, Rejoin(group, nonce, above, found.is_absent and self.voting))
 
     def _promised(self, group: GroupId) -> Ballot:
         """Return the highest ballot that any peer had promised when this process asked."""
@@ -433,7 +433,7 @@ class Identity:
     def on_rejoined(self, sender: NodeId, message: Rejoined) -> None:
         if self.state == VotingStatus.ASKING or message.nonce != self._nonces.get(message.group):
             return
-        absent = self._ctx.groups[message.group].absent
+        absent = self._ctx.groups[message.group].is_absent
         if not absent:
             self.unsynced_votes.give_up(message.group)
         self._targets[message.group] = (message.ballot, message.slot)
@@ -458,7 +458,7 @@ class Identity:
         is not a voter, its promises never count.
         """
         found = self._ctx.groups[group]
-        if found.absent and (found.announced is None or found.announced.ballot < ballot):
+        if found.is_absent and (found.announced is None or found.announced.ballot < ballot):
             return False  # the voters of that ballot are not known yet
         members = self._known_sets.members(group)
         others = members.others(self._ctx.options.node)
@@ -507,7 +507,7 @@ class Identity:
     def _is_awaited(self, number: GroupId) -> bool:
         """Return whether a group in doubt must still recover. One hosted elsewhere recovers if it ever moves here."""
         group = self._ctx.groups[number]
-        if not group.absent or self._snapshots.is_leaving(number):
+        if not group.is_absent or self._snapshots.is_leaving(number):
             return True
         self.unsynced_votes.suspects.discard(number)
         heard = group.announced is not None or any(number in groups for groups in self._holds.values())

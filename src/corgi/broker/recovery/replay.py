@@ -52,8 +52,7 @@ class Replay:
 
     def overtaken(self, group: Group) -> None:
         """Restart the replay after the group's state was replaced. That also ends a stop."""
-        group.stopped_at = Slot(0)
-        group.update_held()
+        group.resume()
         if group.id in self._behind:
             self._behind[group.id] = {}
             self._continue(group)

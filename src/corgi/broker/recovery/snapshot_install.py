@@ -232,7 +232,7 @@ class SnapshotInstaller:
     def on_ask(self, sender: NodeId, message: AskSnapshot, group: Group) -> None:
         name = self._snapshots.durable[group.id]
         key = (sender, group.id, message.offset)
-        if group.absent:  # it was offered before the group was dropped
+        if group.is_absent:  # it was offered before the group was dropped
             self._ctx.network.send(sender, SnapshotPart(group.id, message.slot, message.offset))
             return
         if name is None or self._port is None or key in self._serving or len(self._serving) >= READS_MAX:
@@ -267,7 +267,7 @@ class SnapshotInstaller:
         self._ask(self._fetch)
 
     def _is_useful(self, group: Group, slot: Slot) -> bool:
-        if not group.absent:
+        if not group.is_absent:
             return slot > group.machine.applied
         fresh = self._identity.fresh_ballot(group.id)
         return fresh is not None and slot >= fresh[1]
@@ -416,16 +416,16 @@ class SnapshotInstaller:
         for run in self._local_runs(fetch):
             group.slots.load(run)
         fetch.restorer.adopt_into(group.machine)
-        index = [part for log in group.machine.partitions.values() for part in log.held()]
+        index = [part for log in group.machine.partitions.values() for part in log.stored_ranges()]
         self._values.begin_from(group.id, slot, index, votes, known=replica.prefix)
         lost = Ballot(0) if replica.proposer.tenure is None else replica.proposer.tenure.ballot
         replica.learner.begin_from(slot)
-        if group.absent:
+        if group.is_absent:
             self._local_groups.arrived(group)
         group.update_replica_set()
         self._replay.overtaken(group)
         self._meta_applied()
-        self._submitter.settle_from_snapshot(group)
+        self._submitter.resolve_from_snapshot(group)
         self._applier.state_replaced(group)
         replica.learned(lost)
         self._backfill.unasked.add(group.id)

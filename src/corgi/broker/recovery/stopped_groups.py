@@ -76,8 +76,7 @@ class StoppedGroups:
         Scope(scopes, subject).fail(error)
         self.causes[group.id] = scopes.failures[subject].cause
         self._ask_at[group.id] = scopes.failures[subject].restart_at
-        group.stopped_at = slot
-        group.update_held()
+        group.stop(slot)
         self._snapshots.abandon(group)
         group.machine.applied = Slot(slot - 1)
         group.machine.take_dropped()  # the snapshot and the log still refer to those batches

@@ -12,7 +12,7 @@ anything it has applied:
    everything that any node knows.
 3. A node that has everything up to the epoch record of that ballot is no longer in doubt.
 
-Invariant: whether a doubt is settled is recorded in the log after its cause or, for a power loss, in the data folder.
+Invariant: whether a doubt has ended is recorded in the log after its cause or, for a power loss, in the data folder.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class MemoryDoubt:
         self._replay = replay
         self._groups = options.memory
         self._lost = options.memory_lost
-        self._settled = False  # the log shows that the groups have recovered from that loss
+        self._recovered = False  # the log shows that the groups have recovered from that loss
         self._hole_behind = False  # the log has a hole after the start of the last recovery
         self._active = False  # they are recovering
         self.suspects: set[GroupId] = set()  # groups whose contents must be discarded
@@ -100,7 +100,7 @@ class MemoryDoubt:
         elif not self._hole_behind:
             self.reason = ""
             self.suspects.clear()
-            self._settled = self._settled or record.memory == self._lost
+            self._recovered = self._recovered or record.memory == self._lost
 
     def recover_hole(self, hole: Hole) -> None:
         """Process a hole in the log, which may have held votes."""
@@ -126,7 +126,7 @@ class MemoryDoubt:
         if not self._active:
             return False
         groups = (self._ctx.groups[group] for group in self._groups)
-        return not all(group.absent or group.replica.acceptor.answers for group in groups)
+        return not all(group.is_absent or group.replica.acceptor.answers for group in groups)
 
     @property
     def reserved(self) -> bool:
@@ -145,7 +145,7 @@ class MemoryDoubt:
 
     def start(self) -> None:
         """Start a recovery if the scan or the data folder shows a loss."""
-        if self._lost and not self._settled:
+        if self._lost and not self._recovered:
             self.reason = "the computer lost its power"
         elif self._lost and self.recovered is not None:
             self.recovered()
@@ -278,7 +278,7 @@ class MemoryDoubt:
         """During the scan, discard the group's earlier records. A snapshot taken after the reset stays valid."""
         name = self._snapshots.durable[number]
         if name is None or name.slot in void:
-            self._ctx.groups[number].absent = False
+            self._ctx.groups[number].set_absent(absent=False)
             self._snapshots.begin_from_nothing(self._ctx.groups[number])
         else:
             group = self._ctx.groups[number]

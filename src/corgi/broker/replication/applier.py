@@ -42,7 +42,7 @@ class Applier:
         self.changed: set[int] = set()  # groups whose state changed in this iteration
 
     def apply(self, group: GroupId, slot: Slot, value: Buffer) -> None:  # noqa: C901 - the hot path avoids calls
-        """Apply the group's next value, and settle this node's commands in it.
+        """Apply the group's next value, and resolve this node's commands in it.
 
         An exception stops the group. In the group of `__meta`, on which all others depend, it stops the node.
         """
@@ -79,13 +79,13 @@ class Applier:
             self._submitter.renew_origin(own.origin)
         self.changed.add(group)
         origin = self._ctx.origin
-        settle = found.proposals.settle
+        resolve = found.proposals.resolve
         if self._ctx.spread and found.remote:
             found.remote.applied(outcomes)
         for outcome in outcomes:
             if outcome.origin == origin:
-                settle(outcome)
-            elif found.forwarded.held:
+                resolve(outcome)
+            elif found.forwarded.accepted:
                 found.forwarded.applied(outcome.origin, outcome.counter)
         if machine.epoch != epoch:
             self._epoch_applied(found, value)

@@ -49,7 +49,7 @@ class ApplyQueue:
         defer = self.deferring and self.deferred < APPLY_DEFERRED_MAX
         if defer:
             hosted = self._ctx.groups[group]
-            defer = not (group == META_GROUP or hosted.proposals.bytes_held or hosted.replica.undecided)
+            defer = not (group == META_GROUP or hosted.proposals.pending_bytes or hosted.replica.undecided)
         waiting = self.waiting.get(group)
         if waiting is None:
             if self._ctx.groups[group].machine.applied + 1 != slot:

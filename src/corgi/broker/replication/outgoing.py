@@ -71,7 +71,7 @@ class Outgoing:
             if group.proposals.queue.waiting or group.forwarded.queue.waiting:
                 has_commands = True
                 self.move(group)
-            elif not (group.proposals.bytes_held or group.awaited_to or (ctx.spread and group.remote)):
+            elif not (group.proposals.pending_bytes or group.awaited_to or (ctx.spread and group.remote)):
                 ctx.sending.discard(number)
             if group.awaited_to:
                 self.notify_origins(group)
@@ -83,7 +83,7 @@ class Outgoing:
         """Fail the commands that are past their deadline."""
         for number in sorted(self._ctx.sending):
             group = self._ctx.groups[number]
-            if group.proposals.bytes_held:
+            if group.proposals.pending_bytes:
                 group.proposals.expire(now, NO_QUORUM if group.replica.route() == 0 else TIMEOUT)
 
     def move(self, group: Group) -> None:
@@ -124,10 +124,10 @@ class Outgoing:
         """Resend overdue forwards, and ask the replicas of leaderless remote groups to elect a leader."""
         for number in sorted(self._ctx.sending):
             group = self._ctx.groups[number]
-            if group.proposals.bytes_held and group.replica.proposer.tenure is None:
+            if group.proposals.pending_bytes and group.replica.proposer.tenure is None:
                 linked = group.replica.route() != 0
                 group.proposals.retry_forwards(group.replica.ballot, now, linked=linked)
-                if not linked and not group.held:
+                if not linked and not group.is_serving:
                     self._want_leader(group)
 
     def _want_leader(self, group: Group) -> None:
@@ -140,7 +140,7 @@ class Outgoing:
         group.forwarded.clear()
         route = replica.route()
         if route == 0:
-            if group.held:
+            if group.is_serving:
                 replica.want_leader()
             return
         hops = 0 if route == replica.leader else 1
@@ -154,7 +154,7 @@ class Outgoing:
                 return
             ctx.count("forwarded", len(taken))
             payload = b"".join([pending.encoded for pending in taken])
-            ctx.network.send(route, Forward(group.id, replica.ballot, hops, not group.held), payload)
+            ctx.network.send(route, Forward(group.id, replica.ballot, hops, not group.is_serving), payload)
 
     def _propose(self, group: Group, tenure: Tenure) -> None:
         ctx = self._ctx

@@ -1,4 +1,16 @@
-"""Admission of this node's own commands to the queues of their Paxos groups."""
+"""Admission of this node's own commands to the queues of their Paxos groups.
+
+This is the start of the write path, which is the same on leaders and followers:
+
+1. ``submit`` refuses a command that cannot succeed, or queues it with an origin and a counter (``groups.proposals``).
+2. At the end of the iteration, ``outgoing`` proposes the queue as one value, or forwards it to the leader.
+3. Once the value is chosen, ``applier`` applies it on every replica. The submitting node finds its own origin in the
+   outcomes, and calls the submitter back.
+
+A command stays queued until it has an outcome, and is sent again to each new leader. The state machine recognises the
+repeats by their counters. So a change of leader delays a command, but neither fails nor doubles it, unless it is
+fenced to its leader.
+"""
 
 from __future__ import annotations
 
@@ -131,12 +143,12 @@ class Submitter:
                 outcome = Outcome(ctx.origin, pending.counter, TIMEOUT, (), -1)
                 ctx.later(partial(pending.done, outcome))
 
-    def settle_from_snapshot(self, group: Group) -> None:
-        """Settle the commands of this node that a peer's snapshot has already applied, and resubmit the others."""
+    def resolve_from_snapshot(self, group: Group) -> None:
+        """Resolve the commands of this node that a peer's snapshot has already applied, and resubmit the others."""
         window = group.machine.windows.get(self._ctx.options.node)
         if window is not None and window.origin > self._ctx.origin:
             self.renew_origin(window.origin)
         elif window is not None and window.origin == self._ctx.origin:
             for outcome in list(window.outcomes.values()):
-                group.proposals.settle(outcome, late=True)
+                group.proposals.resolve(outcome, late=True)
         group.proposals.new_leader(Ballot(group.machine.leader_ballot))

@@ -153,18 +153,18 @@ class Answers:
     ) -> Iterator[None]:
         source = self._host.groups[group]
         try:
-            for work, row in enumerate(kind.rows(source, query) if source.held else (), start=1):
+            for work, row in enumerate(kind.rows(source, query) if source.is_serving else (), start=1):
                 if row is not None and not take(row):
                     break
                 if not work % STEP:
                     yield
-                    if not source.held:
+                    if not source.is_serving:
                         break
         except Exception as error:  # noqa: BLE001 - a query changes nothing, so only it fails
             Scope(self._host.scopes, Subject(Kind.REQUEST, f"query {kind.number}")).fail(error)
             done(UNSETTLED)
             return
-        done(OK if source.held else NOT_LEADER)
+        done(OK if source.is_serving else NOT_LEADER)
 
     # -- queries from peers --------------------------------------------------------------------------------------------
 
@@ -182,7 +182,7 @@ class Answers:
         error = OK
         if kind is None:
             error = UNSUPPORTED
-        elif not group.held or (not replica.leading and sender in replica.replicas):
+        elif not group.is_serving or (not replica.leading and sender in replica.replicas):
             error = NOT_LEADER
         elif self._answering[sender] >= ANSWERING_MAX:
             error = OVERLOADED

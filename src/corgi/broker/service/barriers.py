@@ -113,7 +113,7 @@ class Barriers(Service):
                 del self._by_client[client]
 
     def holds(self, group: GroupId) -> bool:
-        return self._host.groups[group].held
+        return self._host.groups[group].is_serving
 
     def _submit(self, barrier: Barrier, group: GroupId, timeout_s: float) -> None:
         def applied(outcome: Outcome) -> None:

@@ -99,7 +99,7 @@ class Boundaries:
             log = next(iter(self._wanted))
             group, offset = self._wanted.pop(log)
             i = log.find(offset)
-            if group.held and i < log.count and (entry := log.entry(i)).chunk and (log, entry) not in self._cache:
+            if group.is_serving and i < log.count and (entry := log.entry(i)).chunk and (log, entry) not in self._cache:
                 self._read_at = now + READ_TIMEOUT_S
                 value = self._read(group.id, entry.slot, partial(self._arrived, log, entry))
                 if value is not None:

@@ -7,7 +7,7 @@ Both are decimal text. They are removed from a delayed message, so that a copy o
 
 A batch with mixed times is split. The records that are due stay a batch, and those of each later time become a timer.
 From feature level 6, that is split into one timer for each message. All of this is one command, which begins with a
-claim that stands for the whole batch.
+placeholder that stands for the whole batch.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
-from corgi.base.records import Header, encode_batch, encode_claim, read_batch
+from corgi.base.records import Header, encode_batch, encode_placeholder, read_batch
 from corgi.broker.service.dates import required
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.state.timers import encode_split, timer_record
@@ -147,7 +147,7 @@ def divide(
         delayed.put((topic, partition, due), True)
     appends: list[Append] = []
     if header.producer_id >= 0:
-        appends.append((topic, partition, encode_claim(header)))
+        appends.append((topic, partition, encode_placeholder(header)))
     if present is not None:
         appends.append((topic, partition, encode_batch(present, codec=codec)))
     appends += [(DELAY, int(group), part) for part in _timer_batches(by_time, place, codec, now_ms, new_id, level)]

@@ -107,5 +107,5 @@ class DeliveryService(Service):
             "delivery_catching_up": pushes.subscriptions - pushes.at_tail,
             "delivery_clients_parked": self.schedule.clients_parked,
             "fetches_waiting": len(self.polls),
-            "cold_bytes_held": self.values.bytes_held,
+            "cold_bytes_held": self.values.cached_bytes,
         }

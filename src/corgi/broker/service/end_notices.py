@@ -97,7 +97,7 @@ class EndNotices:
         if not self.are_wanted(topic):
             return
         group = self._host.groups[home]
-        if not (group.held and group.replica.leading):
+        if not (group.is_serving and group.replica.leading):
             raise CorgiError("not-leader", "another node leads the partition")
         pending = group.machine.timers.by_id
         timers = [(timer.offset, id_) for id_ in ids if (timer := pending.get(id_)) is not None]

@@ -1,4 +1,9 @@
-"""``ServiceHost``, the port through which services use their node. They see nothing else of it."""
+"""``ServiceHost``, the port through which services use their node. They see nothing else of it.
+
+A service, such as topics or transactions, reads applied state and submits commands. It never changes that state
+itself: the node tells it what was applied, and who leads. Time, timers and peers also come through this port. So the
+same service runs on the network, in the simulator and in a unit test, and cannot depend on a node's internals.
+"""
 
 from __future__ import annotations
 
@@ -68,8 +73,8 @@ class PaxosGroup(Protocol):
     def id(self) -> GroupId: ...
 
     @property
-    def held(self) -> bool:
-        """Whether this node hosts the group. If not, ``machine`` is empty."""
+    def is_serving(self) -> bool:
+        """Whether this node serves clients from its copy of the group. If not, ``machine`` may be empty."""
         ...
 
     @property
@@ -110,7 +115,7 @@ class Dates(Protocol):
         """Return the date for timers and expiry: without unconfirmed forward steps, and 0 before the first date."""
         ...
 
-    def settled_ms(self) -> int:
+    def deletion_ms(self) -> int:
         """Return the date for deleting stored messages. The time since the last run counts as a forward step too."""
         ...
 
@@ -212,16 +217,16 @@ class ServiceHost(Protocol):
 
 def log_in(group: PaxosGroup, topic: TopicId, partition: int) -> PartitionLog | None:
     """Return a partition's applied log, if its group is hosted here and has opened it."""
-    return group.machine.partitions.get((topic, partition)) if group.held else None
+    return group.machine.partitions.get((topic, partition)) if group.is_serving else None
 
 
 def replicas_of(group: PaxosGroup) -> tuple[NodeId, ...]:
     """Return the nodes that host a group, in order of leader preference; empty if not known yet."""
-    if group.held:
+    if group.is_serving:
         return group.replica.replicas
     return group.newest_set.nodes or tuple(filter(None, group.replica.replicas))
 
 
 def awaits_topics(host: ServiceHost) -> bool:
     """Return whether this node is still waiting for the topics. Without group 0, it gets them from a peer."""
-    return not host.groups[0].held and not host.meta.topics.end
+    return not host.groups[0].is_serving and not host.meta.topics.end

@@ -286,7 +286,7 @@ class Queries(Service):
         leader = replica.route()
         if leader in self._able and leader == replica.leader:
             return leader
-        if self._host.groups[group].held:
+        if self._host.groups[group].is_serving:
             return NodeId(0)
         replicas = replicas_of(self._host.groups[group])
         others = sorted(replicas, key=lambda node: node == replica.leader)  # the leader may be down
@@ -294,7 +294,7 @@ class Queries(Service):
 
     def _read(self, one: _Sent) -> None:
         """Run the query locally if the group is hosted here; otherwise wait for a leader."""
-        if not self._host.groups[one.group].held:
+        if not self._host.groups[one.group].is_serving:
             self._wait(one)
             return
         asking, rows = one.asking, []
@@ -319,7 +319,7 @@ class Queries(Service):
         self.wake()
 
     def _was_read(self, one: _Sent, rows: list[object], error: int) -> None:
-        if error == NOT_LEADER and not self._host.groups[one.group].held:  # it has moved away meanwhile
+        if error == NOT_LEADER and not self._host.groups[one.group].is_serving:  # it has moved away meanwhile
             self._again(one)
         else:
             one.asking.answered(one.group, error, rows)
@@ -344,7 +344,7 @@ class Queries(Service):
         self._sent.pop(one.number, None)
         if one.asking.over:
             return
-        if one.current or not self._host.groups[one.group].held:
+        if one.current or not self._host.groups[one.group].is_serving:
             self._begin(one)
         else:
             self._read(one)
@@ -380,7 +380,7 @@ class Queries(Service):
         for one in list(self._sent.values()):
             if one.asking.over:
                 del self._sent[one.number]
-            elif now >= one.deadline and (one.current or not self._host.groups[one.group].held):
+            elif now >= one.deadline and (one.current or not self._host.groups[one.group].is_serving):
                 del self._sent[one.number]
                 lost = self._host.groups[one.group].replica.route() == 0
                 one.asking.answered(one.group, NO_QUORUM if lost else TIMEOUT, [])

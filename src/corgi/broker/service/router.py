@@ -131,7 +131,7 @@ class PartitionRouter(Service):
         Raises like ``to_write``, or "not-leader".
         """
         group = self.group_to_read(topic, partition)
-        if not self._host.groups[group].held:
+        if not self._host.groups[group].is_serving:
             raise CorgiError("not-leader", f"partition {partition} of topic {topic} is not hosted on this node")
         log = log_in(self._host.groups[group], topic, partition)
         if log is None or not log.open:

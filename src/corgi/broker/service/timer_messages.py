@@ -39,7 +39,7 @@ class TimerMessages:
         if timer.offset not in self._offsets:
             log = self._group.machine.partitions[DELAY, int(self._group.id)]
             entry = log.entry(log.find(timer.offset))
-            value = self._values.get(self._group.id, entry.slot, self._waiter, urgent=False, held=False)
+            value = self._values.get(self._group.id, entry.slot, self._waiter, urgent=False, pinned=False)
             if value is None or isinstance(value, CorgiError):
                 return value
             records = read_batch(memoryview(value)[entry.at : entry.at + entry.length], checked=True)

@@ -61,7 +61,7 @@ class _Request:
 
 
 @dataclass(slots=True)
-class _Held:
+class _Unanswered:
     """A durable request that is not answered yet. It is the batches of a file from ``first`` up to ``after``."""
 
     file: _File
@@ -84,7 +84,7 @@ class GroupSpool:
         self._number = host.options.boot << LIFE_BITS
         self._waiting: deque[_Request] = deque()
         self._writing: _File | None = None
-        self._held: deque[_Held] = deque()
+        self._unanswered: deque[_Unanswered] = deque()
         self._left: list[Entry] | None = None  # the undrained batches of the oldest file, once it is read
         self._busy = False  # reading, proposing or deleting
         self._retry_at = 0.0
@@ -115,7 +115,7 @@ class GroupSpool:
 
     @property
     def has_work(self) -> bool:
-        return bool(self._files or self._waiting or self._held)
+        return bool(self._files or self._waiting or self._unanswered)
 
     def advance(self) -> None:
         """Make progress. Draining comes first, because constant writes would never release the only file."""
@@ -175,25 +175,27 @@ class GroupSpool:
             file.batches += len(request.entries)
             file.messages += messages
             self._host.count("spool_taken_messages", messages)
-            self._held.append(_Held(file, first, file.batches, now + HOLD_S, request.done))
+            self._unanswered.append(_Unanswered(file, first, file.batches, now + HOLD_S, request.done))
         if error is None:
             file.sealed = file.size >= self._host.options.value_bytes_max or file.batches >= FILE_BATCHES_MAX
         self.advance()
 
     def _answer(self) -> None:
         """Reply with offsets where they are known, and with "spooled" where none are expected soon."""
-        if not self._held:
+        if not self._unanswered:
             return
         now = self._host.clock.now()
         untried = now - self._begun_at < HOLD_S and self._host.groups[self._group].replica.route() != 0
         patient = (untried or self.draining) and not self._host.stopping
-        while self._held:
-            held = self._held[0]
-            known = len(held.file.results) >= held.after and not held.file.damaged
-            if not known and patient and now < held.until:
+        while self._unanswered:
+            oldest = self._unanswered[0]
+            known = len(oldest.file.results) >= oldest.after and not oldest.file.damaged
+            if not known and patient and now < oldest.until:
                 return
-            self._held.popleft()
-            held.done(held.file.results[held.first : held.after] if known else [SPOOLED] * (held.after - held.first))
+            self._unanswered.popleft()
+            oldest.done(
+                oldest.file.results[oldest.first : oldest.after] if known else [SPOOLED] * (oldest.after - oldest.first)
+            )
 
     # -- draining ------------------------------------------------------------------------------------------------------
 

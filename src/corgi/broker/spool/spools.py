@@ -145,9 +145,9 @@ class Spools(Service):
         unwritten = sum([one.unwritten for one in self._groups.values()])
         if unwritten > UNWRITTEN_BYTES_MAX:
             raise CorgiError("overloaded", f"{unwritten} bytes are waiting for the disk of node {options.node}")
-        held = unwritten + sum([one.bytes for one in self._groups.values()])
-        if held + size > options.spool_bytes and spool.bytes + spool.unwritten:
-            raise self._full(f"it holds {held} bytes, spool_bytes is {options.spool_bytes}")
+        total = unwritten + sum([one.bytes for one in self._groups.values()])
+        if total + size > options.spool_bytes and spool.bytes + spool.unwritten:
+            raise self._full(f"it holds {total} bytes, spool_bytes is {options.spool_bytes}")
 
     def _full(self, why: str) -> CorgiError:
         now = self._host.clock.now()

@@ -59,7 +59,7 @@ class DiskSpace:
         self.restricted = {group.id for group in ctx.groups if self._restricts(group, full)} if full else set()
 
     def _restricts(self, group: Group, full: set[NodeId]) -> bool:
-        if not group.held:
+        if not group.is_serving:
             return group.announced is not None and group.announced.restricted
         members, detector = group.replica.members, self._detector
         with_space = sum(node not in full and (node == detector.me or detector.linked(node)) for node in members.nodes)

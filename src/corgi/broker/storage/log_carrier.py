@@ -2,14 +2,14 @@
 
 A stopped group takes no snapshot, so a startup scan needs its records since the last one. They are written again:
 
-1. The group's records in new segments stop claiming the slots after the snapshot, because a scan rejects a claim
+1. The group's records in new segments stop counting the slots after the snapshot, because a scan rejects a prefix
    that comes before the values.
 2. In such a segment, the chosen values after the snapshot are written again, in order.
 3. So are the open votes, and the snapshot's values that may have moved since it was taken.
 4. The snapshot is renamed, so that a scan begins at that segment.
 
-Any other record of the group claims its slots, so the round is then abandoned. That happens only while other replicas
-are working, and their snapshot soon replaces the stopped state. No record is of a new kind.
+Any other record of the group counts those slots as chosen, so the round is then abandoned. That happens only while
+other replicas are working, and their snapshot soon replaces the stopped state. No record is of a new kind.
 
 Invariant: the snapshot is renamed only when a scan from its new first segment finds all that the old one found.
 """
@@ -75,17 +75,17 @@ class LogCarrier:
     def _round(self, group: Group, name: SnapshotName) -> Generator[None]:
         wal, learner = self._ctx.wal, group.replica.learner
         prefix = learner.prefix
-        claimed = learner.claimed
-        learner.claimed = name.slot
+        recorded = learner.recorded
+        learner.recorded = name.slot
         first = wal.segment + 2  # the first records of the next segment may have been made already
         try:
             while wal.synced_position <= self._start_of(first):
                 yield
             chosen = map(Slot, range(name.slot + 1, prefix + 1))
             copied = yield from self._copy(group, RecordKind.LEARNED, chosen, first)
-            undisturbed = (learner.claimed, learner.prefix) == (name.slot, prefix)
+            undisturbed = (learner.recorded, learner.prefix) == (name.slot, prefix)
         finally:
-            learner.claimed = max(learner.claimed, claimed)
+            learner.recorded = max(learner.recorded, recorded)
         if copied and undisturbed:
             yield from self._finish(group, name, first)
         self._next_segment[group.id] = wal.segment + REST_FACTOR * (wal.segment - first)

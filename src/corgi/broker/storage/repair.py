@@ -134,7 +134,7 @@ class Repairs:
         """Cancel the repairs of a group that is no longer hosted here."""
         for key, want in list(self._wants.items()):
             if key.group == group:
-                self._settle(key, want)
+                self._finish_repair(key, want)
 
     @property
     def wanted(self) -> int:
@@ -338,7 +338,7 @@ class Repairs:
             return
         faulty = self._ctx.groups[message.group].values.faulty[message.group].get(message.slot)
         if faulty is None:
-            self._settle(key, want)
+            self._finish_repair(key, want)
         elif not message.found or not self._sound(key, payload, faulty):
             self._deny(key, want, sender)
         elif self._has_checksum(key) or message.ballot == CHOSEN or (faulty.proven and message.ballot == faulty.ballot):
@@ -386,7 +386,7 @@ class Repairs:
                 continue
             values = self._values
             if values.forget_unneeded(*key):
-                self._settle(key, want)
+                self._finish_repair(key, want)
                 continue
             peer = self._next_peer(key.group, want)
             if peer:
@@ -570,7 +570,7 @@ class Repairs:
         self._restored(key, want, value)
 
         def written(error: CorgiError | None) -> None:
-            if group.absent:
+            if group.is_absent:
                 return
             if error is None:
                 self._ctx.count("repaired_in_place")
@@ -581,7 +581,7 @@ class Repairs:
 
         self._in_place(faulty, value, written)
 
-    def _settle(self, key: _Key, want: _MissingValue) -> None:
+    def _finish_repair(self, key: _Key, want: _MissingValue) -> None:
         """End a repair because the value arrived another way or is no longer needed."""
         self._finish(key)
         if want.lost:
@@ -611,7 +611,7 @@ class Repairs:
             self._ctx.network.send(peer, SlotRead(group, slot, True, ballot), value)
 
     def _note(self, name: str, key: _Key) -> None:
-        if not self._ctx.groups[key.group].held:
+        if not self._ctx.groups[key.group].is_serving:
             return  # not damage: the group is being copied to this node
         self._notes += 1
         if self._notes <= NOTES_MAX or name == "value-lost":

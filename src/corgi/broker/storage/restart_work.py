@@ -25,12 +25,12 @@ class RestartWork:
         self._limit = limit
         self._done = [0] * groups
         self._total = 0
-        self._held = [0] * groups  # the part of _done that the durable snapshot covers
+        self._saved = [0] * groups  # the part of _done that the durable snapshot covers
         self._begun = {0: 0}  # total work done when each segment was first seen as the current one
 
     def add_group(self) -> None:
         self._done.append(0)
-        self._held.append(0)
+        self._saved.append(0)
 
     def applied(self, group: GroupId, commands: int) -> None:
         """Count an applied value with this many commands."""
@@ -51,13 +51,13 @@ class RestartWork:
         """Return the work that a snapshot started now would cover."""
         return self._done[group]
 
-    def held(self, group: GroupId, done: int) -> None:
+    def saved(self, group: GroupId, done: int) -> None:
         """Record a durable snapshot that covers ``done`` work."""
-        self._held[group] = done
+        self._saved[group] = done
 
     def much(self, group: GroupId) -> bool:
         """Return whether a new snapshot is worthwhile even if the scan would still start at the same segment."""
-        return 2 * len(self._done) * (self._done[group] - self._held[group]) > self._limit
+        return 2 * len(self._done) * (self._done[group] - self._saved[group]) > self._limit
 
     def due(self, segment: int, first_segments: Sequence[int]) -> list[GroupId]:
         """Return the groups, ordered by how much restart work their snapshots would save; none if within the limit.
@@ -68,7 +68,7 @@ class RestartWork:
         oldest = self._before(min(first_segments))
         self._begun = {number: done for number, done in self._begun.items() if number >= oldest}
         read = [(here - self._begun[self._before(first)]) // READ_SHARE for first in first_segments]
-        apply = [done - held for done, held in zip(self._done, self._held, strict=True)]
+        apply = [done - saved for done, saved in zip(self._done, self._saved, strict=True)]
         if sum(apply) + max(read) <= self._limit:
             return []
         return sorted(map(GroupId, range(len(apply))), key=lambda group: -apply[group] - read[group])

@@ -113,7 +113,7 @@ class SegmentRewriter:
         self._budget -= length
 
         def read(value: Buffer | CorgiError) -> None:
-            if isinstance(value, CorgiError) or self._ctx.groups[group].absent:
+            if isinstance(value, CorgiError) or self._ctx.groups[group].is_absent:
                 del self._in_flight[key]
                 if slot in values.faulty[group]:
                     self._repairs.want(group, slot)

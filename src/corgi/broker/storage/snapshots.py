@@ -245,10 +245,11 @@ class Snapshotter:
         for run in runs:
             group.slots.load(run)
         restorer.adopt_into(group.machine)
-        index = [part for log in group.machine.partitions.values() for part in log.held()]
+        index = [part for log in group.machine.partitions.values() for part in log.stored_ranges()]
         self._values.begin_from(group.id, name.slot, index)
         group.replica.learner.prefix = name.slot
-        group.absent, self.void_before[group.id] = absent, void_before
+        group.set_absent(absent=absent)
+        self.void_before[group.id] = void_before
         group.update_replica_set()
         self.durable[group.id] = name
         self.sizes[group.id] = len(content)
@@ -308,7 +309,7 @@ class Snapshotter:
             "values_to_come": self._values.missing_count,
         }
 
-    def held_in_doubt(self, recovers: Callable[[GroupId], bool]) -> int:
+    def bytes_in_doubt(self, recovers: Callable[[GroupId], bool]) -> int:
         """Return the log bytes that are retained only for recovering memory groups.
 
         Such a group may know of a chosen slot, or have a vote, whose value no node can supply. It takes no snapshot
@@ -465,7 +466,7 @@ class Snapshotter:
         for kind, chunks in capture.sections():
             yield encode_section(kind, chunks)
             count += 1
-        absent, void_before = group.absent and runs is None, self.void_before[group.id]
+        absent, void_before = group.is_absent and runs is None, self.void_before[group.id]
         if absent or void_before:
             yield encode_holding(void_before, absent=absent)
             count += 1
@@ -524,7 +525,7 @@ class Snapshotter:
         self._values.covered[name.group] = name.slot
         self.sizes[name.group] = taking.size
         self.taken_at[name.group] = now = self._ctx.clock.now()
-        self.work.held(name.group, taking.work)
+        self.work.saved(name.group, taking.work)
         self._spares_until = now + taking.size / BYTES_S
         self._moved[name.group] = self._moved_now[name.group]
         taking.done()

@@ -20,12 +20,12 @@ class SteadyClock:
     ``waited_from_ms`` is the time at which the last confirmed forward step was first seen. The user resets it.
     """
 
-    __slots__ = ("_held", "_hold_ms", "_new_until_ms", "_since_ms", "_step", "waited_from_ms")
+    __slots__ = ("_hold_ms", "_new_until_ms", "_since_ms", "_steady", "_step", "waited_from_ms")
 
-    def __init__(self, hold_s: float, held: int | None = None) -> None:
-        """``held`` is the clock's previous reading. With None, its first reading is trusted."""
+    def __init__(self, hold_s: float, steady: int | None = None) -> None:
+        """``steady`` is the clock's previous reading. With None, its first reading is trusted."""
         self._hold_ms = int(hold_s * 1000)
-        self._held = held
+        self._steady = steady
         self._new_until_ms: int | None = None
         self.waited_from_ms = 0
         self._step = 0  # the smallest step seen since ``_since_ms``
@@ -35,10 +35,10 @@ class SteadyClock:
         """Return the reading to use, given the clock's current reading."""
         if self._new_until_ms is None:
             self._new_until_ms = now_ms + self._hold_ms
-        held = clock if self._held is None else self._held
-        step = clock - held
+        steady = clock if self._steady is None else self._steady
+        step = clock - steady
         if abs(step) <= CLOCK_STEP_MS or (step < 0 and now_ms < self._new_until_ms):
-            self._held, self._since_ms = clock, None  # the first reading had not been confirmed either
+            self._steady, self._since_ms = clock, None  # the first reading had not been confirmed either
             return clock
         if self._since_ms is None or (step > 0) != (self._step > 0):
             self._step, self._since_ms = step, now_ms
@@ -46,13 +46,13 @@ class SteadyClock:
             self._step = step
         if now_ms - self._since_ms >= self._hold_ms:
             if self._step > 0:
-                self.waited_from_ms = held + self._since_ms
-            held += self._step
+                self.waited_from_ms = steady + self._since_ms
+            steady += self._step
             self._since_ms = None
-        self._held = held
-        return min(clock, held)
+        self._steady = steady
+        return min(clock, steady)
 
     def confirm(self, clock: int) -> None:
         """Accept a forward step up to this reading, because another node has confirmed it."""
-        if self._held is not None and clock > self._held + CLOCK_STEP_MS:
-            self._held, self._since_ms = clock, None
+        if self._steady is not None and clock > self._steady + CLOCK_STEP_MS:
+            self._steady, self._since_ms = clock, None

@@ -77,7 +77,7 @@ class Timekeeper:
         now_ms = self._monotonic_ms()
         return 0 if self._confirmed is None else now_ms + self._confirmed
 
-    def settled_ms(self) -> int:
+    def deletion_ms(self) -> int:
         now_ms = self._monotonic_ms()
         if self._confirmed is None or self._date is None:
             return 0
@@ -85,12 +85,12 @@ class Timekeeper:
             machines = [group.machine for group in self._ctx.groups]
             if not any(machine.log_time_ms for machine in machines):
                 return now_ms + self._confirmed  # nothing is stored yet that could expire
-            stored_ms = max(machine.timeline.held_ms() for machine in machines)
+            stored_ms = max(machine.timeline.trusted_ms() for machine in machines)
             self._deletions = SteadyClock(self._ctx.options.clock_hold_s, stored_ms - now_ms)
-        settled = self._deletions.judge(self._date, now_ms)
+        judged = self._deletions.judge(self._date, now_ms)
         if self._deletions.waited_from_ms:
             self.confirmed_from_ms, self._deletions.waited_from_ms = self._deletions.waited_from_ms, 0
-        return now_ms + min(settled, self._confirmed)
+        return now_ms + min(judged, self._confirmed)
 
     def steady_s(self) -> float:
         self._monotonic_ms()
@@ -136,7 +136,7 @@ class Timekeeper:
         self._check_at = now + CHECK_S
         self._monotonic_ms()
         self._update()
-        self.settled_ms()
+        self.deletion_ms()
         self._log("date", self.unknown_s() > REPORT_AFTER_S, "date-unknown", "date-known", "")
         if self._known:
             ahead_ms = self._own - self._earliest

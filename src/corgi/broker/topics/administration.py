@@ -442,7 +442,8 @@ class Administration(Service):
             return known[1]
         groups = topic.partition_groups()
         is_open = all(
-            not self._host.groups[group].held or (topic.topic, partition) in self._host.groups[group].machine.partitions
+            not self._host.groups[group].is_serving
+            or (topic.topic, partition) in self._host.groups[group].machine.partitions
             for partition, group in enumerate(groups)
         )
         info = TopicInfo(topic.name, topic.topic, groups, topic.config, open=is_open, family=topic.family)

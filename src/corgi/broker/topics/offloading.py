@@ -62,9 +62,9 @@ class _Upload:
 
     def __init__(self, steward: Steward, copy: Copy, slot: Slot) -> None:
         self.steward = steward
-        self.group = steward.claim.group
-        self.prefix = steward.claim.prefix
-        self.location = steward.claim.ownership.location
+        self.group = steward.custody.group
+        self.prefix = steward.custody.prefix
+        self.location = steward.custody.ownership.location
         self.copy = copy
         self.slot = slot
 
@@ -192,7 +192,7 @@ class Offloading(Service):
     # -- uploads ------------------------------------------------------------------------------------------------------
 
     def _continue(self, now: float) -> None:
-        self._uploads = {group: upload for group, upload in self._uploads.items() if upload.steward.claim.current}
+        self._uploads = {group: upload for group, upload in self._uploads.items() if upload.steward.custody.current}
         if len(self._uploads) >= UPLOADS_MAX or now < self._budget_from:
             return
         for log, backlog in self._backlogs.items():
@@ -212,8 +212,8 @@ class Offloading(Service):
     def _next_slot(self, steward: Steward) -> Slot:
         """The serial numbers start at random, and show whether the store has an ownership record."""
         self._serial = self._serial + 1 if self._serial else 1 + self._host.random.getrandbits(32) % (SERIAL_RANGE // 2)
-        first = FIRST_OWNED_SERIAL if steward.claim.ownership.has_record else 0
-        return object_slot(steward.claim.machine.epoch, first + self._serial)
+        first = FIRST_OWNED_SERIAL if steward.custody.ownership.has_record else 0
+        return object_slot(steward.custody.machine.epoch, first + self._serial)
 
     def _start(self, steward: Steward, log: PartitionLog, backlog: _Backlog, now: float) -> None:
         group = backlog.group
@@ -225,10 +225,10 @@ class Offloading(Service):
         growth = max(self._backlog_bytes - (self._lowest_backlog or 0), 0)
         self._budget_from = now + backlog.due.run.size / (options.offload_bytes_per_s * (1 + growth / GROWTH_BYTES))
         upload = self._uploads[group.id] = _Upload(steward, Copy(log, backlog.due.run), self._next_slot(steward))
-        steward.claim.jobs.spawn(partial(self._offload, upload))
+        steward.custody.jobs.spawn(partial(self._offload, upload))
 
     async def _offload(self, upload: _Upload) -> None:
-        """Upload an object and commit it. As a job of the steward's claim, this ends with the term."""
+        """Upload an object and commit it. As a job of the steward's custody, this ends with the term."""
         failure = await failure_of(self._upload_and_commit(upload))
         self._end(upload, failed=failure is not None)
 
@@ -251,7 +251,7 @@ class Offloading(Service):
             encode_offloaded(command),
             timeout_s=COMMIT_S,
             frees_space=True,
-            fence=upload.steward.claim.ballot,
+            fence=upload.steward.custody.ballot,
         )
         if (outcome.error, outcome.detail) == OUTDATED:
             upload.steward.cleanup.discard(upload.name)
@@ -312,7 +312,7 @@ def _tiered_logs(group: PaxosGroup) -> list[PartitionLog]:
     """Return the partitions that have objects, or whose topic asks for them."""
     machine = group.machine
     found: list[PartitionLog] = []
-    for topic, partitions in machine.held.items() if may_use_objects(machine) else ():
+    for topic, partitions in machine.open_partitions.items() if may_use_objects(machine) else ():
         logs = [machine.partitions[topic, partition] for partition in partitions]
         found += logs if topic in machine.tiered_topics else [log for log in logs if log.remote_bytes]
     return found

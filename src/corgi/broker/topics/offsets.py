@@ -144,7 +144,7 @@ class OffsetQueries(Service):
             except CorgiError as error:
                 answers[wanted] = Answer(error.kind.number)
                 continue
-            if self._host.groups[group].held:
+            if self._host.groups[group].is_serving:
                 groups[wanted] = group
             else:
                 answers[wanted] = Answer(NOT_LEADER)

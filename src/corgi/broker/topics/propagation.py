@@ -29,7 +29,9 @@ class Opened(NamedTuple):
 
 def _opened(group: PaxosGroup, topic: TopicId) -> list[Opened]:
     machine = group.machine
-    return [Opened(number, machine.partitions[topic, number].version) for number in machine.held.get(topic, ())]
+    return [
+        Opened(number, machine.partitions[topic, number].version) for number in machine.open_partitions.get(topic, ())
+    ]
 
 
 OPENED = QueryKind(12, TopicId, Opened, _opened)
@@ -57,7 +59,7 @@ class _Change:
 
     def check_local(self, group: PaxosGroup) -> None:
         """Remove the finished partitions of a Paxos group, if it is hosted here."""
-        if not group.held or group.id not in self.left:
+        if not group.is_serving or group.id not in self.left:
             return
         versions = {}
         for partition in self.left[group.id]:
@@ -137,4 +139,4 @@ class Propagation:
         return not change.left
 
     def _hosted_elsewhere(self, change: _Change) -> list[GroupId]:
-        return [GroupId(number) for number in change.left if not self._host.groups[number].held]
+        return [GroupId(number) for number in change.left if not self._host.groups[number].is_serving]

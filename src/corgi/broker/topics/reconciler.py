@@ -68,7 +68,7 @@ class PartitionReconciler:
         3. The partition opens, and stores the batch with the timestamps that it had in step 2.
         """
         for group in self._host.groups:
-            if group.held and topic.partitions_in(group.id):
+            if group.is_serving and topic.partitions_in(group.id):
                 group.machine.append_time_topics.add(topic.topic)
 
     def partitions_changed(self, group: PaxosGroup, topics: Iterable[TopicId]) -> None:
@@ -105,7 +105,7 @@ class PartitionReconciler:
         elif work.sweep_at is not None and now >= work.sweep_at:
             work.sweep_at = None
             work.to_check.update(dict.fromkeys(self._topics().by_id))
-            work.to_check.update(dict.fromkeys(group.machine.held))
+            work.to_check.update(dict.fromkeys(group.machine.open_partitions))
         if work.to_check and now >= work.not_before and self._awaits_level(group):
             work.not_before = now + RETRY_S
         checked = 0
@@ -150,9 +150,9 @@ class PartitionReconciler:
                 body = encode_partition_open(topic, some, topics.end, wanted.config)
                 self._submit(group, work, topic, CommandKind.PARTITION_OPEN, body)
             return len(here) + 1
-        held = group.machine.held.get(topic)
-        if held and topics.deleted(topic):
-            body = encode_partition_close(topic, held[:PARTITIONS_PER_COMMAND], topics.end)
+        partitions_here = group.machine.open_partitions.get(topic)
+        if partitions_here and topics.deleted(topic):
+            body = encode_partition_close(topic, partitions_here[:PARTITIONS_PER_COMMAND], topics.end)
             self._submit(group, work, topic, CommandKind.PARTITION_CLOSE, body)
         return 1
 

@@ -58,13 +58,13 @@ class Retention(Service):
     def __init__(
         self,
         host: ServiceHost,
-        settled_ms: Callable[[], int],
+        deletion_ms: Callable[[], int],
         boundaries: Boundaries,
         hold: Callable[[PaxosGroup, PartitionLog, Offset], Offset] = lambda _group, _log, start: start,
     ) -> None:
-        """``settled_ms`` returns the agreed time against which message age is measured."""
+        """``deletion_ms`` returns the agreed time against which message age is measured."""
         self._host = host
-        self._settled_ms = settled_ms
+        self._deletion_ms = deletion_ms
         self._boundaries = boundaries
         self._hold = hold  # may lower a new log start, until dead letters of the messages before it are stored
         self._rounds: dict[GroupId, Iterator[PartitionLog]] = {}  # partitions not yet checked in this round
@@ -100,7 +100,7 @@ class Retention(Service):
         self._watch.reset()
 
     def _start_rounds(self) -> None:
-        now_ms = self._settled_ms()
+        now_ms = self._deletion_ms()
         if now_ms < self._round_ms:  # some timestamps may be in the future now
             self._quiet.clear()
             self._watch.reset()
@@ -134,7 +134,7 @@ class Retention(Service):
     def _check(self, group: PaxosGroup, logs: Iterator[PartitionLog], allowance: int) -> int:
         """Propose the log starts that are due among the next ``allowance`` partitions. Return the unused budget."""
         starts: list[tuple[TopicId, int, Offset]] = []
-        now_ms, timeline = self._settled_ms(), group.machine.timeline
+        now_ms, timeline = self._deletion_ms(), group.machine.timeline
         undated = (
             not timeline.dates(group.machine.applied) and (self._host.timekeeper.date_ms() or 0) >= timeline.next_ms
         )

@@ -1,4 +1,10 @@
-"""The service that answers trace requests and stores the trace notes of consumers."""
+"""The service that answers trace requests and stores the trace notes of consumers.
+
+Nothing is written for a trace on the usual path. The log already has each message, and a history of the checkpoints and
+settlements that concern it. So a trace is assembled when someone asks: ``search`` finds the messages, ``index`` finds
+their history records, and ``assembly`` turns those into events. The index is derived state in memory, which is rebuilt
+from the log where it is missing.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +119,7 @@ class Traces(Service):
             self.indexes.drop(group.id)
 
     def leader_changed(self, group: PaxosGroup) -> None:
-        if not group.held:
+        if not group.is_serving:
             self.indexes.drop(group.id)
 
     @handles(t.FindMessages, permission=on_topic(Operation.READ), reply_filter=rules.visible_timers)

@@ -40,7 +40,7 @@ class Attempts:
                 raise CorgiError("timeout")
             if self._count > ATTEMPTS_MAX:
                 raise CorgiError("unsettled", "too many concurrent writes to the same transaction")
-            if records.held(self._name) or (self._reported and records.cached(self._name)):
+            if records.is_local(self._name) or (self._reported and records.cached(self._name)):
                 return self._decisions.get(self._name)
             await self.refresh()
 
@@ -49,7 +49,7 @@ class Attempts:
         records = self._decisions.records
         await records.confirm(self._name, self.remaining_s)
         self.current = True
-        self._reported = not records.held(self._name)
+        self._reported = not records.is_local(self._name)
 
     async def refuse_or_refresh(self, error: CorgiError) -> None:
         """Raise ``error`` if this node's view is current. Otherwise refresh the view for another attempt."""

@@ -222,7 +222,7 @@ class Decisions:
             else:
                 self._idle.pop(group.id, None)
         if self._running:
-            here = [live for number, live in self.live.items() if self._host.groups[number].held]
+            here = [live for number, live in self.live.items() if self._host.groups[number].is_serving]
             known = {record.producer_id for live in here for record in live.values()}
             for running in list(self._running):
                 group = self._host.groups[running]

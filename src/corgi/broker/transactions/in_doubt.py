@@ -104,7 +104,7 @@ class InDoubt:
     def _fence(self, group: GroupId, producer_id: int) -> Fence | FenceInfo | None:
         """Return the newer of the locally applied fence and the one that the group's leader reported."""
         here = self._host.groups[group]
-        applied = here.machine.transactions.fences.get(producer_id) if here.held else None
+        applied = here.machine.transactions.fences.get(producer_id) if here.is_serving else None
         reported = (self._reported.get(producer_id) or {}).get(group)
         if reported is None or (applied is not None and _age(applied) >= _age(reported)):
             return applied
@@ -116,7 +116,7 @@ class InDoubt:
 
     async def learn(self, record: TransactionState, remaining_s: float) -> None:
         """Query the transaction's groups that are hosted elsewhere, without ending anything."""
-        elsewhere = [group for group in record.groups if not self._host.groups[group].held]
+        elsewhere = [group for group in record.groups if not self._host.groups[group].is_serving]
         await self._query_fences(elsewhere, record.producer_id, remaining_s)
 
     async def _query_fences(self, groups: Iterable[GroupId], producer_id: int, remaining_s: float) -> None:
@@ -145,7 +145,7 @@ class InDoubt:
 
     async def _resolve(self, name: str, record: TransactionState, remaining_s: float) -> None:
         """Have each group end an incomplete part, unless their states decide the transaction already."""
-        if not all(self._host.groups[group].held for group in record.groups):
+        if not all(self._host.groups[group].is_serving for group in record.groups):
             await self.learn(record, remaining_s)
             if self.committed(record) is not None:
                 return
@@ -194,7 +194,7 @@ class InDoubt:
         if name is None:
             return
         records = self._decisions.records
-        if not records.held(name):  # usually there is a record, which this node cannot see
+        if not records.is_local(name):  # usually there is a record, which this node cannot see
             await failure_of(records.confirm(name, SUBMIT_TIMEOUT_S))
         record = self._decisions.get(name)
         if record is None or record.state != Phase.DONE or record.producer_id != producer_id:

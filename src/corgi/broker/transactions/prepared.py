@@ -281,7 +281,7 @@ class Prepared:
         for group in self._host.groups:
             if not (self._watchers or self._settled[group.id] or group.id in self._remote):
                 continue
-            if self._watchers and not group.held:
+            if self._watchers and not group.is_serving:
                 self._learn_if_due(group.id, now)
             elif group.id in self._remote:
                 self._set_remote(group.id, [])
@@ -293,7 +293,7 @@ class Prepared:
 
     def _now_ms(self, group: PaxosGroup) -> int:
         now_ms = self._host.wall_ms()
-        return group.machine.log_time_after(now_ms) if group.held else now_ms
+        return group.machine.log_time_after(now_ms) if group.is_serving else now_ms
 
     def _learn_if_due(self, group: GroupId, now: float) -> None:
         """Query a Paxos group on other nodes for its pending messages, at most once per ``QUERY_S``."""
@@ -328,8 +328,8 @@ class Prepared:
     def _due(self, found: PaxosGroup) -> Iterator[tuple[bytes, PreparedRecord, int]]:
         """Yield the messages that are due for a check, with their ages, out of the next ``CHECKED_PER_SCAN``."""
         group = found.id
-        waiting = self._waiting[group] if found.held else self._remote.get(group, {})
-        records = found.machine.transaction_records.by_key if found.held else {}
+        waiting = self._waiting[group] if found.is_serving else self._remote.get(group, {})
+        records = found.machine.transaction_records.by_key if found.is_serving else {}
         keys = self._rounds.get(group)
         if keys is None:
             keys = self._rounds[group] = iter(list(waiting))

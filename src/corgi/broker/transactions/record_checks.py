@@ -23,15 +23,15 @@ def mismatch_of(record: TransactionState | None, message: Request) -> CorgiError
         return CorgiError("unknown-transaction", f"no producer was initialised as {name!r}")
     number = number_of(record, message)
     recorded = (record.producer_id, record.epoch)
-    claimed = (message.producer_id, message.producer_epoch)
-    if recorded != claimed:
+    stated = (message.producer_id, message.producer_epoch)
+    if recorded != stated:
         next_epoch = (message.producer_id, message.producer_epoch + 1)
         late = record.timed_out and record.number == number and recorded == next_epoch
         if late and message.number >= 0:  # without a number, it looks the same as a later transaction
             # It is not raised, because the name may have been taken since.
             return CorgiError("transaction-aborted", f"transaction {number} of {name!r} was open for too long")
         fenced = CorgiError("transaction-fenced", f"a newer producer has taken the name {name!r}")
-        if recorded > claimed:
+        if recorded > stated:
             raise fenced
         return fenced
     if number < record.number:

@@ -40,9 +40,9 @@ class Records:
         """Return the Paxos group that stores the record of ``name``."""
         return GroupId(crc32(name.encode()) % self._host.options.groups)
 
-    def held(self, name: str) -> bool:
+    def is_local(self, name: str) -> bool:
         """Return whether this node hosts that Paxos group."""
-        return self._host.groups[self.home(name)].held
+        return self._host.groups[self.home(name)].is_serving
 
     def cached(self, name: str) -> bool:
         """Return whether a copy from the leader is cached."""
@@ -51,7 +51,7 @@ class Records:
     def get(self, name: str) -> StoredRecord:
         """Return the newest known record, or NO_RECORD."""
         home = self._host.groups[self.home(name)]
-        applied = home.machine.transaction_records.by_key.get(key_of(name)) if home.held else None
+        applied = home.machine.transaction_records.by_key.get(key_of(name)) if home.is_serving else None
         return max(applied or NO_RECORD, self._reported.get(name) or NO_RECORD)
 
     def now_ms(self, name: str) -> int:
@@ -62,13 +62,13 @@ class Records:
         home = self._host.groups[self.home(name)]
         if home.level >= levels.ELAPSED_TIME:
             return self._host.wall_ms()
-        return max(home.machine.log_time_ms if home.held else self.get(name).log_time_ms, self._host.wall_ms())
+        return max(home.machine.log_time_ms if home.is_serving else self.get(name).log_time_ms, self._host.wall_ms())
 
     async def confirm(self, name: str, remaining_s: float) -> None:
         """Wait until ``get`` reflects every write that completed before this call."""
-        if self.held(name):
+        if self.is_local(name):
             await barrier(self._host, self.home(name), timeout_s=remaining_s)
-        if self.held(name):  # the group may have moved away during the barrier
+        if self.is_local(name):  # the group may have moved away during the barrier
             return
         before = self._reported.get(name)
         record = await self._queries.query_one(RECORD, self.home(name), key_of(name), remaining_s)
@@ -93,10 +93,10 @@ class Records:
                 fence=Unfenced.GUARDED,
             )
         except CorgiError as error:
-            if error.code == "unsettled" and not self.held(name):
+            if error.code == "unsettled" and not self.is_local(name):
                 await self.confirm(name, remaining_s)
             raise
-        if body is not None and not self.held(name):
+        if body is not None and not self.is_local(name):
             self._cache(name, StoredRecord(outcome.appends[0].base_offset, outcome.timestamp_ms, body))
 
     def _cache(self, name: str, record: StoredRecord) -> None:

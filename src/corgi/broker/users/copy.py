@@ -74,7 +74,7 @@ class DirectoryCopy:
 
     def follow(self, group: PaxosGroup) -> None:
         """Adopt the directory of the local replica of Paxos group 0, if it is newer."""
-        if group.held:
+        if group.is_serving:
             self.adopt(group.machine.directory)
 
     def restore(self, directory: Directory) -> None:
@@ -89,7 +89,7 @@ class DirectoryCopy:
         self._previous, self.directory = self.directory, directory
         self._changed()
         meta = self._host.groups[0]
-        if meta.held and (others := self._connected() - set(replicas_of(meta))):
+        if meta.is_serving and (others := self._connected() - set(replicas_of(meta))):
             payload = _encode(difference(self._previous, directory))
             for peer in sorted(others):
                 self._send(peer, DirectorySync(directory.version), payload)

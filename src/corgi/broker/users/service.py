@@ -1,4 +1,9 @@
-"""The users service: it holds the parts of this subpackage, and handles the native requests about users."""
+"""The users service: it holds the parts of this subpackage, and handles the native requests about users.
+
+The directory of users is replicated state of Paxos group 0, which ``changes`` edits. Every node has a ``copy`` of it,
+so a ``login`` and the ``guard`` of a connection ask no other node, and keep working without a majority. The price is
+that a change must reach every copy before it is in force everywhere.
+"""
 
 from __future__ import annotations
 

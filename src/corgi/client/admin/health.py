@@ -189,7 +189,7 @@ def _groups(nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: 
         newest = max(views.values(), key=lambda view: view.term)
         led = views.get(newest.leader, newest)
         replicas = sorted(led.replicas or [node.node for node in nodes])
-        held = {node: view for node, view in views.items() if node in replicas and view.role != "absent"}
+        hosted = {node: view for node, view in views.items() if node in replicas and view.role != "absent"}
         groups.append(
             {
                 "group": number,
@@ -198,10 +198,10 @@ def _groups(nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: 
                 "open_slots": led.open_slots,
                 "pending": led.pending,
                 "leadership_changes": max(view.leadership_changes for view in views.values()),
-                "applied": {str(node): view.applied for node, view in held.items()},
-                "differing": _differing(held),
+                "applied": {str(node): view.applied for node, view in hosted.items()},
+                "differing": _differing(hosted),
                 "replicas": replicas,
-                "missing": max(0, wanted.get(number, len(replicas)) - len(held)),
+                "missing": max(0, wanted.get(number, len(replicas)) - len(hosted)),
                 "live_bytes": max(view.live_bytes for view in views.values()),
             }
         )
@@ -219,7 +219,7 @@ def _differing(views: Mapping[NodeId, GroupStatus]) -> list[NodeId]:
 
 def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[str, Any]]) -> dict[str, Any]:
     me = str(node.node)
-    held = [group for group in groups if node.node in group["replicas"]]
+    hosted = [group for group in groups if node.node in group["replicas"]]
     return {
         "node": node.node,
         "address": f"{node.host}:{node.port}",
@@ -229,9 +229,9 @@ def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[st
         "software": reply.software if reply else "",
         "uptime_s": round(reply.uptime_s, 1) if reply else 0.0,
         "pid": round(reply.counters.get("process_id", 0)) if reply else None,
-        "holds": [group["group"] for group in held],
+        "holds": [group["group"] for group in hosted],
         "leads": [group["group"] for group in groups if group["leader"] == node.node],
-        "lag": max((group["chosen"] - group["applied"].get(me, 0) for group in held), default=0) if reply else None,
+        "lag": max((group["chosen"] - group["applied"].get(me, 0) for group in hosted), default=0) if reply else None,
         "disk_bytes": round(reply.counters.get("log_bytes_held", 0)) if reply else None,
         "live_bytes": round(reply.counters.get("log_live_bytes", 0)) if reply else None,
         "disk_full": bool(reply and reply.counters.get("disk_full")),

@@ -406,12 +406,12 @@ def _node(number: int) -> NodeId:
 
 def _plan(reply: ListNodesReply, statuses: Sequence[StatusReply]) -> Plan:
     """Build the plan. Moves run one at a time per node and per group, so the longest such queue sets the duration."""
-    held = {(one.node, group.group): (group.live_bytes, group.live_values) for one in statuses for group in one.groups}
-    whole = {one.group: max(held.get((node, one.group), (0, 0)) for node in one.present) for one in reply.groups}
+    live = {(one.node, group.group): (group.live_bytes, group.live_values) for one in statuses for group in one.groups}
+    whole = {one.group: max(live.get((node, one.group), (0, 0)) for node in one.present) for one in reply.groups}
     moves = []
     lines: Counter[tuple[str, int]] = Counter()
     for move in reply.moves:
-        come = held.get((move.target, move.group), (0, 0)) if move.target else whole[move.group]
+        come = live.get((move.target, move.group), (0, 0)) if move.target else whole[move.group]
         size, values = (max(0, wanted - has) for wanted, has in zip(whole[move.group], come, strict=True))
         moves.append(
             Move(move.group, move.source or None, move.target or None, move.reason, move.begun, size, move.why)

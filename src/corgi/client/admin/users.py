@@ -240,9 +240,9 @@ class Users:
             CorgiError: "unknown-user"; "last-administrator"; "invalid-argument" if the user has no such role.
         """
         rules, user = _rules(_name(name), revoked, own=False), await self.describe(name)
-        held = {(one.resource, one.name, one.prefix) for one in user.permissions if one.allow}
+        allowed = {(one.resource, one.name, one.prefix) for one in user.permissions if one.allow}
         for rule in rules:
-            if (rule.kind.name.lower(), rule.name, rule.prefix) not in held:
+            if (rule.kind.name.lower(), rule.name, rule.prefix) not in allowed:
                 has = ", ".join(user.roles) or "none"
                 text = f"{name!r} has no rule for the {rule.kind.name.lower()} {roles.pattern_of(rule)!r}"
                 raise CorgiError("invalid-argument", text, hint=f"revoke a pattern as it was granted; its roles: {has}")
@@ -432,13 +432,21 @@ async def whoami(shell: Shell) -> Identity:
     reply = await ask_for(shell, u.WhoAmI(), u.WhoAmIReply)
     token = None if reply.token is None else _token(reply.token)
     rules = [msgspec.structs.replace(rule, user=reply.user) for rule in reply.rules]
-    permissions, held = _shown(reply.user, reply.admin, rules)
+    permissions, granted = _shown(reply.user, reply.admin, rules)
     claims = []
     for summary in reply.claims:
         own_rules = [rule for rule in reply.rules if rule.user == summary.user]
         claims.append(Claim(summary.claim, summary.user, _shown(summary.user, summary.admin, own_rules)[1]))
     return Identity(
-        reply.user, reply.method, reply.admin, reply.enforced, token, permissions, held, reply.person, tuple(claims)
+        reply.user,
+        reply.method,
+        reply.admin,
+        reply.enforced,
+        token,
+        permissions,
+        granted,
+        reply.person,
+        tuple(claims),
     )
 
 

@@ -96,7 +96,7 @@ class DeadLetterWriter:
         if len(batch) > result.batch_bytes_max:
             await self._topics.alter(topic, max_batch_bytes=letters.limit_for(len(batch)))
         publish = partial(publish_batch, self._shell, result.topic, result.partition, result.group, batch)
-        if self._shell.core.routing.level < levels.LETTER_CLAIMS:  # older nodes refuse a consumer's ID
+        if self._shell.core.routing.level < levels.LETTER_DEDUP_IDS:  # older nodes refuse a consumer's ID
             await publish(None)
         elif not settles or topic != letters.dead_topic(self._origin(message).topic, self._group):
             await publish(b"")

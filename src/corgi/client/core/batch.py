@@ -148,12 +148,12 @@ class OutgoingBatch(Outcome):
 
     __slots__ = (
         "attempt",
+        "awaits_identity",
         "builder",
         "bytes",
         "deadline",
         "encoded",
         "gone",
-        "held",
         "live",
         "queue",
         "record_count",
@@ -174,7 +174,7 @@ class OutgoingBatch(Outcome):
         self.live = False  # the latest attempt is unanswered
         self.unknown = False  # an attempt ended with an unknown outcome
         self.refusals = 0
-        self.held = False  # its sequence number is unusable; it waits for a new identity
+        self.awaits_identity = False  # its sequence number is unusable; it waits for a new identity
         self.gone = False  # permanently removed from its queue
         self.record_count = 0  # set when encoded
 
@@ -258,7 +258,7 @@ class PartitionQueue:
         return self.stale or self.renew or self.filling is not None or bool(self.sealed)
 
     @property
-    def settled(self) -> bool:
+    def is_answered(self) -> bool:
         """Whether every attempt has been answered."""
         return not any(batch.live for batch in self.in_flight)
 

@@ -250,7 +250,7 @@ class Consumer:
         stream.subscription.attachments += 1
         self._attachments[stream.id] = stream
         owner = stream.subscription
-        credit = max(1, owner.window - stream.held)
+        credit = max(1, owner.window - stream.buffered_bytes)
         link.request(
             Subscribe(
                 stream.id, stream.topic, stream.partition, stream.position, credit, *owner.labels, owner.committed

@@ -135,15 +135,15 @@ class DeliveryResults:
         """Hold the batches from index ``place`` on: they were not, and never will be, stored under their sequences."""
         queue.renew = True
         for batch in queue.in_flight[place:]:
-            batch.held = True
+            batch.awaits_identity = True
 
-    def settle(self, queue: PartitionQueue, now: float) -> None:
+    def resolve(self, queue: PartitionQueue, now: float) -> None:
         """Schedule the queue's next step. A resend waits until all of its attempts are answered."""
-        if (queue.stale or queue.renew) and not queue.settled:
+        if (queue.stale or queue.renew) and not queue.is_answered:
             return
         if queue.doubtful:
             queue.doubtful = False
-            for batch in [batch for batch in queue.in_flight if batch.held and batch.unknown]:
+            for batch in [batch for batch in queue.in_flight if batch.awaits_identity and batch.unknown]:
                 self.end(batch, CorgiError("outcome-unknown", "an earlier batch of the partition was rejected"))
         queue.stale = queue.stale and bool(queue.in_flight)
         if queue.refused:

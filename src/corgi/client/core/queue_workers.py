@@ -11,7 +11,7 @@ A new leader delivers nothing until it knows which messages each client holds. T
 
 1. An attach request is delayed.
 2. The worker attaches to another node and receives a message.
-3. The delayed request reaches a node that has since become leader, and claims that the worker holds nothing.
+3. The delayed request reaches a node that has since become leader, and says that the worker holds nothing.
 
 A client therefore reports when all its workers are attached, and from then on accepts nothing from older leaders.
 """

@@ -131,7 +131,7 @@ class Sender:
                 self._results.expire(queue, now)
             self._leave_hanging_spools(now)
             for queue in self._spooling.switch_stalled(self._results.active, self._queues.values(), now):
-                self._results.settle(queue, now)
+                self._results.resolve(queue, now)
 
     def next_deadline(self) -> float | None:
         waits = (self._results.next_deadline(), self._pace.next_deadline())
@@ -221,9 +221,9 @@ class Sender:
         """Return the batches that this queue may send now, or none if it must wait for a response."""
         taken: list[OutgoingBatch] = []
         if queue.stale or queue.renew:
-            if not queue.settled:
+            if not queue.is_answered:
                 return taken
-            taken += [batch for batch in queue.in_flight if not batch.held]
+            taken += [batch for batch in queue.in_flight if not batch.awaits_identity]
             if queue.renew and not taken:
                 if not self._renew(queue):
                     return taken
@@ -281,7 +281,7 @@ class Sender:
         queue.renew = False
         queue.next_sequence = 0
         for batch in queue.in_flight:
-            batch.held = False
+            batch.awaits_identity = False
             batch.encode(identity, queue.next_sequence)
             queue.next_sequence += batch.record_count
         return True
@@ -297,7 +297,7 @@ class Sender:
             link.send_oneway(produce, payload)
             for batch in batches:
                 self._results.succeed(batch, UNKNOWN_OFFSET, -1)
-                self._results.settle(batch.queue, now)
+                self._results.resolve(batch.queue, now)
             return
         sending = ProduceRequest(group, node, batches, now, self._routing.term(group.group))
         self._out[sending] = None
@@ -334,7 +334,7 @@ class Sender:
             draining = isinstance(answer, SpoolReply) and answer.draining
             self._spooling.answered(sending.group, sending, results, now, draining=draining)
         for queue in {batch.queue: None for batch in sending.batches}:
-            self._results.settle(queue, now)
+            self._results.resolve(queue, now)
 
     def _read(
         self, sending: ProduceRequest, answer: Answer, now: float
@@ -422,4 +422,4 @@ class Sender:
                     batch.queue.stale = True
                     touched[batch.queue] = None
         for queue in touched:
-            self._results.settle(queue, now)
+            self._results.resolve(queue, now)

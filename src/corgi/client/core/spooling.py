@@ -62,7 +62,7 @@ class Spooling:
         for queue in active:
             route = self._routing.topics.get(queue.topic_name)
             if route is None or route.topic != queue.topic or not route.available:
-                if isinstance(queue.group, SpoolQueue) and queue.settled:
+                if isinstance(queue.group, SpoolQueue) and queue.is_answered:
                     _end(queue, queue.group)
                     moved.append(queue)
             elif queue.safe and queue and not queue.spooling:

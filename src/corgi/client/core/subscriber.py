@@ -65,12 +65,12 @@ class Stream:
         "attached_once",
         "avoid",
         "backoff",
+        "buffered_bytes",
         "damaged",
         "end",
         "full_at",
         "gap_at",
         "group",
-        "held",
         "id",
         "node",
         "not_before_ms",
@@ -102,7 +102,7 @@ class Stream:
         self.node = NO_NODE
         self.avoid = NO_NODE
         self.retry_at = 0.0
-        self.held = 0  # bytes received and not yet consumed
+        self.buffered_bytes = 0  # bytes received and not yet consumed
         self.owed = 0  # bytes consumed and not yet granted as credit
         self.gap_at = Offset(-1)
         self.damaged = 0
@@ -178,7 +178,7 @@ class Subscription:
         delivery = self._ready.popleft()
         stream = self.streams[delivery.partition]
         size = len(delivery.batch)
-        stream.held -= size
+        stream.buffered_bytes -= size
         self._consumed(stream, size)
         return delivery
 
@@ -261,7 +261,7 @@ class Subscription:
         if header.attributes & ATTRIBUTE_CONTROL:
             self._consumed(stream, len(batch))
             return True
-        stream.held += len(batch)
+        stream.buffered_bytes += len(batch)
         self.deliveries += 1
         self._ready.append(Delivery(stream.partition, batch, wanted, stream.position, stream.not_before_ms, end))
         stream.not_before_ms = -1

@@ -84,14 +84,14 @@ class Finder:
             self._below, self._hits = dict.fromkeys(opened, -1), {partition: deque() for partition in opened}
         await bounded(self._request(n, span or limit, sift) for n in self._hits if self._needs_request(n))
         # A partition whose next hit is not known yet holds back the hits that are older than it has searched.
-        held_ms = max([self._reached_ms[n] for n in self._hits if self._needs_request(n)], default=-math.inf)
+        unread_ms = max([self._reached_ms[n] for n in self._hits if self._needs_request(n)], default=-math.inf)
         taken: list[Hit] = []
         for hit in islice(merge(*map(list, self._hits.values()), reverse=True), limit):
-            if hit.timestamp < held_ms:
+            if hit.timestamp < unread_ms:
                 break
             taken.append(self._hits[hit.partition].popleft())
             if self._needs_request(hit.partition):
-                held_ms = max(held_ms, self._reached_ms[hit.partition])
+                unread_ms = max(unread_ms, self._reached_ms[hit.partition])
         return taken
 
     def _needs_request(self, partition: int) -> bool:

@@ -90,7 +90,7 @@ def _describe(
     if group in errors:
         return Answer(partition, reading_code_of(errors[group]))
     found = call.context.node.groups[group]
-    producers = tuple(islice(_producers(log, found.machine.date_of), left[0])) if found.held else ()
+    producers = tuple(islice(_producers(log, found.machine.date_of), left[0])) if found.is_serving else ()
     left[0] -= len(producers)
     return Answer(partition, Code.NONE, None, producers)
 

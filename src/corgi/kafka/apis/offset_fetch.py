@@ -1,7 +1,7 @@
 """OffsetFetch (9), versions 1 to 9: the committed offsets of a group, or from version 8 on of several groups.
 
 The coordinator confirms them through the log. A partition without a commit has offset -1 and no error. From version 7
-on a client may require stable offsets: one that a transaction or a claim may still move gets the retriable
+on a client may require stable offsets: one that a transaction or a transfer may still move gets the retriable
 UNSTABLE_OFFSET_COMMIT. For a native group that splits partitions into slices, the lowest slice is reported.
 """
 

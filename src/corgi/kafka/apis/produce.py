@@ -294,7 +294,7 @@ def _handle_single(call: Call[Request]) -> bool:
     if topic is None or data is None or not 0 <= partition < topic.partitions or request.acks not in _ANSWERED:
         return False
     group = topic.group_of(partition)
-    if call.version < _FLEXIBLE or not session.context.node.groups[group].held or _fault(data, call.version):
+    if call.version < _FLEXIBLE or not session.context.node.groups[group].is_serving or _fault(data, call.version):
         return False
     if not session.caller.unchecked and not _is_plainly_permitted(call, name, data):
         return False
@@ -309,7 +309,7 @@ def _handle_single(call: Call[Request]) -> bool:
             return
         _, offset, time_ms = reply.results[0]
         hosted = session.context.node.groups[group]
-        log = hosted.machine.partitions.get((topic.topic, partition)) if hosted.held else None
+        log = hosted.machine.partitions.get((topic.topic, partition)) if hosted.is_serving else None
         start = log.start if log is not None and log.open else -1
         body = _single_start(name) + _RESULT.pack(partition, 0, offset, time_ms if append_time else -1, start)
         call.answer_bytes((body, _SINGLE_END), len(body) + len(_SINGLE_END))

@@ -38,7 +38,7 @@ class Response(Body, frozen=True):
 
 
 async def handle(call: Call[Request]) -> Response:
-    """Respond once the assignments are in the group's record and their partitions are claimed."""
+    """Respond once the assignments are in the group's record and their partitions are transferred."""
     request = call.request
     refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
     if refused:

@@ -27,7 +27,7 @@ from corgi.state.cursors import METADATA_MAX
 from corgi.state.transaction_rules import CHECKPOINTS_MAX
 from corgi.wire.transaction_messages import Checkpoint, OpenTransaction
 
-PATIENCE_S = 5.0  # timeout for claiming the partitions
+PATIENCE_S = 5.0  # timeout for transferring the partitions
 _FLEXIBLE = 3
 _OPENS = 5
 _FENCED_SINCE = NEVER  # this API never returns PRODUCER_FENCED
@@ -133,7 +133,7 @@ class _Staging:
             self.codes.setdefault((name, place.partition), code)
 
     async def _checkpoints(self) -> tuple[Checkpoint, ...]:
-        """Claim the partitions, and return the checkpoints of those that the member owns."""
+        """Transfer the partitions, and return the checkpoints of those that the member owns."""
         call = self._call
         request = call.request
         who = Committer(request.group, request.member, request.instance or "", request.generation, in_transaction=True)

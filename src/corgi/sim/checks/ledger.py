@@ -255,7 +255,7 @@ class Ledger:
         seen, founded = process.seen, self.votes.founders
         for group in process.node.groups:  # after every turn, so it bypasses the replica's properties
             number, replica = group.id, group.replica
-            if not group.held:
+            if not group.is_serving:
                 process.remote_until[number] = process.turns + 1
             tenure = replica.proposer.tenure
             if tenure is not None and tenure.lossy and (group.id, tenure.ballot) not in self._lossy_seen:
@@ -300,7 +300,7 @@ class Ledger:
             return
         for (topic, partition, _), (error, offset, _) in zip(request.batches, reply.results, strict=True):
             if error == 0:
-                groups = [one for one in process.node.groups if one.held and process.remote_until[one.id] <= turn]
+                groups = [one for one in process.node.groups if one.is_serving and process.remote_until[one.id] <= turn]
                 found = (group.machine.partitions.get((topic, partition)) for group in groups)
                 logs = [log for log in found if log is not None]
                 if offset < 0 and any(log.settings.delays for log in logs):

@@ -122,7 +122,7 @@ class DelayedMessages:
         groups = [group for process in processes for group in process.node.groups if group.replica.leading]
         return {id_ for group in groups for id_, timer in group.machine.timers.by_id.items() if timer.topic == self.id}
 
-    def held(self, processes: list[Process]) -> bool:
+    def has_timers(self, processes: list[Process]) -> bool:
         """Return whether timers remain after the last was due, and a majority of wrong clocks may be the reason."""
         now, last = self._world.now, max((deadline.due for deadline, _ in self.due.values()), default=0.0)
         return now > last + 1.0 and max(self._time.error(0.0, now)) > AGREE_S and bool(self.waiting(processes))

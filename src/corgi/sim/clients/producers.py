@@ -15,7 +15,7 @@ from corgi.wire.messages import InitProducer, InitProducerReply, Produce, Produc
 ACKS_NONE, ACKS_LEADER, ACKS_QUORUM = 0, 1, 2
 RETRY_S = 0.03
 RETRY_MAX_S = 0.5  # between repeated failures
-BURST_GAP_S = 0.000_3
+BURST_INTERVAL_S = 0.000_3
 
 
 class Lane:
@@ -73,7 +73,7 @@ class IdempotentProducer(Client):
         self._choose_lanes()
         if self.identity is not None and self.lanes:
             for number in range(self.burst):
-                self.world.after(number * BURST_GAP_S, self._produce)
+                self.world.after(number * BURST_INTERVAL_S, self._produce)
 
     def _produce(self) -> None:
         lanes = list(self.lanes.values())

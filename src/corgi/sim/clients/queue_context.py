@@ -117,7 +117,7 @@ class QueueContext:
             group.replica
             for process in self._processes()
             for group in process.node.groups
-            if group.held and (self.topic, partition) in group.machine.partitions
+            if group.is_serving and (self.topic, partition) in group.machine.partitions
         ]
         terms = [Term(int(replica.leader), int(replica.ballot)) for replica in replicas]
         return max(terms, key=lambda term: term.ballot, default=Term(0, 0))

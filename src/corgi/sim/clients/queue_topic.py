@@ -113,7 +113,7 @@ class QueueTopic(QueueContext):
             process.id: group.machine
             for process in self._processes()
             for group in process.node.groups
-            if group.held and (self.topic, partition) in group.machine.partitions
+            if group.is_serving and (self.topic, partition) in group.machine.partitions
         }
 
     def unsettled(self) -> list[str]:
@@ -135,7 +135,7 @@ class QueueTopic(QueueContext):
         """Advance through the final phases, and return whether they are over. Polled after publishing has stopped."""
         driven = any(machine.alive for machine in self._drivers)
         if self._phase == "working" and not driven and self.topic:
-            if self.delayed.held(self._processes()) and (self._canceller is None or not self._canceller.alive):
+            if self.delayed.has_timers(self._processes()) and (self._canceller is None or not self._canceller.alive):
                 self._canceller = self._spawn("canceller", self.delayed.cancel_all)
             self._quiet = 0 if self.unsettled() else self._quiet + 1
             if self._quiet < QUIET_POLLS:

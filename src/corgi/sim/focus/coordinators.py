@@ -28,12 +28,12 @@ from corgi.wire.group_messages import GroupHeartbeat, GroupHeartbeatReply
 TOPIC = "claimed"
 PARTITIONS = 2
 CLIENTS = 3
-PATIENCE_S = 0.05  # after which a member gives up, so that the next coordinator does not repeat its claims
+PATIENCE_S = 0.05  # after which a member gives up, so that the next coordinator does not repeat its transfers
 PAUSE_S = 0.1
 
 
 class Coordinators(Scenario):
-    """Checks that no claim takes effect after a later coordinator has read the owners."""
+    """Checks that no transfer takes effect after a later coordinator has read the owners."""
 
     fault_kinds = ("depose", "depose", "isolate", "hand-over", "kill")
     faults_s = 5.0
@@ -65,27 +65,27 @@ class Coordinators(Scenario):
 
     def _applied(self, state: State, _slot: Slot, value: Buffer) -> None:
         for command in iter_commands(value):
-            claim = decode_owner(command.body) if command.kind == CommandKind.OWNER else None
-            if claim is not None and not _was_refused(state, command) and self._takes_effect(state, claim):
+            transfer = decode_owner(command.body) if command.kind == CommandKind.OWNER else None
+            if transfer is not None and not _was_refused(state, command) and self._takes_effect(state, transfer):
                 self.cluster.count("claims_applied")
-                self._judge(state.group, claim)
+                self._judge(state.group, transfer)
 
-    def _takes_effect(self, state: State, claim: Owner) -> bool:
-        """Return whether the claim has changed its cursor, and this is the first replica to apply it."""
-        key = CursorKey(claim.group, TopicId(claim.topic), claim.partition, claim.slice)
+    def _takes_effect(self, state: State, transfer: Owner) -> bool:
+        """Return whether the transfer has changed its cursor, and this is the first replica to apply it."""
+        key = CursorKey(transfer.group, TopicId(transfer.topic), transfer.partition, transfer.slice)
         cursor = state.cursors.get(key)
-        if (cursor.owner_epoch, cursor.member) != (claim.owner_epoch, claim.member):
+        if (cursor.owner_epoch, cursor.member) != (transfer.owner_epoch, transfer.member):
             return False
-        first = (key, claim.owner_epoch) not in self._seen
-        self._seen.add((key, claim.owner_epoch))
+        first = (key, transfer.owner_epoch) not in self._seen
+        self._seen.add((key, transfer.owner_epoch))
         return first
 
-    def _judge(self, group: GroupId, claim: Owner) -> None:
-        made_in = (0, 0) if claim.term is None else (claim.term.ballot, claim.term.number)
-        readers = [term.fence.term for term in self._terms_of(claim.group) if group not in term.unseen]
+    def _judge(self, group: GroupId, transfer: Owner) -> None:
+        made_in = (0, 0) if transfer.term is None else (transfer.term.ballot, transfer.term.number)
+        readers = [term.fence.term for term in self._terms_of(transfer.group) if group not in term.unseen]
         later = [term for term in readers if term is not None and (term.ballot, term.number) > made_in]
         if self.tally.fails("late-claim", later):
-            self.context.violate("late-claim", f"{claim} took effect after {later[0]} had read the owners")
+            self.context.violate("late-claim", f"{transfer} took effect after {later[0]} had read the owners")
 
     def _terms_of(self, name: str) -> Iterator[Term]:
         """Yield the terms that have read the consumer group's owners, and no longer poll for changes."""
@@ -97,7 +97,7 @@ class Coordinators(Scenario):
 
 
 def _was_refused(state: State, command: Command) -> bool:
-    """A refused claim may share its value with an equal one from the next coordinator."""
+    """A refused transfer may share its value with an equal one from the next coordinator."""
     window = state.windows.get(origin_node(command.origin))
     outcome = None if window is None else window.outcomes.get(command.counter)
     return outcome is not None and outcome.error != 0

@@ -147,7 +147,7 @@ class Growth(Scenario):
         for node in nodes:
             for group in node.groups:
                 place, own = places.get(group.id), node.options.node
-                if place is None or place.goal or group.held != (own in place.nodes) or group.slots.missing:
+                if place is None or place.goal or group.is_serving != (own in place.nodes) or group.slots.missing:
                     return {}
                 if group.replica.leading != (own == place.nodes[0]):
                     return {}

@@ -174,7 +174,7 @@ class Idle(Scenario):
     def _holds_deletions(self) -> bool:
         """Return whether a restarted node waits to confirm its clock, because its log is too short to do that."""
         nodes = [process.node for node in self.cluster.members if (process := self.cluster.process_of(node))]
-        return any(node.wall_ms() - node.timekeeper.settled_ms() > CLOCK_STEP_MS for node in nodes)
+        return any(node.wall_ms() - node.timekeeper.deletion_ms() > CLOCK_STEP_MS for node in nodes)
 
     def unfinished(self) -> list[str]:
         if self.world.now >= self._late_at and not self._extended and self._holds_deletions():

@@ -27,7 +27,7 @@ PARTITIONS = 3
 VALUE_BYTES = 1500  # more than a packet
 LOAD_FROM_S = 5.5  # by then each node leads a Paxos group
 BEGIN_S = 6.0
-GAP_MAX_S = 2.0
+PAUSE_MAX_S = 2.0
 SETTLED_AFTER_S = 6.5  # slowness is noticed later than a stall
 EVERYWHERE_SHARE = 0.2  # of the runs give all nodes the same fault
 EVERYWHERE = ("narrow-data", "crawling-disk", "stalled-data")
@@ -108,7 +108,7 @@ class Limping(Scenario):
 
     @property
     def _is_loaded(self) -> bool:
-        return self.world.now < self.faults_s - GAP_MAX_S
+        return self.world.now < self.faults_s - PAUSE_MAX_S
 
     async def _write(self, mq: _Client, kind: str, key: bytes) -> None:
         if kind == "job":
@@ -166,7 +166,7 @@ class Limping(Scenario):
             return
         for began_at, ended_at, kind in self._writes:
             text = f"a {kind} write took from {began_at:.2f} s to {ended_at:.2f} s"
-            self._check("limping-gap", ended_at - began_at > GAP_MAX_S, text)
+            self._check("limping-gap", ended_at - began_at > PAUSE_MAX_S, text)
         node = self._limps[0].node
         about_it = {report for report in self._reported if node in (report.node, report.peer)}
         is_named = any(report.cause in CAUSES[self._kind] for report in about_it)

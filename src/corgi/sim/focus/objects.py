@@ -130,7 +130,7 @@ class Objects(Scenario):
         if slot <= self._applied.get(group, 0):
             return
         self._applied[group] = slot
-        parts = [part for log in machine.partitions.values() if log.remote_bytes for part in log.held()]
+        parts = [part for log in machine.partitions.values() if log.remote_bytes for part in log.stored_ranges()]
         before = self.referenced.get(group, set()), self._locations.get(group)
         self.referenced[group] = {number for part in parts for number, _ in objects_in(part)}
         self._locations[group] = machine.store.ownership.location or LOCATION

@@ -153,7 +153,7 @@ class Recovery(Scenario):
     def _is_healthy(new: RecoveredCluster) -> bool:
         """Return whether every Paxos group is on three nodes again, or on all, and its replicas are equal."""
         processes = list(filter(None, map(new.process_of, new.members)))
-        groups = [group for process in processes for group in process.node.groups if group.held]
+        groups = [group for process in processes for group in process.node.groups if group.is_serving]
         lost = any(group.lost for group in new.salvage.groups)
         grown = lost or all(len(group.replica.replicas) >= min(3, len(new.members)) for group in groups)
         return grown and new.replicas_equal()

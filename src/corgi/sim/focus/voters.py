@@ -65,7 +65,7 @@ class Voters(Scenario):
         """Wait until a node has installed a group in which it does not vote yet."""
         for _ in range(int(MOVE_S / POLL_S)):
             for node, group in self._copies():
-                if group.wanted and not group.absent and not group.replica.votes:
+                if group.wanted and not group.is_absent and not group.replica.votes:
                     return node
             await asyncio.sleep(POLL_S)
         return None
@@ -95,7 +95,7 @@ class Voters(Scenario):
         for node, group in self._copies():
             if node in self._voters(group.id):
                 exemption = "lost disk" if self.cluster.computers[node].doubted else ""
-                if self.tally.fails("voter-without-copy", group.absent, exemption):
+                if self.tally.fails("voter-without-copy", group.is_absent, exemption):
                     self.context.violate("voter-without-copy", f"node {node} votes in group {group.id} without a copy")
 
     def _voters(self, group: GroupId) -> tuple[NodeId, ...]:

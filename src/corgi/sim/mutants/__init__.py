@@ -2,7 +2,6 @@
 
 from corgi.sim.mutants.backups import BACKUP_MUTANTS
 from corgi.sim.mutants.chunks import CHUNK_MUTANTS
-from corgi.sim.mutants.claims import CLAIM_MUTANTS
 from corgi.sim.mutants.classic import CLASSIC_MUTANTS
 from corgi.sim.mutants.cleanup import CLEANUP_MUTANTS
 from corgi.sim.mutants.clocks import TIME_MUTANTS
@@ -31,6 +30,7 @@ from corgi.sim.mutants.scopes import SCOPE_MUTANTS
 from corgi.sim.mutants.spool import SPOOL_MUTANTS
 from corgi.sim.mutants.steering import STEERING_MUTANTS
 from corgi.sim.mutants.storage import STORAGE_MUTANTS
+from corgi.sim.mutants.transfers import TRANSFER_MUTANTS
 from corgi.sim.mutants.users import USER_MUTANTS
 
 __all__ = ["MUTANTS", "Mutant"]
@@ -42,7 +42,7 @@ MUTANTS: dict[str, Mutant] = {
     **DISASTER_MUTANTS,
     **REQUEST_MUTANTS,
     **GROUP_MUTANTS,
-    **CLAIM_MUTANTS,
+    **TRANSFER_MUTANTS,
     **TIME_MUTANTS,
     **CLASSIC_MUTANTS,
     **DELAY_MUTANTS,

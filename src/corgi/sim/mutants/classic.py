@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from corgi.broker.consumers.classic import commits as classic_commits
-from corgi.broker.consumers.classic.claims import GENERATION_BITS
 from corgi.broker.consumers.classic.group import ClassicGroup
+from corgi.broker.consumers.classic.transfers import GENERATION_BITS
 from corgi.broker.consumers.records import StoredClassic
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state.cursors import Cursor
@@ -21,11 +21,11 @@ def commit_in_any_generation() -> tuple[object, str, Callable[..., Any]]:
     return ClassicGroup, "may_commit", unfenced
 
 
-def claim_in_any_generation() -> tuple[object, str, Callable[..., Any]]:
+def transfer_in_any_generation() -> tuple[object, str, Callable[..., Any]]:
     def unfenced(cursor: Cursor, generation: int) -> int:
         return max(cursor.owner_epoch + 1, generation << GENERATION_BITS)
 
-    return classic_commits, "claim_epoch", unfenced
+    return classic_commits, "transfer_epoch", unfenced
 
 
 def own_in_any_generation() -> tuple[object, str, Callable[..., Any]]:
@@ -51,7 +51,7 @@ CLASSIC = replace(PLAIN, classic=True, short=True)
 CLASSIC_MUTANTS: dict[str, Mutant] = {
     "no-generation-fence": Mutant(
         "a member of an earlier generation cannot commit",
-        (commit_in_any_generation, claim_in_any_generation, own_in_any_generation),
+        (commit_in_any_generation, transfer_in_any_generation, own_in_any_generation),
         ("stale-commit",),
         rate=0.4,
         options=CLASSIC,

@@ -30,7 +30,7 @@ def stamp_by_the_own_clock() -> Patch:
 
 
 def forget_by_the_own_clock() -> Patch:
-    return Timekeeper, "settled_ms", _own_clock
+    return Timekeeper, "deletion_ms", _own_clock
 
 
 def agree_without_a_majority() -> Patch:

@@ -70,7 +70,7 @@ def take_every_copy() -> tuple[object, str, Callable[..., Any]]:
     put = ForwardedCommands.put
 
     def forgetful(self: ForwardedCommands, command: Buffer, ballot: Ballot) -> bool:
-        self.held.clear()
+        self.accepted.clear()
         return put(self, command, ballot)
 
     return ForwardedCommands, "put", forgetful

@@ -21,7 +21,7 @@ from corgi.broker.topics import retention
 from corgi.sim.clients.queue_features import LIMITS, RETENTION
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.sim.run import Options
-from corgi.state.dedup import Claim, DedupIds
+from corgi.state.dedup import DedupEntry, DedupIds
 from corgi.state.index import PartitionLog
 from corgi.state.timers import encode_timer
 
@@ -57,8 +57,8 @@ def pause_after_each_firing() -> Patch:
 def scale_windows(factor: float) -> Patch:
     add = DedupIds.add
 
-    def scaled(self: DedupIds, claim: Claim, *rest: Any) -> None:
-        add(self, msgspec.structs.replace(claim, window_ms=int(claim.window_ms * factor)), *rest)
+    def scaled(self: DedupIds, entry: DedupEntry, *rest: Any) -> None:
+        add(self, msgspec.structs.replace(entry, window_ms=int(entry.window_ms * factor)), *rest)
 
     return DedupIds, "add", scaled
 

@@ -35,7 +35,7 @@ def take_each_divided_batch_for_new() -> tuple[object, str, Callable[..., Any]]:
     def trusting(*_: Any) -> tuple[AppendResult, bool]:
         return AppendResult(OK, Offset(-1)), False
 
-    return GroupState, "claim", trusting
+    return GroupState, "apply_placeholder", trusting
 
 
 def _key_without_offset(id_: bytes, timer: Timer) -> bytes:

@@ -16,7 +16,7 @@ def accept_any_checksum() -> tuple[object, str, Callable[..., Any]]:
     return Values, "contradicts", lambda *_: False
 
 
-def claim_completeness() -> tuple[object, str, Callable[..., Any]]:
+def assume_completeness() -> tuple[object, str, Callable[..., Any]]:
     merge = salvage.Salvage._merge
 
     def confident(self: salvage.Salvage, number: Any) -> salvage.SalvagedGroup:
@@ -43,7 +43,7 @@ DISASTER_MUTANTS: dict[str, Mutant] = {
     ),
     "recovery-hides-loss": Mutant(
         "a recovery reports the Paxos groups that may lack acknowledged writes",
-        (claim_completeness,),
+        (assume_completeness,),
         ("recovery-lost",),
         0.15,
         RECOVERY,

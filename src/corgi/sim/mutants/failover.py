@@ -34,7 +34,7 @@ def treat_retries_as_due() -> Patch:
     return GroupConsumers, "elapsed_ms", lambda work: elapsed_ms(work) + HOUR_MS
 
 
-def drop_claims_of_deleted_messages() -> Patch:
+def drop_reports_of_deleted_messages() -> Patch:
     keep = Handover.keep
 
     def forgetful(self: Handover, taker: Any, offsets: Any) -> None:
@@ -77,7 +77,7 @@ FAILOVER_MUTANTS: dict[str, Mutant] = {
     ),
     "deleted-message-frees-its-queue": Mutant(
         "a message that was deleted in flight keeps its queue under a new leader",
-        (drop_claims_of_deleted_messages,),
+        (drop_reports_of_deleted_messages,),
         ("queue-in-two-hands",),
         rate=0.025,
         options=replace(FAILOVERS, faults=("hand-over",), queue_features=("retention",)),

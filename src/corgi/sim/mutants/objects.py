@@ -9,8 +9,8 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.broker.groups.object_catalog import ObjectCatalog
 from corgi.broker.objects import evidence
-from corgi.broker.objects.claim import Claim
 from corgi.broker.objects.cleanup import Cleanup
+from corgi.broker.objects.custody import Custody
 from corgi.broker.objects.evidence import Standing
 from corgi.broker.objects.jobs import Requests
 from corgi.broker.objects.move import Move
@@ -24,13 +24,13 @@ async def _nothing(*_: object) -> None:
 
 
 def commit_failed_uploads() -> Patch:
-    async def careless(self: Claim, name: str, content: bytes) -> None:
+    async def careless(self: Custody, name: str, content: bytes) -> None:
         try:
             await self.store.put(name, content)
         except CorgiError:
             return
 
-    return Claim, "upload", careless
+    return Custody, "upload", careless
 
 
 def never_sweep() -> Patch:
@@ -38,21 +38,21 @@ def never_sweep() -> Patch:
 
 
 def commit_without_proof() -> Patch:
-    return Claim, "upload", lambda self, name, content: self.store.put(name, content)
+    return Custody, "upload", lambda self, name, content: self.store.put(name, content)
 
 
 def skip_reading_back() -> Patch:
-    async def hasty(self: Claim, name: str, content: bytes) -> None:
+    async def hasty(self: Custody, name: str, content: bytes) -> None:
         await self.store.put(name, content)
         await self.prove()
 
-    return Claim, "upload", hasty
+    return Custody, "upload", hasty
 
 
 def delete_without_proof() -> Patch:
     async def unproven(self: Cleanup) -> None:
         for name in list(self.queued):
-            await self._claim.store.delete(name)
+            await self._custody.store.delete(name)
             self.queued.pop(name, None)
 
     return Cleanup, "delete", unproven
@@ -69,7 +69,7 @@ def _trusting(wrong: Standing) -> Patch:
 
 
 def delete_at_once() -> Patch:
-    return Cleanup, "is_held", property(lambda _: False)
+    return Cleanup, "is_postponed", property(lambda _: False)
 
 
 def call_missing_lost() -> Patch:
@@ -79,8 +79,8 @@ def call_missing_lost() -> Patch:
 def switch_after_one_pass() -> Patch:
     async def hasty(self: Move) -> None:
         await self._copy_all(await self._uncopied())
-        async with self._claim.alone:
-            await self._switch(self._claim.machine.objects.last)
+        async with self._custody.alone:
+            await self._switch(self._custody.machine.objects.last)
 
     return Move, "run", hasty
 

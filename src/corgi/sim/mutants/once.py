@@ -17,7 +17,7 @@ from corgi.state.dedup import DedupIds
 from corgi.state.schedules import Fired, Schedules
 
 
-def accept_every_claim() -> tuple[object, str, Callable[..., None]]:
+def accept_every_id() -> tuple[object, str, Callable[..., None]]:
     return DedupIds, "check", lambda *_: None
 
 
@@ -55,7 +55,7 @@ _OPTIONS = replace(PLAIN, queues=True, short=True, background=False, queue_featu
 
 ONCE_MUTANTS: dict[str, Mutant] = {
     "dedup-unchecked": Mutant(
-        "a deduplication ID is claimed once within its window", (accept_every_claim,), ("dedup-twice",), 0.8, _OPTIONS
+        "a deduplication ID is taken once within its window", (accept_every_id,), ("dedup-twice",), 0.8, _OPTIONS
     ),
     "schedule-unguarded": Mutant(
         "a schedule's message is published only together with the step from that time to the next",

@@ -14,7 +14,7 @@ from corgi.broker.queues.transitions import Fate, State, Transition
 from corgi.sim.mutants.leases import charge
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.run import Options
-from corgi.state.dedup import Claim, DedupIds
+from corgi.state.dedup import DedupEntry, DedupIds
 from corgi.state.settlement_records import NO_WAIT
 from corgi.wire.steering_messages import CancelJobReply
 
@@ -68,15 +68,15 @@ def sweep_live_ids() -> Patch:
 
 def remember_the_next_offset() -> Patch:
     add = DedupIds.add
-    return DedupIds, "add", lambda self, claim, offset, *rest: add(self, claim, offset + bool(offset % 2), *rest)
+    return DedupIds, "add", lambda self, entry, offset, *rest: add(self, entry, offset + bool(offset % 2), *rest)
 
 
 def forget_delayed_ids() -> Patch:
     check = DedupIds.check
 
-    def lenient(self: DedupIds, claim: Claim, *rest: Any) -> None:
-        if claim.due_ms < 0:
-            check(self, claim, *rest)
+    def lenient(self: DedupIds, entry: DedupEntry, *rest: Any) -> None:
+        if entry.due_ms < 0:
+            check(self, entry, *rest)
 
     return DedupIds, "check", lenient
 
@@ -103,7 +103,7 @@ STEERING_MUTANTS: dict[str, Mutant] = {
     "cancellation-not-stored": Mutant(
         "a cancelled job is settled", (cancel_without_settling,), ("job-cancelled", "wait-late"), 0.6, _CALM
     ),
-    "dedup-sweeps-live-ids": Mutant("a claim frees only expired IDs", (sweep_live_ids,), ("dedup-twice",), 0.6, _CALM),
+    "dedup-sweeps-live-ids": Mutant("an entry frees only expired IDs", (sweep_live_ids,), ("dedup-twice",), 0.6, _CALM),
     "dedup-wrong-receipt": Mutant(
         "a duplicate gets the receipt of the first publish", (remember_the_next_offset,), ("dedup-receipt",), 0.6, _CALM
     ),

@@ -1,9 +1,9 @@
 """Committed offsets of Kafka consumers. They are the cursors of native consumers, slice 0 of each partition.
 
 The coordinator checks a commit, and it is fenced again when it is applied: it names the member and the owner epoch of
-its generation. If the cursor does not name them yet, the unit is claimed first. KIP-848 members commit for the units
-that they hold, and claim nothing. A client that is not a member may commit while the group is empty, and the cursor
-then has no owner. Unlike native checkpoints, these offsets may move backwards.
+its generation. If the cursor does not name them yet, the unit is transferred first. KIP-848 members commit for the
+units that they hold, and transfer nothing. A client that is not a member may commit while the group is empty, and the
+cursor then has no owner. Unlike native checkpoints, these offsets may move backwards.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from corgi.base.errors import (
 from corgi.base.ids import CHECKPOINTS, GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.classic.claims import claim_epoch, generation_of, owns
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.classic.member import Fault
+from corgi.broker.consumers.classic.transfers import generation_of, owns, transfer_epoch
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.protocol import TYPE, partitions_assigned, topics_wanted
 from corgi.broker.consumers.queries import CURSORS, CursorsOf, Partition, PartitionCursors
@@ -42,7 +42,7 @@ from corgi.broker.service.waits import error_number_of, for_each, submit
 from corgi.state.commands import Owner
 from corgi.state.cursors import METADATA_MAX, NEW, CheckpointRecord, Cursor, CursorKey, encode_checkpoint
 
-ATTEMPTS_MAX = 3  # attempts at a claim that races with another
+ATTEMPTS_MAX = 3  # attempts at a transfer that races with another
 MOVES_MAX = 2  # attempts at a commit whose cursor turns out to have another owner
 ENTRIES_PER_COMMAND = 256
 UNKNOWN_MEMBER = BY_CODE["unknown-member"].number
@@ -79,7 +79,7 @@ class CursorOwnership(NamedTuple):
 
 
 class Found(NamedTuple):
-    """A committed offset, or -1 if there is none. ``unstable``: a transaction or claim may still move it."""
+    """A committed offset, or -1 if there is none. ``unstable``: a transaction or transfer may still move it."""
 
     offset: int
     leader_epoch: int
@@ -169,7 +169,7 @@ class ClassicCommits:
                 continue
             try:
                 group = self._router.to_write(topic, partition).group
-            except CorgiError as error:  # the topic was deleted while other units were claimed
+            except CorgiError as error:  # the topic was deleted while other units were transferred
                 errors[place] = error.kind.number
                 continue
             record = record_of(place, ownership)
@@ -193,7 +193,7 @@ class ClassicCommits:
     async def ownerships(
         self, client: ClientSession, who: Committer, units: Sequence[Unit], patience_s: float
     ) -> Ownerships:
-        """Return a CursorOwnership or an error number for each unit, claiming units where necessary.
+        """Return a CursorOwnership or an error number for each unit, transferring units where necessary.
 
         All units fail together with "not-leader", "unknown-member", "instance-fenced", "generation-over",
         "member-epoch-over" or "rebalancing".
@@ -205,12 +205,12 @@ class ClassicCommits:
         except CorgiError as error:
             return dict.fromkeys(units, error.kind.number)
         for attempt in range(1, ATTEMPTS_MAX + 1):
-            claims = self._claim(resolver, units, patience_s)
-            if not claims:
+            transfers = self._transfer(resolver, units, patience_s)
+            if not transfers:
                 break
             units = []
-            for unit, claim in claims.items():
-                number = await error_number_of(claim)
+            for unit, transfer in transfers.items():
+                number = await error_number_of(transfer)
                 if number in (OK, CONSUMER_FENCED) and attempt < ATTEMPTS_MAX:
                     units.append(unit)
                 else:
@@ -248,15 +248,15 @@ class ClassicCommits:
             return Fault.INCONSISTENT_PROTOCOL
         return OK
 
-    def _claim(self, resolver: _Resolver, units: Sequence[Unit], patience_s: float) -> dict[Unit, Future[None]]:
-        """Resolve the ownership of each unit, and start the claims of those that the committer does not own."""
+    def _transfer(self, resolver: _Resolver, units: Sequence[Unit], patience_s: float) -> dict[Unit, Future[None]]:
+        """Resolve the ownership of each unit, and start the transfers of those that the committer does not own."""
         owners = resolver.term.owners
         name = resolver.who.group
-        claims: dict[Unit, Future[None]] = {}
+        transfers: dict[Unit, Future[None]] = {}
         in_use = self._topics_in_use(resolver.term, name) if resolver.who.deleting else ()
         for unit in units:
             topic, partition, _ = unit
-            if topic in in_use:  # checked before each claim, because a member may have subscribed since the last
+            if topic in in_use:  # checked before each transfer, because a member may have subscribed since the last
                 resolver.ownerships[unit] = UNKNOWN_MEMBER
                 continue
             try:
@@ -267,8 +267,8 @@ class ClassicCommits:
                 continue
             if epoch:
                 owner = Owner(name, *unit, epoch, resolver.who.member)
-                claims[unit] = self._host.driver.start(owners.claim(group, owner, patience_s))
-        return claims
+                transfers[unit] = self._host.driver.start(owners.transfer(group, owner, patience_s))
+        return transfers
 
     def _topics_in_use(self, term: Term, name: str) -> set[TopicId]:
         """Return the topics to which a member of the group subscribes, or of which it still has a partition."""
@@ -345,12 +345,12 @@ class ClassicCommits:
         self, client: ClientSession, term: Term, name: str, results: QueryResults[PartitionCursors]
     ) -> dict[Partition, Found]:
         coordinated = self._groups.find(term, name)
-        unclaimed = coordinated.claims.left if coordinated is not None else {}
+        waiting = coordinated.transfers.left if coordinated is not None else {}
         checkpoints: dict[Partition, Found] = {}
 
         def add(row: PartitionCursors) -> None:
             if self._router.exists(row.topic):
-                moving = row.held or any((row.topic, row.partition, slice_) in unclaimed for slice_ in row.cursors)
+                moving = row.locked or any((row.topic, row.partition, slice_) in waiting for slice_ in row.cursors)
                 checkpoint = _of_slices(row.cursors or {0: NEW}, unstable=bool(moving))
                 if checkpoint.offset >= 0 or checkpoint.unstable:  # the first commit may be under way
                     checkpoints[row.topic, row.partition] = checkpoint
@@ -373,7 +373,7 @@ class _Resolver:
         self.ownerships: Ownerships = {}
 
     def resolve(self, unit: Unit, cursor: Cursor) -> int:
-        """Return the epoch with which to claim the unit, or 0 if no claim is needed.
+        """Return the epoch with which to transfer the unit, or 0 if no transfer is needed.
 
         Raises "generation-over", and the errors of ``ConsumerGroup.check_move``.
         """
@@ -386,14 +386,14 @@ class _Resolver:
             if owns(cursor, who.member, who.generation):
                 self.ownerships[unit] = CursorOwnership(cursor.owner_epoch, cursor.member)
                 return 0
-            return claim_epoch(cursor, who.generation)
+            return transfer_epoch(cursor, who.generation)
         if not cursor.member or who.in_transaction:  # an old transactional client keeps the current owner
             self.ownerships[unit] = CursorOwnership(cursor.owner_epoch, cursor.member)
             return 0
         generation = (
             self.coordinated.group.generation if self.coordinated is not None else generation_of(cursor.owner_epoch)
         )
-        return claim_epoch(cursor, generation)
+        return transfer_epoch(cursor, generation)
 
 
 def _fault(entry: Entry) -> int:

@@ -5,8 +5,8 @@ the next one. The members are asked to rejoin (PREPARING), their JoinGroup respo
 (COMPLETING), the leader sends all assignments, and the group is STABLE. A member with an instance id keeps its
 membership across a restart (KIP-345). Member metadata and assignments are opaque bytes.
 
-This module does no I/O. The caller writes the record while the group is ``unsaved`` and then calls ``saved``, claims
-units while it is ``settling``, calls ``expire`` at ``due_at``, and ends each event loop iteration with ``release``,
+This module does no I/O. The caller writes the record while the group is ``unsaved`` and then calls ``saved``, transfers
+units while it is ``transferring``, calls ``expire`` at ``due_at``, and ends each event loop iteration with ``release``,
 which sends the responses.
 
 Invariant: no member learns of a generation before it is in the record. So all members of a generation agree on its
@@ -74,9 +74,9 @@ class ClassicGroup:
         self.protocol = stored.protocol if stored else ""
         self.leader = stored.leader if stored else ""
         self.members: dict[str, Member] = {}
-        self.settling = False  # the assignments are in the record, and units are being claimed
+        self.transferring = False  # the assignments are in the record, and units are being transferred
         self.due_at = NEVER  # when ``expire`` must next be called
-        self._settled = True  # the current generation has its assignments
+        self._is_assigned = True  # the current generation has its assignments
         self._instances: dict[str, str] = {}
         self._named: dict[str, float] = {}  # member ids issued but not used yet, with their expiry
         self._join_until = NEVER
@@ -104,9 +104,9 @@ class ClassicGroup:
             if one.instance:
                 self._instances[one.instance] = one.member
             self._wake(member.expires_at())
-        self._settled = self.settling = stored.settled
-        self.state = State.STABLE if stored.settled else State.COMPLETING
-        if not stored.settled:
+        self._is_assigned = self.transferring = stored.is_assigned
+        self.state = State.STABLE if stored.is_assigned else State.COMPLETING
+        if not stored.is_assigned:
             self._sync_until = now + self._rebalance_s()
             self._wake(self._sync_until)
 
@@ -196,7 +196,7 @@ class ClassicGroup:
         if old_leader == old_name:
             self.leader = name
         if self.state is State.STABLE and member.joined and self._choose() == self.protocol:
-            self.settling = True
+            self.transferring = True
             self._change()
             if request.skips:
                 joined = self._joined(member)._replace(skip_assignment=name == self.leader)
@@ -242,8 +242,8 @@ class ClassicGroup:
         self.generation += 1
         self._join_until = NEVER
         self._delaying = False
-        self._settled = not self.members
-        self.settling = False
+        self._is_assigned = not self.members
+        self.transferring = False
         if not self.members:
             self.state, self.protocol, self.leader = State.EMPTY, "", ""
             self._change()
@@ -319,7 +319,7 @@ class ClassicGroup:
             return
         self.state = State.STABLE
         self._sync_until = NEVER
-        self._settled = self.settling = True
+        self._is_assigned = self.transferring = True
         for member in members:
             member.assignment = assignments.get(member.name) or self._empty_assignment(self.protocol_type)
         self._change()
@@ -330,7 +330,7 @@ class ClassicGroup:
 
     def _send_assignment(self, member: Member, done: OnSynced) -> None:
         synced = Synced(OK, self.protocol_type, self.protocol, member.assignment)
-        self._responses.synced(self._revision, member, done, synced, settling=self.settling)
+        self._responses.synced(self._revision, member, done, synced, transferring=self.transferring)
 
     # -- heartbeats and leaving ----------------------------------------------------------------------------------------
 
@@ -459,9 +459,9 @@ class ClassicGroup:
         """Note that this revision of the record is applied."""
         self._saved = max(self._saved, revision)
 
-    def settled(self) -> None:
-        """Note that every claim of the current generation has been attempted."""
-        self.settling = False
+    def transferred(self) -> None:
+        """Note that every transfer of the current generation has been attempted."""
+        self.transferring = False
 
     def fail(self, error: int) -> None:
         """Answer all pending requests with ``error``."""
@@ -471,7 +471,7 @@ class ClassicGroup:
 
     def release(self, now: float) -> None:
         """Send the responses that are ready."""
-        for member in self._responses.release(self._saved, now, settling=self.settling):
+        for member in self._responses.release(self._saved, now, transferring=self.transferring):
             self._wake(member.expires_at())
 
     def _change(self) -> None:
@@ -482,5 +482,7 @@ class ClassicGroup:
         """
         self._revision += 1
         members = tuple([member.stored() for member in self.members.values()])
-        stored = StoredClassic(self.generation, self._settled, self.protocol_type, self.protocol, self.leader, members)
+        stored = StoredClassic(
+            self.generation, self._is_assigned, self.protocol_type, self.protocol, self.leader, members
+        )
         self._body = encode_record(stored)

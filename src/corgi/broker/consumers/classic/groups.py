@@ -1,8 +1,8 @@
-"""The classic groups that this node coordinates: writing their records, claiming their units, running their timers.
+"""The classic groups that this node coordinates: writing their records, transferring their units, running their timers.
 
 A group is coordinated within a term. Every change marks it dirty, and it is driven at the end of the event loop
-iteration: write the record, claim units, send the responses that waited for those, and set its timer. A deposed
-coordinator is harmless: its record names a stale version, its claims name a past generation, and its waiting clients
+iteration: write the record, transfer units, send the responses that waited for those, and set its timer. A deposed
+coordinator is harmless: its record names a stale version, its transfers name a past generation, and its waiting clients
 are sent to find the new coordinator.
 """
 
@@ -14,9 +14,9 @@ from heapq import heappop, heappush
 from corgi.base.errors import NOT_LEADER, UNSETTLED, CorgiError
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.classic.claims import RETRY_S, Claims, generation_of
 from corgi.broker.consumers.classic.group import ClassicGroup
 from corgi.broker.consumers.classic.member import NEVER, Fault, Join, Joined, Sync, Synced
+from corgi.broker.consumers.classic.transfers import RETRY_S, Transfers, generation_of
 from corgi.broker.consumers.coordinator import GROUPS_MAX
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.consumers.protocol import TYPE, empty_assignment, partitions_assigned
@@ -32,7 +32,7 @@ NAME_MAX = 249
 CLIENT_MAX = 200  # characters of the client id that are used in a member id
 SESSION_MS_MIN = 500
 SESSION_MS_MAX = 3_600_000
-CLAIMS_PER_TURN = 250
+TRANSFERS_PER_TURN = 250
 TURN_S = 0.002
 
 Identity = tuple[str, str]  # member, instance
@@ -197,8 +197,8 @@ class ClassicGroups(Service):
             floor=floor,
             empty_assignment=empty_assignment,
         )
-        claims = Claims(self._host, name, term.owners, lambda: self._mark(coordinated))
-        coordinated = term.classic[name] = CoordinatedGroup(name, term, group, claims)
+        transfers = Transfers(self._host, name, term.owners, lambda: self._mark(coordinated))
+        coordinated = term.classic[name] = CoordinatedGroup(name, term, group, transfers)
         self._mark(coordinated)
         return coordinated
 
@@ -223,16 +223,16 @@ class ClassicGroups(Service):
             coordinated.retry_at = NEVER
         if group.unsaved and not coordinated.saving and coordinated.retry_at == NEVER:
             self._host.driver.spawn(self._save(coordinated))
-        if not group.settling or group.unsaved:
-            coordinated.claiming = False
-        elif not coordinated.claiming:
-            coordinated.claiming = True
-            coordinated.claims.begin(group.generation, self._assigned(group))
-        coordinated.claims.again(now)
-        coordinated.claims.submit(CLAIMS_PER_TURN)
-        if coordinated.claiming and coordinated.claims.tried:
-            coordinated.claiming = False
-            group.settled()
+        if not group.transferring or group.unsaved:
+            coordinated.transferring = False
+        elif not coordinated.transferring:
+            coordinated.transferring = True
+            coordinated.transfers.begin(group.generation, self._assigned(group))
+        coordinated.transfers.again(now)
+        coordinated.transfers.submit(TRANSFERS_PER_TURN)
+        if coordinated.transferring and coordinated.transfers.tried:
+            coordinated.transferring = False
+            group.transferred()
         group.release(now)
         if (
             not coordinated.occupied
@@ -241,12 +241,12 @@ class ClassicGroups(Service):
         ):
             del coordinated.term.classic[coordinated.name]  # empty, and it has no record
             return
-        if coordinated.claims.ready:
+        if coordinated.transfers.ready:
             self._mark(coordinated)
         self._arm(coordinated)
 
     def _arm(self, coordinated: CoordinatedGroup) -> None:
-        when = min(coordinated.group.due_at, coordinated.retry_at, coordinated.claims.retry_at)
+        when = min(coordinated.group.due_at, coordinated.retry_at, coordinated.transfers.retry_at)
         if when < coordinated.armed_at:
             coordinated.armed_at = when
             self._timer += 1

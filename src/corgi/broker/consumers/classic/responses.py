@@ -14,10 +14,10 @@ from corgi.broker.consumers.classic.member import Joined, Member, OnJoined, OnSy
 
 
 class _Response(NamedTuple):
-    """``send`` is called once ``revision`` of the record is saved and, with ``claims``, the units are claimed."""
+    """``send`` is called once ``revision`` of the record is saved and, with ``transfers``, the units have moved."""
 
     revision: int
-    claims: bool
+    transfers: bool
     member: Member | None
     send: Callable[[], None]
     refuse: Callable[[int], None]
@@ -40,14 +40,14 @@ class PendingResponses:
         member.answers += 1
         self._waiting.append(_Response(revision, False, member, lambda: done(joined), refuse))
 
-    def synced(self, revision: int, member: Member, done: OnSynced, synced: Synced, *, settling: bool) -> None:
-        """Queue a SyncGroup response. It waits for the record and, while ``settling``, for the claims."""
+    def synced(self, revision: int, member: Member, done: OnSynced, synced: Synced, *, transferring: bool) -> None:
+        """Queue a SyncGroup response. It waits for the record and, while ``transferring``, for the transfers."""
 
         def refuse(error: int) -> None:
             done(Synced(error))
 
         member.answers += 1
-        self._waiting.append(_Response(revision, settling, member, lambda: done(synced), refuse))
+        self._waiting.append(_Response(revision, transferring, member, lambda: done(synced), refuse))
 
     def refuse_join(self, done: OnJoined, error: int, name: str) -> None:
         def refuse(error: int) -> None:
@@ -61,12 +61,12 @@ class PendingResponses:
 
         self._waiting.append(_Response(0, False, None, lambda: refuse(error), refuse))
 
-    def release(self, saved: int, now: float, *, settling: bool) -> list[Member]:
+    def release(self, saved: int, now: float, *, transferring: bool) -> list[Member]:
         """Send the responses that are ready. Return the members whose session timers restart."""
         ready: list[_Response] = []
         waiting: list[_Response] = []
         for one in self._waiting:
-            waits = one.revision > saved or (one.claims and settling)
+            waits = one.revision > saved or (one.transfers and transferring)
             (waiting if waits else ready).append(one)
         self._waiting = waiting
         members = [one.member for one in ready if one.member is not None]

@@ -66,8 +66,8 @@ class Delivery:
     @scoped(list)
     def take(self, taker: Taker, limit: int, fewest_queues: bool = False) -> list[Offset]:
         """Return the next messages for a taker, as ``Turns.take`` does, within the limits of the consumer group."""
-        if self._handover.claims or self.scope.broken or not self._backlog.source.log.delivers:
-            if self._handover.claims and taker.queue is not None:
+        if self._handover.reports or self.scope.broken or not self._backlog.source.log.delivers:
+            if self._handover.reports and taker.queue is not None:
                 self._leases.woken[taker] = None  # the caller holds this back while the dispatcher is blocked
             return []
         self._refresh()
@@ -94,9 +94,14 @@ class Delivery:
         One busy key then needs no pause between its runs. As for a reader, the taker keeps the queue meanwhile.
         """
         queue = taker.out.get(next(iter(acknowledged)))
-        held_up = self._handover.claims or self.scope.broken or self._expired.offsets or self.purging
-        held_up = held_up or self._queues.ready_count or not self._backlog.source.log.delivers
-        if not isinstance(queue, Queue) or held_up or self._throttle.controls is not NO_CONTROLS or self._leases.busy:
+        is_blocked = self._handover.reports or self.scope.broken or self._expired.offsets or self.purging
+        is_blocked = is_blocked or self._queues.ready_count or not self._backlog.source.log.delivers
+        if (
+            not isinstance(queue, Queue)
+            or is_blocked
+            or self._throttle.controls is not NO_CONTROLS
+            or self._leases.busy
+        ):
             return []
         unhandled = sum([offset not in acknowledged for offset in queue.out])
         run = min(max(taker.run_max, 2 * len(acknowledged)), LONG_RUN_FACTOR * taker.run_max)
@@ -106,8 +111,8 @@ class Delivery:
     def may_redeliver(self, offset: Offset) -> bool:
         """Return whether a message in flight is the first of its queue, and no control or removal holds it back."""
         queue = self._queues.in_flight(offset)
-        held_up = self.purging or self._backlog.settled.controls is not NO_CONTROLS or offset in self._withheld
-        if queue is None or queue.out[0] != offset or held_up or not self._backlog.source.log.delivers:
+        is_blocked = self.purging or self._backlog.settled.controls is not NO_CONTROLS or offset in self._withheld
+        if queue is None or queue.out[0] != offset or is_blocked or not self._backlog.source.log.delivers:
             return False
         return not self.skips_earlier(offset) and queue.next > offset
 
@@ -125,7 +130,7 @@ class Delivery:
     def nothing_waits_for(self, taker: Taker, offsets: Collection[Offset]) -> bool:
         """Return whether these are all of a taker's messages, and no stored message could follow their settlement."""
         queues = self._queues
-        busy = queues.ready_count or self._leases.busy or self._leases.rivals or self._handover.claims
+        busy = queues.ready_count or self._leases.busy or self._leases.rivals or self._handover.reports
         if busy or self._throttle.controls is not NO_CONTROLS or queues.scanned_to < self._backlog.source.log.end:
             return False
         if len(taker.out) != len(offsets):

@@ -93,7 +93,7 @@ class Dispatcher:
     @property
     def blocked(self) -> bool:
         """Whether nothing is delivered, because the queue of a message in flight is unknown."""
-        return bool(self.handover.claims)
+        return bool(self.handover.reports)
 
     @property
     def keys_unordered(self) -> bool:
@@ -114,10 +114,10 @@ class Dispatcher:
 
     @property
     def is_drained(self) -> bool:
-        """Whether every message has been scanned, no queue is ready, and no limit or claim could change that."""
+        """Whether every message has been scanned, no queue is ready, and no limit or report could change that."""
         queues = self._queues
         is_plain = self.throttle.controls is self._backlog.settled.controls is NO_CONTROLS
-        has_work = queues.ready_count or self.handover.claims or self.scanner.scans_owed
+        has_work = queues.ready_count or self.handover.reports or self.scanner.scans_owed
         return is_plain and not has_work and queues.scanned_to >= self._backlog.source.log.end
 
     # -- background work -----------------------------------------------------------------------------------------------
@@ -134,7 +134,7 @@ class Dispatcher:
     @scoped()
     def step(self) -> None:
         """Continue the work that earlier calls have left, and resume the queues whose backoff is over."""
-        if self.handover.claims:
+        if self.handover.reports:
             self.handover.resolve()
         self.scanner.check_shards()
         if self._queues.timers:

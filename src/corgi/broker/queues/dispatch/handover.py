@@ -1,10 +1,10 @@
 """Messages that takers hold from an earlier leader.
 
-If two takers claim the same queue, one has lost it, but there is no telling which. The queue is then free only when
+If two takers report the same queue, one has lost it, but there is no telling which. The queue is then free only when
 both have released it. A message that was purged or deleted while in flight still occupies its queue. If the index has
-forgotten it, the claim lasts until the taker names the queue or releases the message.
+forgotten it, the report lasts until the taker names the queue or releases the message.
 
-Invariant: nothing is delivered until the queue of every claim is known.
+Invariant: nothing is delivered until the queue of every report is known.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from collections.abc import Iterable, Mapping
 
 from corgi.base.ids import Offset
 from corgi.broker.queues.dispatch.backlog import Backlog
-from corgi.broker.queues.dispatch.leases import Claim, Leases
+from corgi.broker.queues.dispatch.leases import LeaseReport, Leases
 from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, PARKED, Taker
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.broker.service.scopes import Scope, scoped
 
 
 class Handover:
-    """Turns claims into leases. ``claims`` has those whose queue is still unknown."""
+    """Turns what takers report after a failover into leases. ``reports`` has those whose queue is still unknown."""
 
-    __slots__ = ("_backlog", "_leases", "_queues", "claims", "scope")
+    __slots__ = ("_backlog", "_leases", "_queues", "reports", "scope")
 
     def __init__(self, backlog: Backlog, leases: Leases, queues: ReadyQueues, scope: Scope) -> None:
         self.scope = scope
-        self.claims: list[Claim] = []
+        self.reports: list[LeaseReport] = []
         self._backlog = backlog
         self._leases = leases
         self._queues = queues
@@ -34,46 +34,48 @@ class Handover:
     @property
     def awaits_index(self) -> bool:
         """Whether the index has yet to name the queue of a message in flight."""
-        return not all(self._is_deleted(offset) for _, offset in self.claims)
+        return not all(self._is_deleted(offset) for _, offset in self.reports)
 
     def unnamed(self, taker: Taker) -> tuple[Offset, ...]:
         """Return the messages of a taker whose queues only that taker can name, because they were deleted."""
-        return tuple([offset for holder, offset in self.claims if holder is taker and self._is_deleted(offset)])
+        return tuple([offset for holder, offset in self.reports if holder is taker and self._is_deleted(offset)])
 
     @scoped()
     def keep(self, taker: Taker, offsets: Iterable[Offset]) -> None:
         """Record that a taker still has these messages."""
-        claimed = {claim.offset for claim in self.claims if claim.taker is taker}
-        self.claims += [Claim(taker, offset) for offset in offsets if offset not in taker.out and offset not in claimed]
+        reported = {report.offset for report in self.reports if report.taker is taker}
+        self.reports += [
+            LeaseReport(taker, offset) for offset in offsets if offset not in taker.out and offset not in reported
+        ]
         self.resolve()
 
     @scoped()
     def named(self, taker: Taker, names: Mapping[Offset, int | None]) -> None:
         """Accept the queues that a taker names for its deleted messages. None: no message has to wait for it."""
         named = {offset: names[offset] for offset in self.unnamed(taker) if offset in names}
-        self.claims = [claim for claim in self.claims if claim.taker is not taker or claim.offset not in named]
+        self.reports = [report for report in self.reports if report.taker is not taker or report.offset not in named]
         for offset, name in named.items():
             self._occupy(taker, offset, None if name is None or self._backlog.is_unordered(name) else name)
 
     def resolve(self) -> None:
-        """Lease the claimed messages whose queue the index can name by now."""
+        """Lease the reported messages whose queue the index can name by now."""
         backlog = self._backlog
         source = backlog.source
-        claims = self.claims
-        self.claims = []
-        for taker, offset in claims:
+        reports = self.reports
+        self.reports = []
+        for taker, offset in reports:
             if not 0 <= offset < source.log.end:
                 continue
             if source.covered_to(offset) <= offset and not backlog.is_gone(offset):
                 source.wanted = min(source.wanted, offset)
-                self.claims.append(Claim(taker, offset))
+                self.reports.append(LeaseReport(taker, offset))
             elif (name := backlog.name_at(offset)) or not self._is_deleted(offset):
                 self._occupy(taker, offset, name)
             elif taker.queue is None:
-                self.claims.append(Claim(taker, offset))
+                self.reports.append(LeaseReport(taker, offset))
             elif not backlog.is_unordered(taker.queue):
                 self._occupy(taker, offset, taker.queue)
-        if claims and not self.claims:
+        if reports and not self.reports:
             readers = [queue.reader for queue in self._queues.unpacked.values() if queue.reader is not None]
             self._leases.woken.update(dict.fromkeys(readers))
 
@@ -85,7 +87,7 @@ class Handover:
             return
         queue = self._queues.load_or_create(name)
         if queue.worker is not None and queue.worker is not taker:
-            self._leases.rivals.setdefault(name, []).append(Claim(taker, offset))
+            self._leases.rivals.setdefault(name, []).append(LeaseReport(taker, offset))
         elif offset not in self._leases.in_flight:
             lock = self._backlog.settled.tries.get(offset)
             if lock is not None and lock.holder and queue.until_ms != PARKED:  # it waited for this lock to expire

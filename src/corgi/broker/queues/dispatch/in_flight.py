@@ -31,17 +31,17 @@ class InFlight:
 
     @property
     def count(self) -> int:
-        """The number of messages that are leased or claimed."""
-        return len(self.leased) + len(self._handover.claims)
+        """The number of messages that are leased or reported."""
+        return len(self.leased) + len(self._handover.reports)
 
     def before(self, end: Offset) -> list[Offset]:
         """Return the offsets before ``end`` that are in flight, also under an earlier leader, in order."""
         return sorted([offset for offset in {*self.leased, *self.held_elsewhere()} if offset < end])
 
     def held_elsewhere(self) -> set[Offset]:
-        """Return the messages that workers have claimed, or that the log shows as locked."""
+        """Return the messages that workers have reported, or that the log shows as locked."""
         locks = self._backlog.settled.tries.locks(self._host.elapsed_ms())
-        return {*[claim.offset for claim in self._handover.claims], *[Offset(offset) for offset, _ in locks]}
+        return {*[report.offset for report in self._handover.reports], *[Offset(offset) for offset, _ in locks]}
 
     def in_queue_with(self, offset: Offset) -> Sequence[Offset]:
         """Return the messages that are in flight in the same queue as this one, which is in flight, in order."""

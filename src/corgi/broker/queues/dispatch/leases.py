@@ -15,7 +15,7 @@ from corgi.broker.queues.dispatch.backlog import Backlog
 from corgi.broker.queues.dispatch.queue_state import Flight, Queue, Run, Taker, offset_of_single, single_name
 
 
-class Claim(NamedTuple):
+class LeaseReport(NamedTuple):
     """A message that a taker holds from an earlier leader."""
 
     taker: Taker
@@ -27,7 +27,7 @@ class Leases:
 
     Attributes:
         woken: Takers that have fewer messages in flight, or whose queue has news. The caller empties it.
-        rivals: By queue, the claims of other takers than the one that has it.
+        rivals: By queue, the reports of other takers than the one that has it.
         busy: For each key, its queues and singles that are in flight. Kept only if a key can have several.
     """
 
@@ -36,7 +36,7 @@ class Leases:
     def __init__(self, backlog: Backlog) -> None:
         self.in_flight: dict[Offset, Flight] = {}
         self.woken: dict[Taker, None] = {}
-        self.rivals: dict[int, list[Claim]] = {}
+        self.rivals: dict[int, list[LeaseReport]] = {}
         self.busy: dict[int, set[int]] = {}
         self._backlog = backlog
         self._counts_keys = backlog.source.priorities > 1
@@ -132,12 +132,12 @@ class Leases:
         self.lease(queue, taker, moved)
 
     def hand_to_rival(self, queue: Queue) -> None:
-        """Give a queue that has become free to the first taker that still claims one of its messages."""
+        """Give a queue that has become free to the first taker that still reports one of its messages."""
         settled = self._backlog.settled
-        if claims := [claim for claim in self.rivals.pop(queue.name) if not settled.has(claim.offset)]:
-            first = claims[0].taker
-            self.lease(queue, first, sorted({offset for taker, offset in claims if taker is first}))
-            if others := [claim for claim in claims if claim.taker is not first]:
+        if reports := [report for report in self.rivals.pop(queue.name) if not settled.has(report.offset)]:
+            first = reports[0].taker
+            self.lease(queue, first, sorted({offset for taker, offset in reports if taker is first}))
+            if others := [report for report in reports if report.taker is not first]:
                 self.rivals[queue.name] = others
 
     def count_keys(self, queues: Iterable[Queue]) -> None:

@@ -17,12 +17,12 @@ KEYS_MAX = 200_000  # limits with state, for one consumer group in one partition
 class RateLimit:
     """One message per ``interval_ms``. Times are those of the steady clock."""
 
-    __slots__ = ("_held_back", "_last_ms", "interval_ms")
+    __slots__ = ("_has_delayed", "_last_ms", "interval_ms")
 
     def __init__(self, interval_ms: float) -> None:
         self.interval_ms = interval_ms
         self._last_ms = float("-inf")  # when the latest message was due
-        self._held_back = False
+        self._has_delayed = False
 
     @property
     def next_ms(self) -> int:
@@ -32,11 +32,11 @@ class RateLimit:
     def allowance(self, now_ms: int) -> int:
         """Return how many messages may go now."""
         behind_ms = now_ms - self._last_ms - self.interval_ms
-        if behind_ms > (CATCH_UP_MS if self._held_back else BURST_MS):
+        if behind_ms > (CATCH_UP_MS if self._has_delayed else BURST_MS):
             credit_ms = BURST_MS if self.interval_ms <= BURST_MS else 0
-            self._last_ms, self._held_back = now_ms - credit_ms - self.interval_ms, False
+            self._last_ms, self._has_delayed = now_ms - credit_ms - self.interval_ms, False
         allowed = int((now_ms - self._last_ms) / self.interval_ms + 1e-3)
-        self._held_back |= allowed <= 0
+        self._has_delayed |= allowed <= 0
         return max(allowed, 0)
 
     def charge(self, count: int) -> None:

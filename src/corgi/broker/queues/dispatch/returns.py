@@ -8,7 +8,7 @@ from typing import cast
 from corgi.base.ids import Offset
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.handover import Handover
-from corgi.broker.queues.dispatch.leases import Claim, Leases
+from corgi.broker.queues.dispatch.leases import LeaseReport, Leases
 from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, Queue, Taker
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.broker.queues.dispatch.scanner import Scanner
@@ -17,7 +17,7 @@ from corgi.broker.service.scopes import scoped
 
 
 class Returns:
-    """Ends leases and claims, or moves them to another taker, and files the queues that become free."""
+    """Ends leases and reports, or moves them to another taker, and files the queues that become free."""
 
     def __init__(
         self,
@@ -47,10 +47,12 @@ class Returns:
         """Release settled messages. One that another client than ``client`` has in flight stays with that client."""
         queues = self._queues
         handover = self._handover
-        if handover.claims:
+        if handover.reports:
             offsets = dict.fromkeys(offsets)
-            handover.claims = [
-                claim for claim in handover.claims if claim.taker.client is not client or claim.offset not in offsets
+            handover.reports = [
+                report
+                for report in handover.reports
+                if report.taker.client is not client or report.offset not in offsets
             ]
         emptied, others = self._leases.release_all(cast("Iterable[Offset]", offsets), client)
         queues.rest_all(emptied)
@@ -75,13 +77,13 @@ class Returns:
         """
         queue = self._queues.in_flight(offset)
         if queue is None:
-            taker = next((claim.taker for claim in self._handover.claims if claim.offset == offset), None)
+            taker = next((report.taker for report in self._handover.reports if report.offset == offset), None)
             if taker is not None:
-                self._handover.claims.remove(Claim(taker, offset))
+                self._handover.reports.remove(LeaseReport(taker, offset))
                 self._withheld.pauses[offset] = until_ms
             return taker
-        if claims := self._leases.rivals.get(queue.name):
-            claims[:] = [claim for claim in claims if claim.taker.client is not client or claim.offset < offset]
+        if reports := self._leases.rivals.get(queue.name):
+            reports[:] = [report for report in reports if report.taker.client is not client or report.offset < offset]
         if client is not None and queue.worker is not None and queue.worker.client is not client:
             return None
         self._return(queue, queue.out[queue.out.index(offset) :])
@@ -98,9 +100,9 @@ class Returns:
 
     @scoped()
     def give_back(self, taker: Taker, kept: Collection[Offset] = (), *, locked: bool = True) -> None:
-        """Like ``put_back``, for all messages and claims of a taker except ``kept``."""
-        for claims in (self._handover.claims, *self._leases.rivals.values()):
-            claims[:] = [claim for claim in claims if claim.taker is not taker or claim.offset in kept]
+        """Like ``put_back``, for all messages and reports of a taker except ``kept``."""
+        for reports in (self._handover.reports, *self._leases.rivals.values()):
+            reports[:] = [report for report in reports if report.taker is not taker or report.offset in kept]
         self.put_back(taker, [offset for offset in taker.out if offset not in kept], locked=locked)
 
     @scoped()

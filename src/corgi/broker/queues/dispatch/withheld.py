@@ -37,8 +37,8 @@ class Withheld:
 
     def add(self, offsets: Iterable[Offset], until_ms: int) -> list[Offset]:
         """Deliver these messages to nobody before ``until_ms``. Return those that were not in flight already."""
-        claimed = self._in_flight.held_elsewhere()
-        free = [offset for offset in offsets if offset not in self._in_flight.leased and offset not in claimed]
+        reported = self._in_flight.held_elsewhere()
+        free = [offset for offset in offsets if offset not in self._in_flight.leased and offset not in reported]
         for offset in free:
             self.pauses[offset] = max(until_ms, self.pauses.get(offset, 0))
         return free

@@ -2,7 +2,7 @@
 
 If the dead-letter partition is in the source's Paxos group, one command stores the copies and settles the messages, so
 each is dead-lettered exactly once. The broker creates the topic that way. If it is in another Paxos group (an operator
-created it, or the source was recreated), the copies are stored first. Each claims a deduplication ID, so a leader that
+created it, or the source was recreated), the copies are stored first. Each takes a deduplication ID, so a leader that
 repeats the work after a failure in between stores none twice. Reopening a message frees its ID, because it may fail
 again. Below feature level 6, only the copies for a ``redrive_topic`` have IDs.
 
@@ -50,7 +50,7 @@ COMMAND_BYTES = MIB  # a command is closed once its letters reach this size
 SUBMIT_S = 5.0
 TOPIC_CHANGE_MS = 5_000
 DUPLICATE = BY_CODE["duplicate"].number
-CLAIMS_FULL = BY_CODE["too-many-dedup-ids"].number
+DEDUP_IDS_FULL = BY_CODE["too-many-dedup-ids"].number
 
 _ATOMIC = [guard_producer_at(0, 0)]
 _Append = tuple[TopicId, int, Buffer]
@@ -75,7 +75,7 @@ class _Copy(NamedTuple):
 
     group: GroupId
     appends: list[_Append]
-    claim_id: bytes | None
+    dedup_id: bytes | None
 
 
 class _Job:
@@ -217,7 +217,7 @@ class DeadLetters:
         if topic is None:
             return
         key = SettledKey(group, part.log.topic, part.log.partition)
-        keys = tuple([self._claim_id(part, key, offset, topic) for offset in offsets])
+        keys = tuple([self._dedup_id(part, key, offset, topic) for offset in offsets])
         body = encode_data([], records=[data_record(dedup.Freed(keys))])
         for other in _other_groups(topic, part) if keys else ():
             self._host.require_level(self._host.groups[other].level, levels.FREED_IDS, "reopening a message")
@@ -257,30 +257,30 @@ class DeadLetters:
 
     def _is_settled(self, job: _Job, offset: Offset) -> bool:
         group = self._host.groups[job.part.group]
-        settled = group.machine.settled.find(job.key) if group.held else None
+        settled = group.machine.settled.find(job.key) if group.is_serving else None
         return settled is not None and settled.has(offset)
 
     def _write(self, job: _Job, source: Topic, topic: Topic, letters: Sequence[_Letter]) -> None:
         if not letters:
             self._written(job)
             return
-        claims = self._claims_ids(job, topic)
+        deduplicates = self._takes_dedup_ids(job, topic)
         home: list[_Append] = []
         copies: list[_Copy] = []
         size_max = 0
-        for some in [[letter] for letter in letters] if claims else [letters]:  # a command can claim only one ID
+        for some in [[letter] for letter in letters] if deduplicates else [letters]:  # a command can take only one ID
             by_group: dict[GroupId, list[_Append]] = {}
             for append in self._encode(job, source, topic, some):
                 by_group.setdefault(topic.group_of(append[1]), []).append(append)
                 size_max = max(size_max, len(append[2]))
             home += by_group.pop(job.part.group, [])
-            claim_id = self._claim_id(job.part, job.key, some[0].offset, topic) if claims else None
-            copies += [_Copy(group, appends, claim_id) for group, appends in by_group.items()]
+            dedup_id = self._dedup_id(job.part, job.key, some[0].offset, topic) if deduplicates else None
+            copies += [_Copy(group, appends, dedup_id) for group, appends in by_group.items()]
         if not self._topics.accepts(topic, size_max):
             job.done(UNSETTLED)
             return
         offsets = [one.offset for one in letters]
-        if letters[0].fields is None:  # without a reason, so that their traces claim no dead letter
+        if letters[0].fields is None:  # without a reason, so that their traces show no dead letter
             settlement = Settlement(ranges_of(offsets), once=True, cause=Cause.RETENTION)
         else:
             why = tuple([(offset, job.reasons[offset][:REASON_MAX]) for offset in offsets])
@@ -289,14 +289,14 @@ class DeadLetters:
         home.append((CHECKPOINTS, int(job.part.group), batch))
         self._store(job, copies, home)
 
-    def _claims_ids(self, job: _Job, topic: Topic) -> bool:
-        if job.target is None and self._host.meta.level < levels.LETTER_CLAIMS:
+    def _takes_dedup_ids(self, job: _Job, topic: Topic) -> bool:
+        if job.target is None and self._host.meta.level < levels.LETTER_DEDUP_IDS:
             return False
         return bool(_other_groups(topic, job.part))
 
-    def _claim_id(self, part: Partition, key: SettledKey, offset: Offset, topic: Topic) -> bytes:
+    def _dedup_id(self, part: Partition, key: SettledKey, offset: Offset, topic: Topic) -> bytes:
         group = self._host.groups[part.group]
-        settled = group.machine.settled.find(key) if group.held else None
+        settled = group.machine.settled.find(key) if group.is_serving else None
         kind = "redrive" if topic.name == part.log.settings.redrive_of(key.group)[0] else f"dead/{topic.topic}"
         name = f"{kind}/{key.topic}/{key.partition}/{offset}/{settled.resets if settled else 0}/{key.group}"
         if settled is not None and settled.created_ms:  # a deleted consumer group's letters do not count
@@ -327,8 +327,8 @@ class DeadLetters:
         errors: list[int] = []
 
         def copied(copy: _Copy, outcome: Outcome) -> None:
-            if outcome.error == CLAIMS_FULL and copy.claim_id is not None and job.target is None:
-                submit(copy._replace(claim_id=None))  # a possible duplicate is better than a blocked key
+            if outcome.error == DEDUP_IDS_FULL and copy.dedup_id is not None and job.target is None:
+                submit(copy._replace(dedup_id=None))  # a possible duplicate is better than a blocked key
                 return
             errors.append(OK if outcome.error == DUPLICATE else outcome.error)
             if len(errors) < len(copies):
@@ -340,9 +340,9 @@ class DeadLetters:
 
         def submit(copy: _Copy) -> None:
             records = []
-            if copy.claim_id is not None:
+            if copy.dedup_id is not None:
                 token = self._host.random.getrandbits(8 * dedup.TOKEN_BYTES).to_bytes(dedup.TOKEN_BYTES, "big")
-                records.append(data_record(dedup.Claim(copy.claim_id, token, d.COPY_WINDOW_MS)))
+                records.append(data_record(dedup.DedupEntry(copy.dedup_id, token, d.COPY_WINDOW_MS)))
             body = encode_data(copy.appends, _ATOMIC, records)
             done = partial(copied, copy)
             self._host.submit(copy.group, CommandKind.DATA, body, done, timeout_s=SUBMIT_S, fence=Unfenced.COPY)

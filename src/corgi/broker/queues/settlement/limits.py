@@ -70,7 +70,7 @@ class _Checks:
 
 
 class Limits(Service):
-    """``settled_ms`` returns the time by which ages are judged, ``disk_full`` the Paxos groups without disk space."""
+    """``deletion_ms`` returns the time by which ages are judged, ``disk_full`` the Paxos groups without disk space."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Limits(Service):
         router: PartitionRouter,
         led: LedPartitions,
         letters: DeadLetters,
-        settled_ms: Callable[[], int],
+        deletion_ms: Callable[[], int],
         boundaries: Boundaries,
         disk_full: Callable[[], Container[GroupId]],
         notices: EndNotices,
@@ -88,7 +88,7 @@ class Limits(Service):
         self._router = router
         self._led = led
         self._letters = letters
-        self._settled_ms = settled_ms
+        self._deletion_ms = deletion_ms
         self._boundaries = boundaries
         self._disk_full = disk_full
         self._limited: dict[str, TopicId] = {}
@@ -179,7 +179,7 @@ class Limits(Service):
         decided = decided_end(log)  # the jobs of an open transaction cannot expire yet
         young = Offset(0)
         if age_ms != UNLIMITED:
-            now_ms = self._settled_ms()
+            now_ms = self._deletion_ms()
             young = self._boundaries.since(self._host.groups[part.group], log, now_ms - age_ms, now_ms)
         for name in list(machine.settled.by_partition.get((log.topic, log.partition), ())):
             if self._led.is_primary_group(part, name):

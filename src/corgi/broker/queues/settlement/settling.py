@@ -2,7 +2,7 @@
 
 Clients resend a request whose outcome is unknown. An acknowledgement is idempotent by itself. A retry names the attempt
 that failed, and counts only if that is the next one in the retry table. A postponement counts nothing, and is ignored
-while its message waits, or if the retry table has its ID. A request to reopen messages claims its token like a
+while its message waits, or if the retry table has its ID. A request to reopen messages takes its token like a
 deduplication ID.
 
 Invariant: an invalid entry never prevents the other entries of its request from being applied, unless the request
@@ -54,7 +54,7 @@ from corgi.broker.service.waits import error_number_of
 from corgi.state import dedup
 from corgi.state.commands import guard_producer_at
 from corgi.state.data_records import data_record
-from corgi.state.dedup import Claim
+from corgi.state.dedup import DedupEntry
 from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import Settled, Try, can_reopen, ranges_of, tries_max
@@ -273,8 +273,8 @@ class Settling(Service):
                 write = partial(self._settle, client=client, message=message, appends=appends, reply=reply)
                 self._led.with_partition(message.topic, message.partition, write, reply)
 
-        claim = _claim_of(message)
-        if claim is not None and self._host.groups[part.group].machine.dedup_ids.find(claim.id) is not None:
+        dedup_entry = _entry_of(message)
+        if dedup_entry is not None and self._host.groups[part.group].machine.dedup_ids.find(dedup_entry.id) is not None:
             reply(OK)
             return
         freeing = self._letters.free_ids(part, message.group, message.reopened)
@@ -301,8 +301,8 @@ class Settling(Service):
         self, part: Partition, client: ClientSession, message: SettleMessages, appends: Appends, reply: Reply
     ) -> None:
         settled = self._led.settled(part, message.group)
-        machine, claim = self._host.groups[part.group].machine, _claim_of(message)
-        if claim is not None and machine.dedup_ids.find(claim.id) is not None:
+        machine, dedup_entry = self._host.groups[part.group].machine, _entry_of(message)
+        if dedup_entry is not None and machine.dedup_ids.find(dedup_entry.id) is not None:
             reply(OK)
             return
         message, refused = _valid_entries(message, settled, part)
@@ -352,7 +352,7 @@ class Settling(Service):
 
         key = SettledKey(message.group, message.topic, message.partition)
         batch = settlement_batch(self._host, part.group, key, settlement)
-        records = [data_record(claim)] if claim is not None and _accepts_claims(machine) else []
+        records = [data_record(dedup_entry)] if dedup_entry is not None and _accepts_entries(machine) else []
         body = encode_data(
             [*appends, (CHECKPOINTS, int(part.group), batch)], [guard_producer_at(0, 0)] if appends else (), records
         )
@@ -521,14 +521,14 @@ def _without_extended(message: SettleMessages, work: GroupConsumers | None) -> S
     return msgspec.structs.replace(message, again=again, reasons=reasons)
 
 
-def _claim_of(message: SettleMessages) -> Claim | None:
+def _entry_of(message: SettleMessages) -> DedupEntry | None:
     if not (message.token and message.reopened):
         return None
     id_ = blake2b(b"reopen/" + message.token, digest_size=dedup.ID_BYTES).digest()
-    return Claim(id_, id_[: dedup.TOKEN_BYTES], window_ms=COPY_WINDOW_MS)
+    return DedupEntry(id_, id_[: dedup.TOKEN_BYTES], window_ms=COPY_WINDOW_MS)
 
 
-def _accepts_claims(machine: Machine) -> bool:
+def _accepts_entries(machine: Machine) -> bool:
     """Return False also for a full table of deduplication IDs, which must not prevent reopening messages."""
     return machine.level >= levels.DATA_RECORDS and len(machine.dedup_ids) < dedup.IDS_MAX
 

@@ -1,7 +1,7 @@
 """Cancelling one job.
 
 1. The leader withholds the job, and revokes it. A worker that had only prefetched it returns it.
-2. It settles the job. The same command claims an ID that records the answer, for a client that repeats the request.
+2. It settles the job. The same command takes an ID that records the answer, for a client that repeats the request.
 3. If a worker still holds the job, a second revocation names it as cancelled. The reply follows that handshake, so a
    client whose leader dies before it repeats the handshake with the next leader.
 
@@ -45,8 +45,8 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import write
 from corgi.state import dedup
 from corgi.state.commands import guard_producer_at
-from corgi.state.data_records import request_claim
-from corgi.state.dedup import Claim
+from corgi.state.data_records import request_entry
+from corgi.state.dedup import DedupEntry
 from corgi.state.settlement_records import SettledKey, Settlement
 from corgi.wire.steering_messages import CancelJob, CancelJobReply
 
@@ -123,9 +123,9 @@ class Cancellations(Service):
 
     def _earlier_answer(self, part: Partition, message: CancelJob) -> _Progress | None:
         """Return the recorded answer, if the client repeats its request."""
-        claimed = self._host.groups[part.group].machine.dedup_ids
+        dedup_ids = self._host.groups[part.group].machine.dedup_ids
         for progress in (_NEW, _TRIED, _RUNNING):
-            if claimed.find(_claim(message, progress).id) is not None:
+            if dedup_ids.find(_entry_of(message, progress).id) is not None:
                 return progress
         return None
 
@@ -163,8 +163,10 @@ class Cancellations(Service):
         append = CHECKPOINTS, int(part.group), settlement_batch(self._host, part.group, key, settlement)
         machine = self._host.groups[part.group].machine
         records = []
-        if machine.level >= levels.RESERVED_CLAIMS or len(machine.dedup_ids) < dedup.IDS_MAX - 1:  # and one for a mark
-            records.append(request_claim(_claim(message, progress), machine.level))
+        if (
+            machine.level >= levels.RESERVED_DEDUP_IDS or len(machine.dedup_ids) < dedup.IDS_MAX - 1
+        ):  # and one for a mark
+            records.append(request_entry(_entry_of(message, progress), machine.level))
         body = encode_data([append], [guard_producer_at(0, 0)], records)
         try:
             await write(self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot)
@@ -206,7 +208,7 @@ def _progress_of(consumers: GroupConsumers, offset: Offset) -> _Progress:
     raise CorgiError("unsettled", "the job's lease is being written")
 
 
-def _claim(message: CancelJob, progress: _Progress) -> Claim:
+def _entry_of(message: CancelJob, progress: _Progress) -> DedupEntry:
     call = b"cancel job/%d/%d/%d/%d/%b" % (
         message.topic,
         message.partition,
@@ -215,4 +217,4 @@ def _claim(message: CancelJob, progress: _Progress) -> Claim:
         message.token,
     )
     id_ = blake2b(call, digest_size=dedup.ID_BYTES).digest()
-    return Claim(id_, id_[: dedup.TOKEN_BYTES], window_ms=0)
+    return DedupEntry(id_, id_[: dedup.TOKEN_BYTES], window_ms=0)

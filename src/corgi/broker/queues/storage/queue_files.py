@@ -163,7 +163,9 @@ class QueueFile:
                 value = None
                 if owner.allowance > 0 and self._unwritten < 2:
                     entry = owner.delivering.values.part_of(self.indexer.group, index.log, entry, Offset(offsets[0]))
-                    value = owner.delivering.values.get(self.indexer.group, entry.slot, task, urgent=False, held=False)
+                    value = owner.delivering.values.get(
+                        self.indexer.group, entry.slot, task, urgent=False, pinned=False
+                    )
                 if value is None:
                     yield WAIT
                     continue

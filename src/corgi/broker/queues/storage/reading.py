@@ -173,7 +173,7 @@ class _Reader:
     def _value(self, entry: Entry, i: int) -> Buffer | None:
         """Return the value of an entry, or None if it is being read."""
         part = self._part
-        value = part.shared.values.get(part.group, entry.slot, self._waiter, urgent=False, held=False)
+        value = part.shared.values.get(part.group, entry.slot, self._waiter, urgent=False, pinned=False)
         if isinstance(value, CorgiError):
             raise value
         if value is None:

@@ -2,11 +2,11 @@
 
 1. The loop's watcher sees that it has stopped and that a heartbeat is overdue, and starts the client's keeper.
 2. The keeper marks all attachments as ``kept``, so that no further message starts, and reads which ones have started.
-3. With a client of its own, it attaches under the same worker names, without credit. It claims the started messages
+3. With a client of its own, it attaches under the same worker names, without credit. It reports the started messages
    and those whose settlement is pending. The leaders give the others to other workers.
 4. When the loop runs again, it finds the marks. It stops the keeper, drops its unstarted messages and attaches again.
 
-A start marks its message before it checks ``kept``, so either the keeper claims the message, or it does not start.
+A start marks its message before it checks ``kept``, so either the keeper reports the message, or it does not start.
 """
 
 from __future__ import annotations

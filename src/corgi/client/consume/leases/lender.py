@@ -80,15 +80,15 @@ class Lender:
         *,
         poll: bool = False,
         session_ms: int = SESSION_MS,
-        claims: bool = True,
+        keeps_leases: bool = True,
     ) -> None:
         """Attach as the worker `name`. For a `poll`, each partition offers as many messages as the whole limit.
 
-        Without `claims`, a lender that attaches again receives its unsettled messages again. Leaders treat every token
-        for one queue like that.
+        Without `keeps_leases`, a lender that attaches again receives its unsettled messages again. Leaders treat every
+        token for one queue like that.
         """
         check_queues(route.info.config, route.name)
-        self.claims = claims
+        self.keeps_leases = keeps_leases
         self.core = core
         self.settle = settle
         self.loop = asyncio.get_running_loop()
@@ -114,7 +114,7 @@ class Lender:
     async def confirm(self, timeout_s: float) -> None:
         """Raise an error if no partition accepts the lender, so that an outage does not look like an empty queue."""
         if not (await self._attached(0) or await self._attached(timeout_s)):
-            raise no_leader(self.core.routing, self.topic, knows_all_nodes=self.claims)  # a QueueClient knows one
+            raise no_leader(self.core.routing, self.topic, knows_all_nodes=self.keeps_leases)  # a QueueClient knows one
 
     async def poll(self, wait_s: float, timeout_s: float) -> bool:
         """Wait for the messages of a poll, and return whether there are any. Raises CorgiError."""
@@ -294,7 +294,7 @@ class _Partition(HeldMessages):
     # Listener
 
     def held(self) -> Sequence[Offset]:
-        return list(map(Offset, self.open)) if self._lender.claims else ()
+        return list(map(Offset, self.open)) if self._lender.keeps_leases else ()
 
     def busy(self) -> Sequence[Offset]:
         return self.started(unreported=False)
@@ -312,7 +312,7 @@ class _Partition(HeldMessages):
 
     def attached(self) -> None:
         super().attached()
-        if not self._lender.claims:
+        if not self._lender.keeps_leases:
             self.lost()
         self._lender.update()
 

@@ -76,7 +76,9 @@ class QueueClients:
         client = QueueClient(self, token, topic, terms.key)
         try:
             name = f"{_PROCESS}-{secrets.token_hex(8)}"
-            lender = Lender(client, settle, await client.start(), terms, name, session_ms=SESSION_MS, claims=False)
+            lender = Lender(
+                client, settle, await client.start(), terms, name, session_ms=SESSION_MS, keeps_leases=False
+            )
         except BaseException:
             client.close()
             raise

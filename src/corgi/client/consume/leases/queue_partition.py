@@ -3,7 +3,7 @@
 A failed message goes back to the leader together with the rest of its queue, and is redelivered after its backoff.
 
 When the lease lapses, the messages that have not started are dropped. Settlements are kept until a leader stores them,
-and so may be started messages: they are claimed again, so that a task which outlasts an outage is not repeated.
+and so may be started messages: they are reported again, so that a task which outlasts an outage is not repeated.
 """
 
 from __future__ import annotations

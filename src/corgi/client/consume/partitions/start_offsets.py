@@ -49,11 +49,11 @@ FIRST = StartOffset(0)
 
 
 class _TopicAtJoin(NamedTuple):
-    """A topic when this member joined. ``held`` says whether the group had owned its partitions before."""
+    """A topic when this member joined. ``was_owned`` says whether the group had owned its partitions before."""
 
     topic: TopicId
     partitions: int
-    held: bool
+    was_owned: bool
 
 
 class StartOffsets:
@@ -112,7 +112,7 @@ class StartOffsets:
         before = await asyncio.shield(self._before[unit.topic])
         if unit.topic_id != before.topic or unit.partition >= before.partitions:
             return True
-        return before.held and unit.owner_epoch == FIRST_OWNER
+        return before.was_owned and unit.owner_epoch == FIRST_OWNER
 
     # Internals
 
@@ -162,13 +162,13 @@ class StartOffsets:
                 reply = await ask_for(self._shell, query, CursorsReply, group=int(route.groups[0]))
             except CorgiError as error:
                 if error.code == "unknown-topic":
-                    return _TopicAtJoin(TopicId(0), 0, held=False)
+                    return _TopicAtJoin(TopicId(0), 0, was_owned=False)
                 if not error.retryable:
                     raise
                 continue
             [cursor] = reply.cursors
             return _TopicAtJoin(
-                route.topic, route.partitions, held=cursor.offset >= 0 and cursor.owner_epoch >= FIRST_OWNER
+                route.topic, route.partitions, was_owned=cursor.offset >= 0 and cursor.owner_epoch >= FIRST_OWNER
             )
 
     def _group_of(self, unit: AssignedUnit) -> int:

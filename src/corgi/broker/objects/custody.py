@@ -1,4 +1,4 @@
-"""A leader's claim to its Paxos group's part of the object store, for one term (ADR 48).
+"""A leader's custody of its Paxos group's part of the object store, for one term (ADR 48).
 
 A renewal makes every earlier copy of the group's log stale:
 
@@ -6,9 +6,9 @@ A renewal makes every earlier copy of the group's log stale:
 2. It commits a new random token, and then replaces the record. A crash in between leaves both tokens valid.
 3. It commits that the old token is no longer valid, so an outdated copy of the store is recognised too.
 
-Below feature level 6 there is no record, and a claim rests on the other evidence alone.
+Below feature level 6 there is no record, and custody rests on the other evidence alone.
 
-Invariant: the jobs that change the claim run one at a time.
+Invariant: the jobs that change the custody run one at a time.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ TOKENS_MAX = 16
 TAIL_BYTES = 16  # of an upload that are read back
 
 
-class Claim:
+class Custody:
     """Its coroutines run as ``jobs``, which end with the term. They raise CorgiError.
 
     Attributes:
-        alone: The block for a change of the claim, which one job enters at a time.
+        alone: The block for a change of the custody, which one job enters at a time.
         problem: Why the store cannot be used, or "".
         retry_at: No background work begins before this time.
         check_at: When the record should be read again.
@@ -152,7 +152,7 @@ class Claim:
         """Stand in for ``prove`` while this group has no evidence of its own."""
         location = self.ownership.location
         await self.check_markers(location)
-        machines = [group.machine for group in self._host.groups if group.held]
+        machines = [group.machine for group in self._host.groups if group.is_serving]
         others = [machine for machine in machines if machine.store.ownership.location == location]
         await evidence.check_place(self.store, self.location, self._host.options, others)
 

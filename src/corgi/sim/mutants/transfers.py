@@ -13,9 +13,9 @@ def accept_any_term() -> tuple[object, str, Callable[..., bool]]:
     return Coordinators, "refuses", lambda *_: False
 
 
-CLAIM_MUTANTS: dict[str, Mutant] = {
+TRANSFER_MUTANTS: dict[str, Mutant] = {
     "late-claim-accepted": Mutant(
-        "a Paxos group refuses the claims of a deposed coordinator",
+        "a Paxos group refuses the transfers of a deposed coordinator",
         (accept_any_term,),
         ("late-claim",),
         0.8,

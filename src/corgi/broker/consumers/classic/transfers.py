@@ -1,11 +1,11 @@
-"""Ownership in a classic group: claiming each assigned unit for a member of the current generation.
+"""Ownership in a classic group: transferring each assigned unit to a member of the current generation.
 
 Owner epochs encode the generation, with 2^16 epochs for each. Once a generation has its assignments, every assigned
-unit is claimed for its member. This fences the previous owner and deposed coordinators, so they cannot move the
-checkpoint. Kafka lets a member commit for another member's partition, so such a member claims it with the next epoch of
-the same generation.
+unit is transferred to its member. This fences the previous owner and deposed coordinators, so they cannot move the
+checkpoint. Kafka lets a member commit for another member's partition, so such a member transfers it with the next epoch
+of the same generation.
 
-Invariant: a unit is claimed only with epochs of the current generation, and never taken from a later one.
+Invariant: a unit is transferred only with epochs of the current generation, and never taken from a later one.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ def generation_of(owner_epoch: int) -> int:
     return owner_epoch >> GENERATION_BITS
 
 
-def claim_epoch(cursor: Cursor, generation: int) -> int:
-    """Return the epoch for claiming a unit in a generation. Raises "generation-over" if a later one owns it."""
+def transfer_epoch(cursor: Cursor, generation: int) -> int:
+    """Return the epoch for transferring a unit in a generation. Raises "generation-over" if a later one owns it."""
     if generation_of(cursor.owner_epoch) > generation:
         raise CorgiError("generation-over", "a later generation of the group owns the partition")
     return max(cursor.owner_epoch + 1, generation << GENERATION_BITS)
@@ -42,8 +42,8 @@ def owns(cursor: Cursor, member: str, generation: int) -> bool:
     return cursor.member == member and generation_of(cursor.owner_epoch) == generation
 
 
-class Claims:
-    """The claims of one group. ``changed`` is called after each outcome. ``left`` holds the units not yet claimed."""
+class Transfers:
+    """The transfers of one group. ``changed`` is called after each outcome. ``left`` has the remaining units."""
 
     def __init__(self, host: ServiceHost, name: str, owners: Owners, changed: Callable[[], None]) -> None:
         self._host = host
@@ -59,16 +59,16 @@ class Claims:
 
     @property
     def tried(self) -> bool:
-        """Whether every claim has been attempted once."""
+        """Whether every transfer has been attempted once."""
         return not self._queue and not self._in_flight
 
     @property
     def ready(self) -> bool:
-        """Whether there are claims to submit now."""
+        """Whether there are transfers to submit now."""
         return bool(self._queue)
 
     def begin(self, generation: int, wanted: Iterable[tuple[Unit, str]]) -> None:
-        """Start the claims of a generation, and abandon those of earlier ones."""
+        """Start the transfers of a generation, and abandon those of earlier ones."""
         self._round += 1
         self._generation = generation
         self.left = dict(wanted)
@@ -77,18 +77,18 @@ class Claims:
         self.retry_at = NEVER
 
     def again(self, now: float) -> None:
-        """Queue the failed claims again, if their retry is due."""
+        """Queue the failed transfers again, if their retry is due."""
         if now >= self.retry_at:
             self.retry_at = NEVER
             queued = set(self._queue)
             self._queue.extend(unit for unit in self.left if unit not in queued)
 
     def submit(self, limit: int) -> None:
-        """Submit up to ``limit`` queued claims."""
+        """Submit up to ``limit`` queued transfers."""
         for _ in range(min(limit, len(self._queue))):
-            self._host.driver.spawn(self._claim(self._queue.popleft()))
+            self._host.driver.spawn(self._transfer(self._queue.popleft()))
 
-    async def _claim(self, unit: Unit) -> None:
+    async def _transfer(self, unit: Unit) -> None:
         member = self.left.get(unit)
         if member is None:
             return
@@ -99,7 +99,7 @@ class Claims:
             if owns(cursor, member, self._generation):
                 del self.left[unit]
                 return
-            epoch = claim_epoch(cursor, self._generation)
+            epoch = transfer_epoch(cursor, self._generation)
         except CorgiError:  # the topic was deleted, or the generation is over
             del self.left[unit]
             return
@@ -107,7 +107,7 @@ class Claims:
         self._in_flight += 1
         self._host.count("group_claims")
         owner = Owner(self._name, *unit, epoch, member)
-        error = await error_number_of(self._owners.claim(number, owner, SUBMIT_TIMEOUT_S))
+        error = await error_number_of(self._owners.transfer(number, owner, SUBMIT_TIMEOUT_S))
         if begun == self._round:
             self._in_flight -= 1
             self._decided(unit, error)
@@ -118,5 +118,5 @@ class Claims:
             self._queue.append(unit)
         elif error in _LATER:
             self.retry_at = min(self.retry_at, self._host.clock.now() + RETRY_S)
-        else:  # claimed, or the partition was deleted
+        else:  # transferred, or the partition was deleted
             self.left.pop(unit, None)

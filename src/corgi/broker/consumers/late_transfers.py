@@ -1,4 +1,4 @@
-"""Detection of an earlier coordinator's late claims, for terms that cannot fence them: those below feature level 5.
+"""Detection of an earlier coordinator's late transfers, for terms that cannot fence them: those below feature level 5.
 
 The leaders of all Paxos groups are polled in rotation, and later owners are adopted. The member that was using
 such a unit must still release it before another gets it. Only this coordinator knows that member, so after one more
@@ -19,7 +19,7 @@ ROUND_S = 1.0  # time to poll every leader once ...
 CURSOR_S = 0.000_2  # ... plus this much per cursor reported, which keeps polling to 2 % of a core
 
 
-class LateClaims:
+class LateTransfers:
     """Compares a term's ``owners`` with the leaders' cursors."""
 
     __slots__ = ("_host", "_next", "_next_at", "_owners", "_queries", "_question")

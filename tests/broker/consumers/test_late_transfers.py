@@ -1,4 +1,4 @@
-"""Claims that reach a Paxos group after their coordinator was deposed."""
+"""Transfers that reach a Paxos group after their coordinator was deposed."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from fake_connection import Connection
 pytestmark = pytest.mark.long
 
 
-def late_claims(world: ConsumerFixture, one: Member) -> None:
-    """Deliver claims for a member that has left, after the next coordinator has returned their units to ``one``."""
+def late_transfers(world: ConsumerFixture, one: Member) -> None:
+    """Deliver transfers for a member that has left, after the next coordinator has returned their units to ``one``."""
     cluster, two = world.cluster, Member(world, "two")
     rounds(2, one)
     rounds(2, two)
@@ -28,7 +28,7 @@ def late_claims(world: ConsumerFixture, one: Member) -> None:
     owned = tuple((world.topic, partition, 0, unit.owner_epoch) for partition, unit in one.held.items())
     release = g.GroupHeartbeat(GROUP, "one", one.epoch, ("t",), session_ms=SESSION_MS, rebalance_ms=60_000, owned=owned)
     world.call(old, release, one.connections[old])
-    assert term_of(world, old).groups[GROUP].claiming
+    assert term_of(world, old).groups[GROUP].transferring
     cluster.run(0.7)
     world.call(cluster.leader(world.home), g.GroupHeartbeat(GROUP, "two", two.epoch, ("t",), leave=True), Connection())
     rounds(3, one)
@@ -42,19 +42,19 @@ def term_of(world: ConsumerFixture, node: NodeId | None = None) -> Term:
     return world.cluster.nodes[node or world.cluster.leader(world.home)].services.terms.current[world.home]
 
 
-def test_claims_of_a_deposed_coordinator_are_refused() -> None:
+def test_transfers_of_a_deposed_coordinator_are_refused() -> None:
     world = ConsumerFixture(newest_level=True)
     one = Member(world, "one")
-    late_claims(world, one)
+    late_transfers(world, one)
     assert set(world.owners().values()) == {("one", 1)}
     assert not any(one.commit(partition) for partition in one.held)
 
 
 @pytest.mark.parametrize("newest_level", [False, True])
-def test_late_claim_never_gives_a_unit_to_two_members(newest_level: bool) -> None:
+def test_late_transfer_never_gives_a_unit_to_two_members(newest_level: bool) -> None:
     world = ConsumerFixture(newest_level=newest_level)
     one, three = Member(world, "one"), Member(world, "three")
-    late_claims(world, one)
+    late_transfers(world, one)
     one.busy = True
     for _ in range(12):
         rounds(1, three, one)
@@ -84,7 +84,7 @@ def test_paxos_group_below_the_level_is_fenced_later() -> None:
     world = ConsumerFixture(newest_level=True)
     behind = [node.groups[(world.home + 1) % 4].machine for node in world.cluster.nodes.values()]
     for machine in behind:
-        machine.level = levels.Level(levels.FENCED_CLAIMS - 1)
+        machine.level = levels.Level(levels.FENCED_TRANSFERS - 1)
     for node in world.cluster.nodes.values():
         node.membership.levels._check_at = float("inf")
     one = Member(world, "one")
@@ -93,7 +93,7 @@ def test_paxos_group_below_the_level_is_fenced_later() -> None:
     assert term_of(world).fence.too_old == {behind[0].group}
     assert not behind[0].cursors.coordinators.by_home
     for machine in behind:
-        machine.level = levels.FENCED_CLAIMS
+        machine.level = levels.FENCED_TRANSFERS
     world.cluster.run(0.3)
     rounds(2, one)
     assert term_of(world).fence.complete
@@ -102,7 +102,7 @@ def test_paxos_group_below_the_level_is_fenced_later() -> None:
 def test_refused_coordinator_does_not_disturb_its_successor() -> None:
     world = ConsumerFixture(newest_level=True)
     one = Member(world, "one")
-    late_claims(world, one)
+    late_transfers(world, one)
     successor = term_of(world)
     world.cluster.run(1.0)
     rounds(2, one)
