@@ -129,3 +129,24 @@ async def test_denied_topic_stops_no_other(world, in_source, in_target):
         await allow(world.source, "denied", *IN_SOURCE)
         await allow(world.admin, "denied", *IN_TARGET)
         await world.caught_up("denied")
+
+
+async def test_denied_copy_leaves_the_others_protected(world):
+    await allow(world.source, "denied", *IN_SOURCE)
+    await allow(world.admin, "denied", *IN_TARGET)
+    for name in ("denied", "t"):
+        await world.source.topics.create(name, partitions=1)
+        await world.fill(name, 2)
+    async with world.mirror():
+        await world.caught_up("denied")
+        await world.caught_up("t")
+    rule = Rule("mirror", True, Operation.WRITE, Kind.TOPIC, "denied")
+    await _change(world.admin._shell, *_rule_edits("revoke", [rule]))
+
+    async def has_expected_status():
+        found = {topic.name: topic for topic in await world.admin.mirrors()}
+        is_reported = "cannot write its copy" in " ".join(found["denied"].warnings)
+        return is_reported and found["t"].protected and not found["denied"].protected
+
+    async with world.mirror():
+        await eventually(has_expected_status)

@@ -1,7 +1,8 @@
 """The reports in which a mirror records, in the target, what it has selected and what of that it does not copy.
 
 Partition 0 of each copy holds a report on its topic, which is written when it changes. One of them also holds the
-overview of the whole mirror, which is renewed every few seconds, so that its age shows a mirror that has died.
+overview of the whole mirror, which is renewed every few seconds, so that its age shows a mirror that has died. That is
+the first copy that the mirror may write.
 A mirror without any copy lists its topics in the labels of an empty topic, the placeholder, until it has one.
 """
 
@@ -30,6 +31,7 @@ from corgi.mirror.target import Target, Write
 from corgi.wire.messages import TopicInfo
 
 GONE = "the source no longer lists this topic; delete the copy, or promote it with --force"
+DENIED = "the mirror cannot write its copy"
 LEFT_ALONE = "it has members in this cluster, but is further ahead in the source"
 UNSUPPORTED = "the progress of a share group is not copied; to leave it behind, run the mirror with --groups"
 REWRITE_S = 30.0  # of unchanged reports, which another mirror may have replaced
@@ -90,6 +92,7 @@ class Coverage:
         self._groups_at: float | None = None
         self._groups_problem = ""
         self._written: dict[TopicId, tuple[MirrorEntry, float]] = {}  # without ages, and when to write it again
+        self._denied: dict[TopicId, str] = {}  # the copies that refused their last report, and why
         self._changed = asyncio.Event()
 
     def topics_read(self, found: TopicPass) -> None:
@@ -138,16 +141,23 @@ class Coverage:
 
     async def _write_reports(self) -> None:
         copies, now = self._topics.copies, monotonic()
+        holder = next((copy for copy in copies if copy.info.topic not in self._denied), None)
         due = []
         for copy in copies:
-            entry = self._entry(copy, with_overview=copy is copies[0])
+            entry = self._entry(copy, with_overview=copy is holder)
             written, again_at = self._written.get(copy.info.topic, (None, -inf))
             if entry != written or now >= again_at:
                 due.append((copy, entry))
         errors = await self._target.write([Write(copy.info.groups[0], self._dated(entry, now)) for copy, entry in due])
+        denied = {}
         for (copy, entry), error in zip(due, errors, strict=True):
-            period_s = REPORT_S / 2 if copy is copies[0] or copy.gone else REWRITE_S
+            period_s = REPORT_S / 2 if copy is holder or copy.gone else REWRITE_S
             self._written[copy.info.topic] = (entry, -inf if error else now + period_s)
+            if error is not None and error.code == "permission-denied":
+                denied[copy.info.topic] = error.message
+        if denied.keys() != self._denied.keys():
+            self._changed.set()
+        self._denied = denied
         if len(self._written) > len(copies):
             self._written = {copy.info.topic: self._written[copy.info.topic] for copy in copies}
 
@@ -179,7 +189,11 @@ class Coverage:
         return blake2b(identity, digest_size=6).hexdigest()
 
     def _missing(self) -> list[Finding]:
-        return [_finding(name, "missing", reason) for name, reason in sorted(self._topics.missing.items())]
+        reasons = dict(self._topics.missing)
+        for copy in self._topics.copies:
+            if copy.info.topic in self._denied:
+                reasons[copy.info.name] = f"{DENIED}: {self._denied[copy.info.topic]}"
+        return [_finding(name, "missing", reason) for name, reason in sorted(reasons.items())]
 
     async def _keep_placeholder(self) -> None:
         name = mirrors.PLACEHOLDER + self._id(self._address)

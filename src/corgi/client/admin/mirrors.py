@@ -253,6 +253,8 @@ def _with_report(topic: MirroredTopic, first: MirrorInfo | None, overviews: Mapp
         for one in (*(report.groups or ()), *(overview.groups if overview else ()))
     ]
     warnings = [stale] if stale else []
+    if overview is not None:
+        warnings += [one.problem for one in overview.topics if one.name == topic.name]
     warnings += [f"its settings are not up to date: {report.problem}"] if report.problem else []
     notes = [f"settings that are not copied: {report.dropped}"] if report.dropped else []
     notes += [f"{report.omitted:,} more topics or consumer groups are not listed"] if report.omitted else []
