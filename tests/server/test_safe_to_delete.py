@@ -66,7 +66,12 @@ async def test_folder_of_a_node_is_needed_while_it_runs_or_has_a_spool(tmp_path:
             await eventually(is_drained)
             assert await mq.nodes.remove(3) is None  # it cannot see the spool
         assert "may exist nowhere else" in await objection(cluster, folder)
-        spool.unlink()
+        damaged = spool.rename(f"{spool}.damaged")
+        assert "could not be read" in await objection(cluster, folder)
+        damaged.unlink()
+        (folder / "replaced-1").mkdir()
+        assert "needs its own check" in await objection(cluster, folder)
+        (folder / "replaced-1").rmdir()
         await until_safe(cluster, folder)
 
 

@@ -15,6 +15,7 @@ from corgi.base.formatting import format_bytes
 from corgi.base.incarnation import Incarnation, same_history
 from corgi.client.admin.health import linked_nodes, survey
 from corgi.runtime.folder import IDENTITY, LOCK, SPOOL, Identity, lock_folder, read_identity
+from corgi.runtime.spool import KEPT
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
@@ -31,7 +32,7 @@ async def deletion_blockers(mq: Corgi, path: Path) -> list[str]:
     try:
         identity = read_identity(path)
         successor = _successor(path)
-        reasons = _user_of(path) + _spooled(path, identity, successor)
+        reasons = _user_of(path) + _spooled(path, identity, successor) + _damaged_spools(path) + _nested(path)
     except OSError as error:
         raise CorgiError("invalid-configuration", f"the data folder {path} cannot be read: {error}") from None
     nodes = await linked_nodes(mq)
@@ -73,6 +74,16 @@ def _spooled(path: Path, identity: Identity, successor: Identity | None) -> list
         return []
     remedy = "move its files into spool/ of a stopped node of the same cluster, and start that node"
     return [f"{path / SPOOL} has {format_bytes(size)} of messages that may exist nowhere else: {remedy}"]
+
+
+def _damaged_spools(path: Path) -> list[str]:
+    files = sorted((path / SPOOL).glob(f"*{KEPT}"))
+    return [f"{file} may have messages that could not be read: examine it, and remove it" for file in files]
+
+
+def _nested(path: Path) -> list[str]:
+    folders = sorted(path.glob(f"{REPLACED}*"))
+    return [f"it contains {folder}, which needs its own check: delete that first, or move it" for folder in folders]
 
 
 def _incarnation(identity: Identity) -> Incarnation:
