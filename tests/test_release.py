@@ -132,6 +132,7 @@ def test_finish_refuses_a_changelog_without_its_opening(ready: Path, text: str) 
     ("actions", "problem"),
     [
         ("- **Changes programs:** Handle every message.", "change their programs"),
+        ("- **Changes cluster:** Restart.\n  - **Changes programs:** Handle every message.", "change their programs"),
         ("- **Changes scripts:** Add a flag.", "change their scripts"),
         ("- **Changes configuration:** Rename a key.", "change their configuration"),
         ("- **Changes cluster, rights:** Grant Write.", "change their rights"),

@@ -11,7 +11,8 @@ NO_ACTIONS = "None."
 SHOWN_CHARACTERS_MAX = 60
 
 # An unindented line begins an action, so that none can hide in a paragraph. Continuation lines are indented.
-_ACTION = re.compile(r"^\S.*", re.MULTILINE)
+# An indented declaration is an action too.
+_ACTION = re.compile(r"^\S.*|- \*\*Changes .*", re.MULTILINE)
 _DECLARATION = re.compile(r"- \*\*Changes (?P<subjects>[^*]+):\*\* \S")
 
 
