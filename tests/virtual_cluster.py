@@ -159,7 +159,7 @@ class VirtualCluster:
 
 
 def _has_newest_level(node: Node) -> bool:
-    return all(group.level == levels.NEWEST for group in node.groups if not group.absent)
+    return all(group.level == levels.NEWEST for group in node.groups if not group.is_absent)
 
 
 def _await_stack(coroutine: Any) -> Iterator[str]:
