@@ -143,10 +143,10 @@ class Replica:
 START_S = 100.0
 
 
-class HeldGroup(SimpleNamespace):
+class ServingGroup(SimpleNamespace):
     """A Paxos group that is hosted on this node."""
 
-    held = True
+    is_serving = True
     level = property(lambda self: self.machine.level)
     epoch = property(lambda self: self.machine.epoch)
 
@@ -217,7 +217,7 @@ class OneNode:
         self.counter = 0
         self.calls: list[Callable[[], None]] = []
         self.groups: list[Any] = [
-            HeldGroup(
+            ServingGroup(
                 id=GroupId(number),
                 machine=Machine(GroupId(number), groups),
                 replica=Replica(self.options.node, Members(self.options.members).order(GroupId(number))),

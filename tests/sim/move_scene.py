@@ -50,11 +50,13 @@ class Moves(FullScene):
         return told[0]
 
     def holders(self, group: int) -> set[int]:
-        return {n for n in self.cluster.up() if not self.node(n).groups[group].absent}
+        return {n for n in self.cluster.up() if not self.node(n).groups[group].is_absent}
 
     def move(self, group: int, *nodes: int) -> None:
         self.record(placement_change(group, GroupPlacement(nodes)))
-        self.until(lambda: self.holders(group) == set(nodes) and all(self.node(n).groups[group].held for n in nodes))
+        self.until(
+            lambda: self.holders(group) == set(nodes) and all(self.node(n).groups[group].is_serving for n in nodes)
+        )
 
     def restart(self, *nodes: int) -> None:
         for node in nodes:

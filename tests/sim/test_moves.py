@@ -50,7 +50,7 @@ def test_power_loss_while_dropping_a_replica_is_safe(after_s: float) -> None:
     scene = Moves()
     scene.write(1, 40, trim=False)
     scene.record(placement_change(BUSY, GroupPlacement((1, 2, 4))))
-    while not scene.node(3).groups[BUSY].absent and scene.world.now < 20:
+    while not scene.node(3).groups[BUSY].is_absent and scene.world.now < 20:
         scene.run(0.0005)
     scene.run(after_s)
     scene.restart(3)
@@ -74,7 +74,7 @@ def test_a_lone_replica_does_not_add_a_node_that_has_just_dropped_its_copy() -> 
     scene.run(2.0)
     assert scene.holders(BUSY) == {1, 2}
     announce()
-    while not scene.node(2).groups[BUSY].absent and scene.world.now < 20:
+    while not scene.node(2).groups[BUSY].is_absent and scene.world.now < 20:
         scene.run(0.0001)
     for learners in ((), (2,)):  # before and after the leader wants the node again
         announce(*learners)
@@ -362,7 +362,7 @@ def test_removed_replica_cannot_rejoin_until_it_has_caught_up() -> None:
     scene.move(BUSY, 1, 2, 3, 4)
     leader = scene.node(scene.node(1).groups[BUSY].replica.leader)
     scene.record(placement_change(BUSY, GroupPlacement((1, 2, 3))))
-    while not scene.node(4).groups[BUSY].absent:
+    while not scene.node(4).groups[BUSY].is_absent:
         scene.run(0.001)
     with pytest.raises(CorgiError, match="not caught up"):
         leader.membership.replica_sets.change(BUSY, (1, 2, 3, 4))

@@ -58,7 +58,7 @@ class Spread:
 
     def distant_pair(self) -> tuple[Node, NodeId]:
         """Return a node that hosts no group, and the leader of a group."""
-        empty = next(node for node in self.nodes if not any(group.held for group in node.groups))
+        empty = next(node for node in self.nodes if not any(group.is_serving for group in node.groups))
         return empty, empty.groups[0].replica.leader
 
     def only_neighbours_beat(self) -> bool:

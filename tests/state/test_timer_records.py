@@ -68,7 +68,7 @@ class Group:
         over = encode_ended(list(ids), self.now_ms, cancelled=cancelled)
         return self.run(CommandKind.DATA, encode_data([*appends, (DELAY, 0, over)], WHOLE))
 
-    def claim(self, number: int) -> str:
+    def take_id(self, number: int) -> str:
         record = data_record(DedupEntry(number.to_bytes(16), bytes(12), 0))
         return self.run(CommandKind.DATA, encode_data([(ORDERS, 0, MESSAGE)], records=[record]))
 
@@ -146,14 +146,14 @@ def test_retries_are_recognised_after_clock_steps_of_any_size(
 ) -> None:
     group = Group(level=level)
     group.keep_busy(busy_ms)
-    assert [group.set(b"one"), group.release(b"one"), group.claim(0)] == [""] * 3
+    assert [group.set(b"one"), group.release(b"one"), group.take_id(0)] == [""] * 3
     group.keep_busy(30_000)
     for step_ms in steps_ms:
         group.step_ms += step_ms
         group.keep_busy(10_000)
     group.restore(group.sections())
-    assert not any(map(group.claim, range(1, 50)))
-    assert [group.set(b"one"), group.claim(0)] == ["unsettled", "duplicate"]
+    assert not any(map(group.take_id, range(1, 50)))
+    assert [group.set(b"one"), group.take_id(0)] == ["unsettled", "duplicate"]
 
 
 def test_history_expires_after_log_time_was_set_back() -> None:
@@ -170,12 +170,12 @@ def test_history_expires_after_log_time_was_set_back() -> None:
 def test_full_table_of_claims_is_kept_through_a_clock_step_and_then_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dedup, "IDS_MAX", 2)
     group = Group(level=levels.LONGER_HISTORY)
-    assert [group.claim(number) for number in range(3)] == ["", "", "too-many-dedup-ids"]
+    assert [group.take_id(number) for number in range(3)] == ["", "", "too-many-dedup-ids"]
     group.now_ms += DAY_MS
-    assert [group.claim(2), group.claim(0)] == ["too-many-dedup-ids", "duplicate"]
+    assert [group.take_id(2), group.take_id(0)] == ["too-many-dedup-ids", "duplicate"]
     for _ in range(TICKS):
         group.now_ms += TICK_MS
-        result = group.claim(2)
+        result = group.take_id(2)
     assert result == ""
 
 
@@ -183,13 +183,13 @@ def test_full_tables_are_freed_by_elapsed_time_alone(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(module, "TIMERS_MAX", 1)
     monkeypatch.setattr(dedup, "IDS_MAX", 1)
     group = Group()
-    assert [group.set(b"1"), group.release(b"1"), group.claim(1)] == [""] * 3
+    assert [group.set(b"1"), group.release(b"1"), group.take_id(1)] == [""] * 3
     for _ in range(2 * TICKS):
         group.step_ms += DAY_MS
-        assert [group.set(b"2"), group.claim(2)] == ["overloaded", "too-many-dedup-ids"]
+        assert [group.set(b"2"), group.take_id(2)] == ["overloaded", "too-many-dedup-ids"]
     group.step_ms = 0
     group.now_ms += 2 * REMEMBERED_MS
-    assert [group.set(b"2"), group.claim(2)] == ["", ""]
+    assert [group.set(b"2"), group.take_id(2)] == ["", ""]
 
 
 def test_timer_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,9 +229,11 @@ def test_split_batch_advances_its_producer_atomically(monkeypatch: pytest.Monkey
 
 
 def test_header_without_records_is_refused() -> None:
-    claim = encode_placeholder(parse_header(encode_batch([(b"k", b"v", (), 5)], producer_id=7, base_sequence=0)))
-    assert Group().run(CommandKind.DATA, encode_data([(ORDERS, 0, claim)])) == "corrupt-batch"
-    assert Group(level=levels.FIRST).run(CommandKind.DATA, encode_data([(ORDERS, 0, claim)], WHOLE)) == "corrupt-batch"
+    take_id = encode_placeholder(parse_header(encode_batch([(b"k", b"v", (), 5)], producer_id=7, base_sequence=0)))
+    assert Group().run(CommandKind.DATA, encode_data([(ORDERS, 0, take_id)])) == "corrupt-batch"
+    assert (
+        Group(level=levels.FIRST).run(CommandKind.DATA, encode_data([(ORDERS, 0, take_id)], WHOLE)) == "corrupt-batch"
+    )
 
 
 def test_an_older_cluster_knows_no_timers() -> None:

@@ -166,14 +166,14 @@ class Damage:
 
     def _doubt(self, node: NodeId) -> None:
         computer = self._cluster.computers[node]
-        self._doubtful[node] = (computer.starts, computer.memory.settled)
+        self._doubtful[node] = (computer.starts, computer.memory.recoveries)
 
     def _in_doubt(self) -> bool:
         """Return whether a node has a hole that it has not yet recovered from, or a machine is dead."""
-        for node, (starts, settled) in list(self._doubtful.items()):
+        for node, (starts, recoveries) in list(self._doubtful.items()):
             computer = self._cluster.computers[node]
             started = computer.starts > starts and self._cluster.trusted(node)
-            if computer.memory.settled != settled or started or node not in self._cluster.members:
+            if computer.memory.recoveries != recoveries or started or node not in self._cluster.members:
                 del self._doubtful[node]
         return bool(self._doubtful) or any(self._cluster.computers[node].dead for node in self._cluster.members)
 

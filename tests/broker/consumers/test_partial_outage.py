@@ -31,8 +31,8 @@ class Halves(ConsumerFixture):
         info = self.call(1, m.CreateTopic("t", PARTITIONS)).topic
         self.topic = info.topic
         self.living = [partition for partition, group in enumerate(info.groups) if group == self.home]
-        self.others = [number for number, node in self.cluster.nodes.items() if not node.groups[self.home].held]
-        assert [self.cluster.nodes[number].groups[1 - self.home].held for number in self.others] == [True] * 3
+        self.others = [number for number, node in self.cluster.nodes.items() if not node.groups[self.home].is_serving]
+        assert [self.cluster.nodes[number].groups[1 - self.home].is_serving for number in self.others] == [True] * 3
 
     def lose_majority(self) -> None:
         for number in self.others[:2]:

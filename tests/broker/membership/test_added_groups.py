@@ -165,7 +165,7 @@ def test_restarted_and_wiped_nodes_learn_added_groups() -> None:
         assert node.services.administration.topic_info("orders").groups == groups
         assert node.status().counters["groups_ordinary"] == 4
     for number in range(4):
-        machines = [node.groups[number].machine for node in cluster.nodes.values() if node.groups[number].held]
+        machines = [node.groups[number].machine for node in cluster.nodes.values() if node.groups[number].is_serving]
         assert len(machines) >= 3
         assert len({fingerprint(machine) for machine in machines}) == 1
 

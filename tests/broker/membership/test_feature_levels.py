@@ -159,7 +159,7 @@ def test_a_node_that_hosts_no_group_learns_the_level_of_each() -> None:
     cluster = at_level_2(Cluster(nodes=4, founders=3))
     outsider = cluster.nodes[NodeId(4)]
     cluster.run(3.0)
-    assert not any(group.held for group in outsider.groups)
+    assert not any(group.is_serving for group in outsider.groups)
     assert outsider.membership.levels.gauges()["feature_level"] == 2
     outsider.membership.levels.raise_now(())
     cluster.run(3.0)

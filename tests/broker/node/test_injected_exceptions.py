@@ -200,7 +200,7 @@ async def test_every_command_stops_only_its_group(virtual_cluster):
             await mq.publish(other, kind.name.encode())
             await mq.publish(stopped, kind.name.encode())
             assert not group.replica.leading
-            await eventually(lambda group=group: group.held)
+            await eventually(lambda group=group: group.is_serving)
         node.scopes.failures.clear()  # so that the backoff does not grow
     for topic in (stopped, other):
         assert [message.value.decode() async for message in mq.replay(topic)] == [kind.name for kind in CommandKind]

@@ -36,7 +36,7 @@ class DrainedFixture(StagedFixture):
         self.outside.call(m.Metadata((), watch=True))
         assert code(Caller(self.cluster, 1).call(DrainNode(OUTSIDE, force=True))) == "ok"
         for _ in range(100):
-            if any(group.held for group in self.node.groups):
+            if any(group.is_serving for group in self.node.groups):
                 self.cluster.run(0.2, step=0.02)
         self.cluster.run(0.3, step=0.02)
         self.topic = self.outside.call(m.CreateTopic("t", 2)).topic.topic

@@ -37,7 +37,7 @@ pytestmark = pytest.mark.long
 
 def test_a_node_without_group_0_enforces_a_change_as_soon_as_it_is_reported() -> None:
     cluster = started(4, founders=3)
-    assert not cluster.nodes[NodeId(4)].groups[0].held
+    assert not cluster.nodes[NodeId(4)].groups[0].is_serving
     admin = Client(cluster, 1, "admin")
     assert (admin.change(Edit("add-user", "app")), admin.change(token(b"one"))) == ("", "")
     app = Client(cluster, 4)

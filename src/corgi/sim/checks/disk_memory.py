@@ -16,8 +16,8 @@ class DiskMemory:
         "marks",
         "past",
         "promised",
-        "settled",
-        "settling",
+        "recoveries",
+        "superseded",
         "sworn",
         "votes",
         "written",
@@ -33,8 +33,8 @@ class DiskMemory:
         self.given_up: set[tuple[GroupId, Slot, Ballot]] = set()  # losses that the operator accepted
         self.known: dict[GroupId, Slot] = {}  # the last slot recorded as chosen
         self.sworn: dict[GroupId, Ballot] = {}  # by promises
-        self.settled = 0  # completed recoveries
-        self.settling: set[tuple[GroupId, Slot, Ballot]] = set()  # votes that the running recovery will supersede
+        self.recoveries = 0  # completed recoveries
+        self.superseded: set[tuple[GroupId, Slot, Ballot]] = set()  # votes that the running recovery will supersede
         # synced by this process, but a restart need not find them
         self.excused: set[tuple[GroupId, Slot, Ballot]] = set()
 
@@ -54,5 +54,5 @@ class DiskMemory:
         other.votes = set(self.votes)
         other.faulty = set(self.faulty)
         other.past = set(self.past)
-        other.settling = set(self.settling)
+        other.superseded = set(self.superseded)
         return other

@@ -89,7 +89,7 @@ class Ledger:
         }
         found.votes |= known
         # The end of a recovery, or an accepted loss, may have reached the disk without being reported.
-        memory.votes -= (found.past & memory.settling) | found.given_up
+        memory.votes -= (found.past & memory.superseded) | found.given_up
         if holes:
             memory.votes -= {vote for vote in memory.votes - found.votes if self._superseded(node, vote, found)}
         lost = holes > 0 and found.lacks(memory)
@@ -115,7 +115,7 @@ class Ledger:
         memory.written = {**memory.written, **found.written}
         memory.votes = found.votes
         memory.faulty = found.faulty
-        memory.settling = found.settling
+        memory.superseded = found.superseded
         memory.past |= found.past
         memory.excused = set()
         return lost
@@ -148,7 +148,7 @@ class Ledger:
         gone = {vote for vote in memory.votes if vote[0] in self._memory}
         memory.past |= gone
         memory.votes -= gone
-        memory.settling = {vote for vote in memory.settling if vote[0] not in self._memory}
+        memory.superseded = {vote for vote in memory.superseded if vote[0] not in self._memory}
         self.votes.forget_unheard(node, memory, groups=self._memory)
 
     def restarted_with_loss(self, process: ObservedProcess, group: GroupId, first: Slot) -> None:
@@ -191,7 +191,7 @@ class Ledger:
             return
         if kind is _ACCEPT:
             vote = (group, record.slot, ballot)
-            memory.settling.discard(vote)
+            memory.superseded.discard(vote)
             if not isinstance(record, FaultyRecord):
                 memory.faulty.discard(vote)
             elif vote not in memory.votes:  # otherwise the earlier copy is still readable
@@ -237,16 +237,16 @@ class Ledger:
                 memory.marks[NodeId(note.peer)] = note.durable_to
             return
         lazy = bool(note.memory)  # a recovery concerns either the memory groups or all others
-        over = {vote for vote in memory.settling if (vote[0] in self._memory) == lazy}
+        over = {vote for vote in memory.superseded if (vote[0] in self._memory) == lazy}
         if note.recovering and not note.repeated:
-            memory.settling -= over
-            memory.settling |= {vote for vote in memory.votes if (vote[0] in self._memory) == lazy}
+            memory.superseded -= over
+            memory.superseded |= {vote for vote in memory.votes if (vote[0] in self._memory) == lazy}
         elif not note.recovering:
             memory.excused |= memory.votes & over
             memory.past |= memory.votes & over
             memory.votes -= over
-            memory.settling -= over
-            memory.settled += not lazy
+            memory.superseded -= over
+            memory.recoveries += not lazy
 
     # ---- replicas
 
