@@ -9,7 +9,7 @@ import pytest
 
 import corgi
 from corgi._internal import prepared_messages_of
-from corgi.contrib.outbox import messages, relay
+from corgi.contrib.outbox import lanes, messages, relay
 from corgi.contrib.outbox.relay import Relay
 from corgi.contrib.outbox.rows import row_for
 
@@ -126,6 +126,67 @@ async def test_a_row_of_another_cluster_is_kept_and_blocks_nothing(mq, table, ca
         await asyncio.sleep(5)
     assert (await values(mq), table.rows) == ([b"order"], [foreign])
     assert caplog.text.count("prepared in another cluster") == 1
+
+
+@pytest.mark.parametrize("differs", ["unused ID", "ID of another topic", "partition", "name"])
+async def test_foreign_row_with_other_topic_ids_blocks_nothing(mq, table, caplog, differs):
+    await mq.topics.create("audit", partitions=1)
+    row = await prepare(mq, b"order", key="ada")
+    changes = {
+        "unused ID": {"topic_id": row.topic_id + 9},
+        "ID of another topic": {"topic_id": row.topic_id + 1, "partition_number": 3},
+        "partition": {"partition_number": 3},
+        "name": {"topic": "missing", "topic_id": row.topic_id + 9},
+    }
+    foreign = row._replace(message_id="identity-foreign", origin="another", **changes[differs])
+    table.rows = [foreign, row]
+    async with relaying(mq, table):
+        await asyncio.sleep(1)
+        assert (await values(mq), table.rows) == ([b"order"], [foreign])
+    assert caplog.text.count("prepared in another cluster") == 1
+
+
+async def test_message_that_survived_a_restore_is_sent(mq, table, caplog):
+    table.rows = [(await prepare(mq, b"order"))._replace(origin="before the restore")]
+    async with relaying(mq, table):
+        pass
+    assert (await values(mq), table.rows, caplog.text) == ([b"order"], [], "")
+
+
+async def test_stalled_lane_delays_no_other_and_is_not_repeated(mq, table, monkeypatch):
+    table.rows = [await prepare(mq, value, key="a") for value in (b"a1", b"a2")]
+    stalled, commit, attempts = table.rows[0], messages.commit, []
+
+    async def stalling(client, row):
+        if row == stalled:
+            attempts.append(row)
+            await asyncio.sleep(20)
+        return await commit(client, row)
+
+    monkeypatch.setattr(messages, "commit", stalling)
+    async with relaying(mq, table):
+        await asyncio.sleep(3)
+        table.rows += [await prepare(mq, b"a3", key="a"), await prepare(mq, b"b1", key="b")]
+        await asyncio.sleep(2)
+        assert await values(mq) == [b"b1"]
+    assert (await values(mq), table.rows, attempts) == ([b"b1", b"a1", b"a2", b"a3"], [], [stalled])
+
+
+async def test_stalled_partition_has_a_limit_of_requests(mq, table, monkeypatch):
+    monkeypatch.setattr(lanes, "PARTITION_LANES_MAX", 2)
+    await mq.topics.create("audit", partitions=1)
+    table.rows = [await prepare(mq, b"", topic=topic) for topic in ("orders", "orders", "orders", "audit")]
+    attempts = []
+
+    async def timing_out(_client, row):
+        attempts.append(row.topic)
+        await asyncio.sleep(20)
+        raise corgi.CorgiError("timeout")
+
+    monkeypatch.setattr(messages, "commit", timing_out)
+    async with relaying(mq, table):
+        await asyncio.sleep(5)
+        assert attempts == ["orders", "orders", "audit"]
 
 
 async def test_a_refused_message_holds_back_only_its_key(mq, table, monkeypatch):

@@ -36,7 +36,7 @@ from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Key, Value
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.dedup_ids import partition_of_id
-from corgi.client.transport.requests import ask_for, error_in, route_of
+from corgi.client.transport.requests import ask_for, error_in, info_of, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire import transaction_messages as t
 
@@ -204,6 +204,16 @@ class PreparedMessages:
 
     async def settle(self, id_: str, topic: TopicId, partition: int, *, commit: bool, group: int = 0) -> t.SettleReply:
         return await ask_for(self._shell, t.Settle(id_, topic, partition, commit), t.SettleReply, group=group)
+
+    async def has_partition(self, name: str, topic: TopicId, partition: int) -> bool:
+        """Return whether the topic with this name has this ID and this partition now. Raises CorgiError."""
+        try:
+            info = await info_of(self._shell, name)
+        except CorgiError as error:
+            if error.code != "unknown-topic":
+                raise
+            return False
+        return info.topic == topic and partition < len(info.groups)
 
     async def transactions(self) -> list[OpenTransaction]:
         """See ``Corgi.transactions``."""

@@ -25,17 +25,26 @@ async def commit(mq: Corgi, row: Row) -> bool:
 
     Returns False if the message belongs to another cluster. Raises CorgiError if the call should be repeated.
     """
+    prepared, topic = prepared_messages_of(mq), TopicId(row.topic_id)
+    if _is_foreign(mq, row):  # a restored cluster may have the message, but a standby numbers its topics differently
+        has_partition = await prepared.has_partition(row.topic, topic, row.partition_number)
+        if not has_partition and _is_foreign(mq, row):  # the client may have learned its history only now
+            return False
     try:
-        await prepared_messages_of(mq).settle(row.message_id, TopicId(row.topic_id), row.partition_number, commit=True)
+        await prepared.settle(row.message_id, topic, row.partition_number, commit=True)
     except CorgiError as error:
         if error.code not in ENDED:
             raise
-        if row.origin != history_of(mq.topics)[0]:
+        if _is_foreign(mq, row):
             return False
         if error.code == "transaction-aborted":
             text = "the message %s to %s is not sent: it was rolled back, although its transaction has committed"
             logger.error(text, row.message_id, row.topic)
         elif error.code == "unknown-topic":
             logger.error("the message %s is not sent: its topic %s was deleted", row.message_id, row.topic)
-        # Otherwise the message was committed so long ago that the cluster has forgotten its ID.
+        # Otherwise the message ended so long ago that the cluster has forgotten how. Usually another relay sent it.
     return True
+
+
+def _is_foreign(mq: Corgi, row: Row) -> bool:
+    return row.origin != history_of(mq.topics)[0]

@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Hashable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
+from itertools import islice
 from math import inf
 
 from corgi import Check, Corgi, CorgiError, OpenTransaction
-from corgi._internal import history_of
 from corgi.contrib.outbox import messages
-from corgi.contrib.outbox.rows import Row, Table
+from corgi.contrib.outbox.lanes import Lanes
+from corgi.contrib.outbox.rows import Table
 
 logger = logging.getLogger("corgi.outbox")
 PAGE_ROWS = 200  # that are sent at once
 POLL_S_MIN = 0.01  # after a publish or a send; the interval then doubles
 POLL_S_MAX = 1.0
-RETRY_S = 2.0  # before a lane whose message was refused is tried again
 REVIEW_S = 600.0  # between listings of the producer's prepared messages
 WARNING_INTERVAL_S = 60.0
 
@@ -40,21 +41,21 @@ class Relay:
         self._loop = asyncio.get_running_loop()
         self._poll_s = POLL_S_MIN
         self._expected = asyncio.Event()
-        self._refused: dict[Hashable, float] = {}  # lanes, and when to try them again
-        self._foreign: set[tuple[str, str]] = set()  # message IDs, each with a history that does not have it
+        self._lanes = Lanes(mq, self.expect, partial(self._warn, "the cluster"))
         self._warned_at = -inf
         self._finishing = False
 
     async def run(self) -> None:
         """Work until ``finish``, or until the client is closed. Failures are logged and retried."""
-        async with self._mq.answer(self._producer, self._answer), self._reviewing():
+        async with self._mq.answer(self._producer, self._answer), self._background_tasks():
             while not self._mq.closed:
                 self._expected.clear()
                 is_last = self._finishing
-                self._poll_s = POLL_S_MIN if await self._send_all() else min(2 * self._poll_s, POLL_S_MAX)
-                self._caught_up()
-                if is_last:
-                    return
+                if await self._send_all():
+                    self._caught_up()
+                    if is_last:
+                        return
+                self._poll_s = min(2 * self._poll_s, POLL_S_MAX)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self._poll_s):
                         await self._expected.wait()
@@ -62,7 +63,7 @@ class Relay:
                     await asyncio.sleep(POLL_S_MIN)
 
     def expect(self) -> None:
-        """Poll often for a while, because a transaction with a row is about to end."""
+        """Poll often for a while, because a transaction with a row is about to end, or rows were just sent."""
         self._expected.set()
 
     def finish(self) -> None:
@@ -70,56 +71,41 @@ class Relay:
         self._finishing = True
         self._expected.set()
 
-    async def _send_all(self) -> int:
-        """Send the messages of the committed rows, and return their number."""
-        sent = kept = 0
+    async def _send_all(self) -> bool:
+        """Send the messages of the committed rows. Return False if some are still waiting for their first attempt."""
+        kept = 0
         try:
             while True:
                 # Each page starts at the oldest row. A cursor could pass a row that commits later, and break its order.
                 limit = kept + PAGE_ROWS
                 rows = await self._table.oldest(self._producer, limit)
-                if finished := await self._send(rows):
-                    await self._table.delete(finished)
-                sent += len(finished)
-                kept = len(rows) - len(finished)
+                await self._lanes.send(rows)
+                deleted = await self._delete_finished()
+                remaining = [row for row in rows if row.message_id not in deleted]
+                kept = len(remaining)
                 if len(rows) < limit:
-                    return sent
+                    self._lanes.forget_all_but(remaining)
+                    return not self._lanes.finished and self._lanes.has_tried(remaining)
         except Exception as error:  # noqa: BLE001 - of any database driver
             self._warn("its database", error)
-            return 0
+            return True
 
-    async def _send(self, rows: Sequence[Row]) -> list[str]:
-        """Send lanes concurrently. Return the IDs of the rows that may be deleted."""
-        now, (history, _) = self._loop.time(), history_of(self._mq.topics)
-        self._refused = {lane: retry_at for lane, retry_at in self._refused.items() if retry_at > now}
-        lanes: dict[Hashable, list[Row]] = {}
-        for row in rows:
-            lane = row.message_id if row.lane is None else row.lane
-            if lane not in self._refused and (row.message_id, history) not in self._foreign:
-                lanes.setdefault(lane, []).append(row)
-        finished = await asyncio.gather(*[self._send_lane(lane, ordered) for lane, ordered in lanes.items()])
-        return [message_id for message_ids in finished for message_id in message_ids]
-
-    async def _send_lane(self, lane: Hashable, rows: Sequence[Row]) -> list[str]:
-        finished = []
-        try:
-            for row in rows:
-                if await messages.commit(self._mq, row):
-                    finished.append(row.message_id)
-                else:
-                    self._report_foreign(row)
-        except CorgiError as error:
-            self._refused[lane] = self._loop.time() + RETRY_S
-            self._warn("the cluster", error)
-        return finished
+    async def _delete_finished(self) -> set[str]:
+        message_ids = set(islice(self._lanes.finished, PAGE_ROWS))
+        if message_ids:
+            await self._table.delete(list(message_ids))
+            self._lanes.finished -= message_ids
+            self.expect()
+        return message_ids
 
     @asynccontextmanager
-    async def _reviewing(self) -> AsyncIterator[None]:
+    async def _background_tasks(self) -> AsyncIterator[None]:
         review = asyncio.create_task(self._review_old_messages())
         try:
             yield
         finally:
             review.cancel()
+            self._lanes.cancel()
 
     async def _review_old_messages(self) -> None:
         """Check the messages about which the cluster may have stopped asking, so that no operator has to guess."""
@@ -144,14 +130,6 @@ class Relay:
                 self._warn("the cluster", error)
         except Exception as error:  # noqa: BLE001 - of any database driver
             self._warn("its database", error)
-
-    def _report_foreign(self, row: Row) -> None:
-        self._foreign.add((row.message_id, history_of(self._mq.topics)[0]))
-        logger.error(
-            "the message %s to %s was prepared in another cluster, or before this one was restored, and may be lost; "
-            "its row stays in the outbox until that cluster sends it or you delete it",
-            row.message_id, row.topic,
-        )  # fmt: skip
 
     def _warn(self, awaited: str, error: Exception) -> None:
         now = self._loop.time()
