@@ -5,6 +5,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -13,10 +14,11 @@ from datetime import timedelta
 from functools import partial
 
 import django
+import pytest
 from django.apps import apps
 from django.conf import settings
 from django.core.management import call_command
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, connection, connections, transaction
 from django.utils import timezone
 
 import corgi
@@ -139,6 +141,71 @@ def check_delays(mq):
         [job] = mq.jobs.list(f"{PREFIX}.default", group="workers", state="retrying").items
         mq.jobs.run_now(job.id, group="workers")
         eventually_sync(lambda: ran == ["far"])
+
+
+def check_tables(mq):
+    with transaction.atomic():
+        note.enqueue("before the flush")
+    call_command("flush", interactive=False, verbosity=0)
+    with transaction.atomic():
+        note.enqueue("after the flush")
+    with transaction.atomic():
+        note.enqueue("rolled back")
+        [message_id, *_] = [one.id for one in mq.transactions() if one.name.startswith(PREFIX)]
+        transaction.set_rollback(True)
+    assert Statements("default").is_abandoned(message_id)
+    if connection.vendor == "postgresql":
+        check_search_path()
+        check_concurrent_transactions()
+    else:
+        check_savepoint_without_begin()
+    with working():
+        assert finish(mq) == ["before the flush", "after the flush"]
+    check_copy(message_id)
+
+
+def check_search_path():
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("CREATE SCHEMA tenant")
+        cursor.execute("CREATE TABLE tenant.corgi_outbox (LIKE corgi_outbox INCLUDING ALL)")
+        cursor.execute("SET LOCAL search_path = tenant, public")
+        with pytest.raises(Exception, match="search_path"):
+            note.enqueue("in a table that no worker reads")
+        cursor.execute("DROP TABLE tenant.corgi_outbox")
+        note.enqueue("in the shared table")
+        transaction.set_rollback(True)
+
+
+def check_concurrent_transactions():
+    """Reading the table would take predicate locks, with which serializable transactions conflict."""
+    with transaction.atomic():
+        Statements("default").identity()
+    with transaction.atomic(), connection.cursor() as cursor:
+        note.enqueue("rolled back")
+        cursor.execute("SELECT count(*) FROM pg_locks WHERE mode = 'SIReadLock' AND pid = pg_backend_pid()")
+        assert cursor.fetchone() == (0,)
+        transaction.set_rollback(True)
+
+
+def check_savepoint_without_begin():
+    transaction.set_autocommit(False)
+    with transaction.atomic(), pytest.raises(Exception, match="savepoint"):
+        note.enqueue("committed by the release of the savepoint")
+    transaction.rollback()
+    transaction.set_autocommit(True)
+
+
+def check_copy(message_id):
+    original = connection.settings_dict["NAME"]
+    if connection.vendor == "postgresql":
+        name = PREFIX
+        with connection.cursor() as cursor:
+            cursor.execute(f'CREATE DATABASE "{name}" TEMPLATE {original}')
+    else:
+        name = shutil.copy(original, f"{original}.copy")
+    connections.settings["copy"] = connection.settings_dict | {"NAME": name}
+    assert not Statements("copy").is_abandoned(message_id)
+    connections["copy"].close()
 
 
 STEPS = ("inserted", "prepared", "committed", "status sent", "sent")

@@ -28,11 +28,12 @@ def database_settings(engine):
         return {"ENGINE": "django.db.backends.sqlite3", "NAME": url.database, "OPTIONS": options}
     with engine.begin() as connection:
         connection.execute(sa.text("DROP TABLE IF EXISTS corgi_outbox, django_migrations"))
+    engine.dispose()  # a database can be copied only while it has no other connection
     address = {"NAME": url.database, "USER": url.username, "HOST": url.host, "PORT": url.port}
     return {"ENGINE": "django.db.backends.postgresql", "OPTIONS": {"isolation_level": SERIALIZABLE}, **address}
 
 
-@pytest.mark.parametrize("part", ["transactions", "delays", *SLOW])
+@pytest.mark.parametrize("part", ["transactions", "delays", "tables", *SLOW])
 def test_a_task_runs_once_if_its_transaction_commits(servers, engine, part):
     environment = os.environ | {
         "CORGI_CLUSTER": servers,

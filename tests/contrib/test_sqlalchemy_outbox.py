@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -99,6 +100,76 @@ def test_a_savepoint_takes_back_its_messages(mq, database, outbox, name):
         with session.begin_nested():
             outbox.publish(session, name, b"released", key="ada")
     assert sent(mq, database, name) == [b"outer", b"released"]
+
+
+@pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
+def test_sqlite_savepoint_needs_a_begin(mq, database, outbox, name):
+    with Session(database) as session:
+        with session.begin_nested(), session.begin_nested(), pytest.raises(corgi.CorgiError, match="savepoint"):
+            outbox.publish(session, name, b"refused")
+        session.rollback()
+        sa.event.listen(database, "begin", lambda connection: connection.exec_driver_sql("BEGIN IMMEDIATE"))
+        for end in (session.rollback, session.commit):
+            with session.begin_nested():
+                outbox.publish(session, name, end.__name__)
+            end()
+    assert sent(mq, database, name) == [b"commit"]
+
+
+@pytest.fixture
+def tenant(database):
+    """A schema with a copy of the outbox's table."""
+    with database.connect() as connection:
+        Statements(database, TABLE).ensure_identity(connection)
+    with database.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA tenant")
+        TABLE.to_metadata(sa.MetaData(), schema="tenant").create(connection)
+        connection.exec_driver_sql("INSERT INTO tenant.corgi_outbox SELECT * FROM corgi_outbox")
+        connection.exec_driver_sql("ALTER SEQUENCE tenant.corgi_outbox_id_seq RESTART 2")
+    yield
+    database.dispose()
+    with database.begin() as connection:
+        connection.exec_driver_sql("DROP SCHEMA tenant CASCADE")
+
+
+@pytest.mark.integration("postgresql")
+@pytest.mark.parametrize("engine", ["postgresql"], indirect=True)
+@pytest.mark.usefixtures("tenant")
+def test_search_path_does_not_redirect_a_row(mq, database, outbox, name):
+    with database.begin() as connection:
+        connection.exec_driver_sql("SET LOCAL search_path = tenant")
+        outbox.publish(connection, name, b"order")
+    assert sent(mq, database, name) == [b"order"]
+
+
+@pytest.mark.integration("postgresql")
+@pytest.mark.parametrize("engine", ["postgresql"], indirect=True)
+def test_serializable_publishers_do_not_conflict(mq, database, outbox, name):
+    serializable = database.execution_options(isolation_level="SERIALIZABLE")
+    with serializable.begin() as first, serializable.begin() as second:
+        for connection in (first, second, first, second):
+            outbox.publish(connection, name, b"order")
+    assert sent(mq, database, name) == [b"order"] * 4
+
+
+def test_copy_of_the_database_decides_nothing(database, tmp_path):
+    statements = Statements(database, TABLE)
+    with database.connect() as connection:
+        row = Row(f"{statements.ensure_identity(connection)}-1", "shop")
+    if database.dialect.name == "sqlite":
+        copy = sa.create_engine(f"sqlite:///{shutil.copy(database.url.database, tmp_path / 'copy.sqlite')}")
+    else:
+        database.dispose()
+        with database.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+            connection.exec_driver_sql("CREATE DATABASE staging TEMPLATE postgres")
+        copy = sa.create_engine(database.url.set(database="staging"))
+    with database.connect() as application, copy.connect() as relay:
+        statements.add(application, row)
+        copied = Statements(copy, TABLE)
+        copied.ensure_identity(relay)
+        is_abandoned = copied.is_abandoned(relay, row.message_id)
+    copy.dispose()
+    assert not is_abandoned
 
 
 def test_a_failed_publish_is_not_sent_by_a_commit(mq, database, outbox, name, monkeypatch):

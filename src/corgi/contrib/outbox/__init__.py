@@ -16,5 +16,5 @@ Invariants:
 
 - A message is committed only after its row was read as committed.
 - A row is deleted only after the cluster that holds its message has ended that message.
-- Only a message's own database rolls it back. The message's ID starts with the identity that the table stores.
+- Only a message's own database rolls it back. The message's ID starts with the identity of its table.
 """

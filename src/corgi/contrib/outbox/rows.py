@@ -13,7 +13,7 @@ from corgi._internal import Draft, history_of
 TABLE: Final = "corgi_outbox"
 ID_CHARACTERS_MAX = 100
 ORIGIN_CHARACTERS_MAX = 100
-IDENTITY_ID: Final = "identity"  # the message ID of the row whose origin is the identity of the database
+IDENTITY_ID: Final = "identity"  # the message ID of the row whose origin is the random part of the table's identity
 
 
 class Row(NamedTuple):
@@ -55,11 +55,6 @@ class Table(Protocol):
 def identity_row() -> Row:
     """Return the row that gives a new table its identity."""
     return Row(IDENTITY_ID, origin=uuid4().hex)
-
-
-def identity_in(message_id: str) -> str:
-    """Return the identity of the database that decides a message."""
-    return message_id.partition("-")[0]
 
 
 def row_for(mq: Corgi, draft: Draft, identity: str, producer: str) -> Row:

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from weakref import WeakSet
 
 import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError, OperationalError
 
 from corgi import CorgiError
-from corgi.contrib.outbox.rows import (
-    ID_CHARACTERS_MAX,
-    IDENTITY_ID,
-    ORIGIN_CHARACTERS_MAX,
-    TABLE,
-    Row,
-    identity_in,
-    identity_row,
-)
+from corgi.contrib.outbox.identity import identity_in, table_identity
+from corgi.contrib.outbox.rows import ID_CHARACTERS_MAX, IDENTITY_ID, ORIGIN_CHARACTERS_MAX, TABLE, Row, identity_row
 from corgi.contrib.sqlalchemy.database import NAME
+
+_SCHEMA_OF_TABLE = sa.text(
+    "SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace"
+    " WHERE pg_class.oid = CAST(:name AS regclass)"
+)
+_begun: WeakSet[sa.RootTransaction] = WeakSet()  # transactions that SQLite had begun before one of their savepoints
 
 
 def outbox_table(metadata: sa.MetaData, name: str = TABLE) -> sa.Table:
@@ -57,6 +57,8 @@ class Statements:
             )
         self._engine = engine
         self._table = table
+        if engine.dialect.name == "sqlite" and not sa.event.contains(engine, "savepoint", _note_savepoint):
+            sa.event.listen(engine, "savepoint", _note_savepoint)
 
     # In the application's transaction
 
@@ -65,6 +67,12 @@ class Statements:
         if connection.engine.pool is not self._engine.pool or _schemas(connection) != _schemas(self._engine):
             text = "the connection does not come from the engine of the outbox, or has another schema_translate_map"
             raise CorgiError("invalid-argument", text, hint="create one outbox for each engine")
+        if _commits_on_release(connection):
+            raise CorgiError(
+                "invalid-argument",
+                "SQLite got no BEGIN before this savepoint, so releasing the savepoint would commit the message",
+                hint='execute BEGIN IMMEDIATE in the "begin" event of the engine, or write before begin_nested()',
+            )
         self._insert(connection, row)
         if _commits_each_statement(connection):
             self.remove(connection, [row.message_id])
@@ -77,9 +85,10 @@ class Statements:
     # In transactions of their own
 
     def ensure_identity(self, connection: sa.Connection) -> str:
-        """Return the identity of the database, which the first call stores."""
+        """Locate the table, and return its identity. The first call stores the identity row."""
+        self._qualify_table(connection)
         with suppress(IntegrityError), _transaction(connection):  # another process may be faster
-            if not self._identity(connection):
+            if not self._stored_identity(connection):
                 self._insert(connection, identity_row())
         with _transaction(connection):
             return self._identity(connection)
@@ -107,7 +116,23 @@ class Statements:
             return False
         return True
 
+    def _qualify_table(self, connection: sa.Connection) -> None:
+        """Name the table's schema in all statements, so that no ``search_path`` leads to a table without a relay."""
+        if connection.dialect.name != "postgresql" or connection.schema_for_object(self._table):
+            return
+        name = connection.dialect.identifier_preparer.quote(self._table.name)
+        with _transaction(connection):
+            schema = connection.execute(_SCHEMA_OF_TABLE, {"name": name}).scalar_one()
+        self._table = self._table.to_metadata(sa.MetaData(), schema=schema)
+
     def _identity(self, connection: sa.Connection) -> str:
+        def first_row(query: str) -> Sequence[object]:
+            return connection.exec_driver_sql(query).all()[0]
+
+        schema = connection.schema_for_object(self._table)
+        return table_identity(self._stored_identity(connection), connection.dialect.name, first_row, schema)
+
+    def _stored_identity(self, connection: sa.Connection) -> str:
         columns = self._table.c
         return connection.scalar(sa.select(columns.origin).where(columns.message_id == IDENTITY_ID)) or ""
 
@@ -126,6 +151,20 @@ def _transaction(connection: sa.Connection) -> Iterator[None]:
 
 def _schemas(source: sa.Engine | sa.Connection) -> object:
     return source.get_execution_options().get("schema_translate_map")
+
+
+def _note_savepoint(connection: sa.Connection, _name: str | None) -> None:
+    """Record whether SQLite is in a transaction before an outermost savepoint. Afterwards it always says so."""
+    transaction = connection.get_transaction()
+    if transaction is not None and not connection.in_nested_transaction() and not _commits_each_statement(connection):
+        _begun.add(transaction)
+
+
+def _commits_on_release(connection: sa.Connection) -> bool:
+    """Return whether a savepoint has started SQLite's transaction. By default, sqlite3 sends BEGIN only for a write."""
+    if connection.dialect.name != "sqlite" or not connection.in_nested_transaction():
+        return False
+    return connection.get_transaction() not in _begun
 
 
 def _commits_each_statement(connection: sa.Connection) -> bool:

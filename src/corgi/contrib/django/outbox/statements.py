@@ -3,19 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.apps import apps
 from django.db import IntegrityError, OperationalError, connections, transaction
 
-from corgi.contrib.outbox.rows import IDENTITY_ID, Row, identity_in, identity_row
+from corgi import CorgiError
+from corgi.contrib.outbox.identity import identity_in, table_identity
+from corgi.contrib.outbox.rows import IDENTITY_ID, TABLE, Row, identity_row
 
 APP = "corgi.contrib.django.outbox"
 
-# By alias and database name. Reading it in each transaction would make serializable transactions conflict.
-_identities: dict[tuple[str, str], str] = {}
+_FIND_TABLE = f"SELECT to_regclass('{TABLE}')::oid, pg_relation_filenode(to_regclass('{TABLE}'))"
+
+
+class _Storage(NamedTuple):
+    """The PostgreSQL table to which a connection's ``search_path`` leads. A flush gives it a new file."""
+
+    database: str
+    oid: int | None
+    file: int | None
+
+
+# Reading the identity row in each transaction would make PostgreSQL's serializable transactions conflict.
+_identities: dict[tuple[str, _Storage], str] = {}  # by alias
+_relayed: dict[tuple[str, str], int | None] = {}  # by alias and database, the OID of the table that workers read
 
 
 class Statements:
@@ -27,14 +41,22 @@ class Statements:
     # In the application's transaction
 
     def identity(self) -> str:
-        """Return the identity of the database. It is stored again if the table was flushed."""
-        key = self.alias, str(connections[self.alias].settings_dict["NAME"])
-        if key in _identities:
-            return _identities[key]
-        row, _ = self._rows.get_or_create(message_id=IDENTITY_ID, defaults=identity_row()._asdict())
-        if connections[self.alias].in_atomic_block:
-            transaction.on_commit(partial(_identities.__setitem__, key, row.origin), using=self.alias)
-        return str(row.origin)
+        """Return the identity of the table. Its row is stored again if the table was flushed.
+
+        Raises "invalid-argument" unless workers will see the rows of this transaction exactly if it commits.
+        """
+        connection = connections[self.alias]
+        _check_savepoint(connection)
+        storage = _storage_of(connection)
+        if storage is not None:
+            self._check_relayed(storage)
+            if known := _identities.get((self.alias, storage)):
+                return known
+        row, is_new = self._rows.get_or_create(message_id=IDENTITY_ID, defaults=identity_row()._asdict())
+        identity = self._identity_from(row.origin, storage)
+        if storage is not None and connection.in_atomic_block and not is_new:
+            transaction.on_commit(partial(_identities.__setitem__, (self.alias, storage), identity), using=self.alias)
+        return identity
 
     def add(self, rows: Sequence[Row]) -> None:
         for row in rows:  # a bulk insert promises no order
@@ -61,7 +83,9 @@ class Statements:
     def is_abandoned(self, message_id: str) -> bool:
         try:
             with self._transaction(), transaction.atomic(self.alias):
-                if not self._rows.filter(message_id=IDENTITY_ID, origin=identity_in(message_id)).exists():
+                stored = self._rows.filter(message_id=IDENTITY_ID).values_list("origin", flat=True).first()
+                storage = _storage_of(connections[self.alias])
+                if stored is None or self._identity_from(stored, storage) != identity_in(message_id):
                     return False
                 self._on_postgresql("SET LOCAL lock_timeout = '100ms'")
                 self.add([Row(message_id)])
@@ -69,6 +93,25 @@ class Statements:
         except (IntegrityError, OperationalError):
             return False
         return True
+
+    def _identity_from(self, stored: str, storage: _Storage | None) -> str:
+        connection = connections[self.alias]
+        oid = None if storage is None else storage.oid
+        return table_identity(stored, connection.vendor, partial(_first_row, connection), oid)
+
+    def _check_relayed(self, storage: _Storage) -> None:
+        """Refuse a table other than the one that a new connection finds, as that of a worker does."""
+        key = self.alias, storage.database
+        if storage.oid is None or _relayed.get(key) == storage.oid:  # the next query reports a missing table
+            return
+        with closing(connections.create_connection(self.alias)) as fresh:
+            _relayed[key], _ = _first_row(fresh, _FIND_TABLE)
+        if _relayed[key] != storage.oid:
+            raise CorgiError(
+                "invalid-argument",
+                f"the search_path of this transaction leads to a table {TABLE} that workers do not read",
+                hint=f"migrate {APP} only in the shared schema, and keep that schema in the search_path",
+            )
 
     @property
     def _rows(self) -> Any:
@@ -89,6 +132,28 @@ class Statements:
         if connections[self.alias].vendor == "postgresql":
             with connections[self.alias].cursor() as cursor:
                 cursor.execute(statement)
+
+
+def _check_savepoint(connection: Any) -> None:
+    """Refuse an atomic block in a manual transaction on SQLite. Its savepoint may have had no BEGIN before it."""
+    if connection.vendor == "sqlite" and connection.in_atomic_block and not connection.commit_on_exit:
+        raise CorgiError(
+            "invalid-argument",
+            "on SQLite with autocommit off, releasing the savepoint of an atomic block can commit the task",
+            hint="leave autocommit on, and use atomic() for the whole transaction",
+        )
+
+
+def _storage_of(connection: Any) -> _Storage | None:
+    if connection.vendor != "postgresql":
+        return None
+    return _Storage(str(connection.settings_dict["NAME"]), *_first_row(connection, _FIND_TABLE))
+
+
+def _first_row(connection: Any, query: str) -> Sequence[Any]:
+    with connection.cursor() as cursor:
+        cursor.execute(query)
+        return tuple(cursor.fetchall()[0])
 
 
 def _as_rows(found: Any) -> list[Row]:
