@@ -1,10 +1,14 @@
 """The table of destructive steps is complete, and a test shows that each of its checks can fail."""
 
 import re
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import sqlalchemy as sa
+
+import corgi
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/guides/operations/destructive-steps.md").read_text(encoding="utf-8")
@@ -33,7 +37,7 @@ TESTS = {
     "corgi cluster gateway-keys remove": "test_the_commands_rotate_the_key_of_a_new_cluster",
     "corgi user remove": "test_the_last_administrator_stays_and_can_be_recovered",
     "corgi group delete": "test_a_group_is_listed_described_and_deleted",
-    "The guide's assertion": "test_outbox_check_fails_while_a_row_is_unsent",
+    "The guide's assertion": "test_outbox_check_fails_while_a_message_is_left",
     "corgi mirror promote": "test_promotion_is_refused_until_the_source_is_quiet_and_copied",
     "corgi mirror unfreeze": "test_checked_unfreeze_needs_the_standby_and_its_following_copy",
     "corgi mirror compare": "test_former_primary_is_frozen_compared_and_made_the_standby",
@@ -56,13 +60,16 @@ def test_each_destructive_command_is_listed() -> None:
     assert not [command for command in commands - HARMLESS if f"`corgi {command}" not in PAGE]
 
 
-def test_outbox_check_fails_while_a_row_is_unsent(tmp_path, monkeypatch) -> None:
+@pytest.mark.parametrize(("prepared", "text"), [("shop", "1 messages are still prepared"), ("other", "not been sent")])
+def test_outbox_check_fails_while_a_message_is_left(tmp_path, monkeypatch, prepared, text) -> None:
     guide = (ROOT / "docs/guides/outbox.md").read_text(encoding="utf-8")
     check = guide.partition("## Migrations")[2].partition("```python\n")[2].partition("```")[0]
+    listed = [corgi.OpenTransaction(prepared, "prepared", age_ms=0, life_ms=0, partitions=(), id="1")]
+    monkeypatch.setattr(corgi, "connect_sync", lambda: nullcontext(SimpleNamespace(transactions=lambda: listed)))
     monkeypatch.chdir(tmp_path)
     engine = sa.create_engine("sqlite:///shop.sqlite")
     with engine.begin() as connection:
         connection.execute(sa.text("CREATE TABLE corgi_outbox AS SELECT 'shop' AS producer UNION SELECT ''"))
     engine.dispose()
-    with pytest.raises(AssertionError, match="1 messages"):
+    with pytest.raises(AssertionError, match=text):
         exec(check, {})  # noqa: S102 - our own document
