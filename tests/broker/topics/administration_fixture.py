@@ -41,7 +41,7 @@ class Group:
         self.id = GroupId(group)
         self.machine = Machine(self.id, GROUPS)
         self.replica = Leading()
-        self.held = True
+        self.is_serving = True
 
 
 class Submitted:

@@ -8,7 +8,7 @@ import pytest
 
 import corgi
 from corgi import CorgiError
-from corgi.client.consume.partitions import commits
+from corgi.client.consume import result_batches
 from corgi.client.consume.partitions.committer import Committer
 from corgi.client.transport.shell import Shell
 
@@ -111,7 +111,7 @@ async def test_oversized_result_ends_only_its_consumer(
         async def handler(message: corgi.Message[bytes]) -> corgi.Message[bytes]:
             return corgi.Message(topic=name, value=message.value)
 
-        monkeypatch.setattr(commits, "encode_batch", refused)
+        monkeypatch.setattr(result_batches, "encode_batch", refused)
         await mq.publish(name, b"v")
         with pytest.raises(CorgiError, match="it does not fit"):
             await mq.run(handler, name, group=name, semantics="exactly_once", start="earliest")
