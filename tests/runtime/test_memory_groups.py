@@ -332,15 +332,15 @@ async def test_log_space_pinned_by_a_stalled_group_is_reported(tmp_path: Path, l
     ):
         snapshots = driver.node.storage.snapshots
         assert driver.node.recovery.identity.unsynced_votes.reason
-        assert snapshots.held_in_doubt(driver.node.recovery.identity.recovers) == 0
+        assert snapshots.bytes_in_doubt(driver.node.recovery.identity.recovers) == 0
         for _ in range(8 * SEGMENT_BYTES // len(LARGE)):
             await mq.publish("sure", LARGE, partition=0)
         durable = driver.node.groups[:GROUPS]
         await eventually(lambda: min(snapshots.first_segment(group.id) for group in durable) > 4)
         if lost:
-            assert snapshots.held_in_doubt(driver.node.recovery.identity.recovers) >= 4 * SEGMENT_BYTES
+            assert snapshots.bytes_in_doubt(driver.node.recovery.identity.recovers) >= 4 * SEGMENT_BYTES
         else:
             await eventually(lambda: min(snapshots.first_segment(group.id) for group in driver.node.groups) > 4)
-            assert snapshots.held_in_doubt(driver.node.recovery.identity.recovers) == 0
+            assert snapshots.bytes_in_doubt(driver.node.recovery.identity.recovers) == 0
     async with alone(tmp_path, kernel="another life", accept="memory") as (driver, _):
         await eventually(lambda: driver.node.status().counters["memory_log_bytes_held"] == 0)

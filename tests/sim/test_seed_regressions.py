@@ -358,7 +358,7 @@ def test_a_lazy_hole_puts_memory_groups_in_doubt_until_they_have_recovered(
         body = msgspec.msgpack.encode(told)
         identity.recover(LogRecord(RecordKind.NODE, NO_GROUP, Ballot(0), Slot(0), Slot(0), body))
     assert bool(identity.unsynced_votes.reason) == doubted
-    assert identity.unsynced_votes._settled == settled
+    assert identity.unsynced_votes._recovered == settled
     assert bool(identity._doubted) == (HOLE in log and not lazy)
 
 

@@ -106,13 +106,13 @@ def test_first_values_without_a_date_do_not_postpone_deletions() -> None:
 def test_only_stable_log_time_counts_at_startup() -> None:
     hold_ms = int(CLOCK_HOLD_S * 1000)
     steady = [(1 + i, NOW_MS + i * CLOCK_STEP_MS) for i in range(6)]
-    assert Timeline().held_ms() == 0
-    assert Timeline(steady).held_ms() == steady[-1][1]
+    assert Timeline().trusted_ms() == 0
+    assert Timeline(steady).trusted_ms() == steady[-1][1]
     ahead = [(10, AHEAD_MS), (11, AHEAD_MS + 2_000)]
-    assert Timeline([*steady, *ahead]).held_ms() == steady[-1][1] + 2_000
-    assert Timeline([*steady, *ahead][1:]).held_ms() == 0, "the earlier history is unknown"
+    assert Timeline([*steady, *ahead]).trusted_ms() == steady[-1][1] + 2_000
+    assert Timeline([*steady, *ahead][1:]).trusted_ms() == 0, "the earlier history is unknown"
     longer = [(12 + i, AHEAD_MS + 2_000 + i * CLOCK_STEP_MS) for i in range(hold_ms // CLOCK_STEP_MS + 1)]
-    assert Timeline([*ahead, *longer]).held_ms() == longer[-1][1]
+    assert Timeline([*ahead, *longer]).trusted_ms() == longer[-1][1]
 
 
 def test_marks_are_bounded_and_sparse_only_when_old() -> None:

@@ -63,9 +63,9 @@ def test_thinning_keeps_the_oldest_and_the_newest_marks() -> None:
 
 def test_forward_jump_counts_after_the_hold_time() -> None:
     steady = [(2 + at, DAY_MS + time_ms) for at, time_ms in enumerate(range(0, HOLD_MS + 1, CLOCK_STEP_MS))]
-    assert Timeline([(1, 0), *steady[:-1]]).held_ms() == steady[-2][1] - DAY_MS
-    assert Timeline([(1, 0), *steady]).held_ms() == steady[-1][1]
-    assert Timeline([*steady, (99, 2 * DAY_MS)]).held_ms() == steady[-1][1]
+    assert Timeline([(1, 0), *steady[:-1]]).trusted_ms() == steady[-2][1] - DAY_MS
+    assert Timeline([(1, 0), *steady]).trusted_ms() == steady[-1][1]
+    assert Timeline([*steady, (99, 2 * DAY_MS)]).trusted_ms() == steady[-1][1]
 
 
 def test_new_mark_restarts_the_hold_time() -> None:

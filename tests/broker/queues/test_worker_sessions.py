@@ -67,7 +67,7 @@ class Host:
         self.driver = CoroutineDriver(self.later, self.scopes)
         self.alone = False  # if set, the node cannot reach a majority
         router = SimpleNamespace(to_read=lambda topic, partition: (GROUP, self.machine.partitions[topic, partition]))
-        values = SimpleNamespace(get=lambda group, slot, job, urgent, held: self.values[slot])
+        values = SimpleNamespace(get=lambda group, slot, job, urgent, pinned: self.values[slot])
         schedule = SimpleNamespace(wake=lambda job: self.awake.update({job: None}))
         self.options = SimpleNamespace(incarnation=bytes(16))
         self.delivering = delivering = SimpleNamespace(schedule=schedule, values=values)
