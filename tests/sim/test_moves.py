@@ -15,6 +15,7 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import ballot_node
 from corgi.broker.election.leadership import Leadership
+from corgi.broker.groups.group import ReplicaState
 from corgi.broker.membership.moves import ReplicaMover
 from corgi.broker.recovery.identity import Identity
 from corgi.paxos.messages import Refuse
@@ -43,6 +44,24 @@ def test_moved_group_frees_space_and_returns_intact() -> None:
     scene.restart(1, 3, 4)
     scene.until(scene.equal)
     assert scene.stored(3) == scene.stored(4) == list(range(1, 206))
+
+
+def test_replicas_pass_through_their_states_in_order() -> None:
+    scene = Moves()
+    scene.write(1, 40, trim=False)
+    scene.record(placement_change(BUSY, GroupPlacement((1, 2, 4))))
+    seen: dict[int, list[ReplicaState]] = {3: [ReplicaState.SERVING], 4: [ReplicaState.ABSENT]}
+    while scene.holders(BUSY) != {1, 2, 4} and scene.world.now < 20:
+        scene.run(0.0005)
+        for node, states in seen.items():
+            group = scene.node(node).groups[BUSY]
+            assert group.is_serving == (group.state is ReplicaState.SERVING)
+            assert group.is_absent == (group.state is ReplicaState.ABSENT)
+            if group.state is not states[-1]:
+                states.append(group.state)
+    old, new = ([state.name for state in states if state is not ReplicaState.NON_VOTING] for states in seen.values())
+    assert old == ["SERVING", "LEFT_OUT", "ABSENT"]
+    assert new == ["ABSENT", "LEFT_OUT", "SERVING"]
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.01, 0.06])

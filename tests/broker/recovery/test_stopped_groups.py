@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from corgi.base.errors import CorgiError
+from corgi.broker.groups.group import ReplicaState
 from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
 from corgi.sim.injected import InjectedError
 from corgi.state.machine import Machine
@@ -57,7 +58,7 @@ async def test_stopped_replica_is_not_healthy_until_a_snapshot_replaces_it(virtu
     group = follower.groups[GROUP]
     poison(monkeypatch, [group.machine])
     await mq.publish(topic, POISON)
-    await eventually(lambda: group.stopped_at)
+    await eventually(lambda: group.state is ReplicaState.STOPPED)
     await eventually(lambda: unsafe_to_stop_reasons(leader))
     assert not (await mq.nodes.safe_to_stop(leader.options.node)).safe
     assert "group-stopped" in await findings(mq)

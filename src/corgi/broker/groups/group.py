@@ -1,8 +1,8 @@
 """One node's replica of a Paxos group, or what it knows of a group that is hosted elsewhere.
 
 Every node has a ``Group`` for every Paxos group, so that it can route requests to any of them. The state of the
-replica says what else the node does with it. A move takes the new node from ABSENT through LEFT_OUT and
-LEARNING to SERVING, and the old node through LEFT_OUT to ABSENT. Announcements count as well as the log, because a
+replica says what else the node does with it. In a move, the new node goes from ABSENT through LEFT_OUT to
+SERVING, and the old node through NON_VOTING and LEFT_OUT to ABSENT. Announcements count as well as the log, because a
 removed replica may never receive the slot that removes it.
 """
 
@@ -34,14 +34,14 @@ class ReplicaState(Enum):
         STOPPED: Applying the slot ``Group.stopped_at`` has failed. It still votes, but applies and serves nothing.
         LEFT_OUT: It has a copy, and the latest replica set that a leader has announced does not include it. It is
             either catching up to become a member, or waiting until the copy is safe to drop.
-        LEARNING: It has a copy, but is no voter in the latest replica set that it has applied.
+        NON_VOTING: It has a copy, but is no voter in the latest replica set that it has applied.
         SERVING: It is a voter, and serves clients from its copy. Only in this state may services read ``machine``.
     """
 
     ABSENT = auto()
     STOPPED = auto()
     LEFT_OUT = auto()
-    LEARNING = auto()
+    NON_VOTING = auto()
     SERVING = auto()
 
 
@@ -82,7 +82,7 @@ class Group:
         self, group: GroupId, replica: Replica, machine: Machine, proposals: Proposals, values: Values
     ) -> None:
         self.id = group
-        self.state = ReplicaState.SERVING if replica.votes else ReplicaState.LEARNING
+        self.state = ReplicaState.SERVING if replica.votes else ReplicaState.NON_VOTING
         self.is_absent = False
         self.is_serving = replica.votes
         self.stopped_at = Slot(0)
@@ -167,7 +167,7 @@ class Group:
         if self.is_left_out:
             return ReplicaState.LEFT_OUT
         if not self.replica.votes:
-            return ReplicaState.LEARNING
+            return ReplicaState.NON_VOTING
         return ReplicaState.SERVING
 
     def _update_state(self) -> None:
