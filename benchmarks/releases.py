@@ -4,9 +4,9 @@
     python benchmarks/releases.py OLD --only stream awaited pause failover --rounds 3
 
 The argument is the old release's wheel, or the folder that contains its ``corgi`` package. Three nodes of each release
-run at once, and this release's SDK uses them in turns. Only the rows for jobs use each release's own SDK, because
-the worker does much of that work. Each row shows the medians, and the median and range of the
-rounds' ratios. CPU time is that of the three node processes together, with their threads and their kernel time.
+run at once, and this release's SDK uses them in turns. Only the rows for jobs and transactions use each release's own
+SDK, because it does much of that work. Each row shows the medians, and the median and range of the rounds' ratios.
+CPU time is that of the three node processes together, with their threads and their kernel time.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ RETURN_S = 7.0  # for leadership to return to a node that has restarted, or was 
 PAUSE_S = 1.5
 PARTS = (
     "idle", "publish", "queue", "bulk", "stream", "awaited", "keyed", "keyless", "ordered", "trickle", "receiver",
-    "pause", "failover",
+    "atomic", "results", "pause", "failover",
 )  # fmt: skip
 STREAM_ROWS = {
     "published_1024": "stream: published/s",
@@ -87,6 +87,38 @@ async def main(servers, topic, way, count):
         print(count / (time.perf_counter() - began))
 
 asyncio.run(main(*sys.argv[1:4], int(sys.argv[4])))
+"""
+
+TRANSACTOR = """
+import asyncio, sys, time, corgi
+
+async def main(servers, source, target, way, count):
+    left, stop = count, asyncio.Event()
+
+    async def commit_blocks():
+        nonlocal left
+        while left > 0:
+            left -= 1
+            async with mq.atomic() as block:
+                block.publish(source, bytes(100), key=str(left))
+                block.publish(target, bytes(100), key=str(left))
+
+    async def handle(message):
+        nonlocal left
+        left -= 1
+        if not left:
+            stop.set()
+        return corgi.Message(topic=target, key=message.key, value=message.value)
+
+    async with corgi.connect(servers) as mq:
+        began = time.perf_counter()
+        if way == "atomic":
+            await asyncio.gather(*[commit_blocks() for _ in range(16)])
+        else:
+            await mq.run(handle, source, group="g", semantics="exactly_once", start="earliest", stop=stop)
+        print(count / (time.perf_counter() - began))
+
+asyncio.run(main(*sys.argv[1:5], int(sys.argv[5])))
 """
 
 Figures = dict[str, float]
@@ -149,6 +181,26 @@ async def jobs(cluster: LocalCluster, count: int, keys: int, way: str) -> Figure
         await mq.topics.delete(topic)
     name = f"mq.{way}, " + ("1 key" if keys == 1 else f"{keys:,} keys")
     return {f"{name}: jobs/s": float(output), f"{name}: CPU, µs": used / count * 1e6}
+
+
+async def transactions(cluster: LocalCluster, count: int, way: str) -> Figures:
+    """Commit atomic blocks over two plain topics, or the results of an exactly-once handler."""
+    async with corgi.connect(cluster.native) as mq:
+        source, target = fresh_topic(), fresh_topic()
+        await mq.topics.create(source, partitions=8)
+        await mq.topics.create(target, partitions=8, colocate_with=source)
+        if way == "results":
+            await mq.publish_many(source, [(f"key-{number}", VALUE) for number in range(count)])
+        command = (sys.executable, "-c", TRANSACTOR, cluster.native, source, target, way, str(count))
+        worker = await asyncio.create_subprocess_exec(
+            *command, stdout=asyncio.subprocess.PIPE, env=cluster.options.environment or None
+        )
+        before = cpu_s(cluster)
+        output, _ = await worker.communicate()
+        used = cpu_s(cluster) - before
+        await mq.topics.delete(target)
+        await mq.topics.delete(source)
+    return {f"{way}: per second": float(output), f"{way}: CPU, µs": used / count * 1e6}
 
 
 async def trickle(cluster: LocalCluster, seconds: float) -> Figures:
@@ -272,6 +324,8 @@ def main() -> None:
         "ordered": partial(jobs, count=options.jobs // 6, keys=1, way="run"),
         "trickle": partial(trickle, seconds=options.idle_seconds),
         "receiver": partial(jobs, count=options.jobs, keys=10_000, way="receiver"),
+        "atomic": partial(transactions, count=options.jobs // 20, way="atomic"),
+        "results": partial(transactions, count=options.jobs // 3, way="results"),
         "pause": pause,
         "failover": kill,
     }
