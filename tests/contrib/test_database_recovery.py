@@ -2,18 +2,26 @@
 
 import asyncio
 import shutil
+import sys
 
 import pytest
 import sqlalchemy as sa
+from tests.mirror.mirror_fixture import MirrorFixture
 from tests.server.founding_support import FixedCommandCluster
 
 import corgi
 from corgi import CorgiError
 from corgi.client.core.routing import Routing
 from corgi.contrib.sqlalchemy import Database
+from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
+
+
+async def command(*words):
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "corgi", *words)
+    assert await process.wait() == 0
 
 
 async def publish(servers, topic, *values):
@@ -23,7 +31,7 @@ async def publish(servers, topic, *values):
             await mq.publish(topic, value)
 
 
-async def handle(servers, database, topic, *, last):
+async def handle(servers, database, topic, *, last, start="earliest"):
     """Return the values that a run handles, up to ``last``."""
     stop, loop, values = asyncio.Event(), asyncio.get_running_loop(), []
 
@@ -33,7 +41,7 @@ async def handle(servers, database, topic, *, last):
             loop.call_soon_threadsafe(stop.set)
 
     async with asyncio.timeout(PATIENCE_S), corgi.connect(servers, request_timeout=PATIENCE_S) as mq:
-        await database.run(mq, note, topic, group=topic, start="earliest", stop=stop)
+        await database.run(mq, note, topic, group=topic, start=start, stop=stop)
     return values
 
 
@@ -47,8 +55,9 @@ async def test_offset_of_lost_messages_is_refused_until_it_is_set(tmp_path, engi
         cluster.down(1)
         shutil.copytree(cluster.node(1).folder, survivor)
         await cluster.up(1)
-        await publish(servers, "busy", b"lost")
-        await handle(servers, database, "busy", last=b"lost")
+        for _ in range(4):  # the database gets a higher owner epoch than the survivor
+            await publish(servers, "busy", b"lost")
+            await handle(servers, database, "busy", last=b"lost")
         cluster.down(1)
         cluster.wipe(1)
         code, _, messages = await cluster.recover(1, "--from", survivor, "--accept-loss")
@@ -64,6 +73,55 @@ async def test_offset_of_lost_messages_is_refused_until_it_is_set(tmp_path, engi
         database.set_offset("busy", "busy", 0, 1)
         for topic in ("busy", "idle"):
             assert await handle(servers, database, topic, last=b"second") == [b"first", b"second"]
+
+
+async def test_restored_cluster_continues_from_the_offsets_of_the_original(tmp_path, engine):
+    database, backup, topics = Database(engine), tmp_path / "backup", ("idle", "refused", "set", "given")
+    async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
+        servers, config = cluster.native, cluster.node(1).config
+        for topic in topics:
+            await publish(servers, topic, b"kept")
+            await handle(servers, database, topic, last=b"kept")
+            await publish(servers, topic, b"backlog")
+        await command("backup", str(backup), "--cluster", servers)
+        for topic in topics[1:]:
+            await publish(servers, topic, b"lost")
+            await handle(servers, database, topic, last=b"lost")
+        cluster.down(1)
+        cluster.wipe(1)
+        config.write_text(config.read_text().replace(cluster.cluster_id, "ab" * 16))
+        await command("backup", "restore", str(backup), "--config", str(config))
+        await cluster.up(1)
+        for topic in topics:
+            await publish(servers, topic, b"new")
+
+        assert await handle(servers, database, "idle", last=b"new", start="latest") == [b"backlog", b"new"]
+        assert await handle(servers, database, "given", last=b"new", start={0: 2}) == [b"new"]
+        with pytest.raises(CorgiError, match="set_offset") as refusal:
+            await handle(servers, database, "refused", last=b"new")
+        assert refusal.value.code == "cluster-replaced"
+        for topic in ("refused", "set"):
+            database.set_offset(topic, topic, 0, 2)
+            assert await handle(servers, database, topic, last=b"new") == [b"new"]
+
+
+@pytest.mark.parametrize("is_standby", [True, False])
+async def test_only_a_promoted_topic_inherits_the_offset_of_another_cluster(engine, is_standby):
+    database = Database(engine)
+    async with Broker(groups=1) as first, Broker(groups=1) as second:
+        await publish(first.servers, "t", b"handled")
+        await handle(first.servers, database, "t", last=b"handled")
+        if is_standby:
+            async with corgi.connect(first.servers) as source, corgi.connect(second.servers) as target:
+                world = MirrorFixture([first, second], [source, target], native=True)
+                async with world.mirror("t"):
+                    await world.caught_up("t")
+                    await world.promote()
+        else:
+            await publish(second.servers, "t", b"other")
+        await publish(second.servers, "t", b"new")
+        expected = [b"new"] if is_standby else [b"other", b"new"]
+        assert await handle(second.servers, database, "t", last=b"new") == expected
 
 
 async def test_offset_ahead_of_the_committed_one_is_accepted_only_in_its_history(servers, name, engine, monkeypatch):

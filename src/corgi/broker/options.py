@@ -99,6 +99,7 @@ class NodeOptions:
     further_groups: int = 0  # durable groups for user topics, added later and numbered after the memory groups
     cluster_incarnation: str | None = None  # None until it is known; "" in a cluster of an earlier release
     original_history: bool = True  # see ``Incarnation.is_original``
+    restored: bool = False  # the history is known to have begun with a backup of another cluster
     software: str = "corgi"
     process_id: int = 0  # reported in the status; 0 if the node has no process of its own
 

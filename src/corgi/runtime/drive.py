@@ -453,7 +453,10 @@ class Driver:
         state = self._founding.state
         found = None if state.incarnation is None else state.incarnation.id
         original = state.incarnation is not None and state.incarnation.is_original
-        self.node.options = replace(self.node.options, cluster_incarnation=found, original_history=original)
+        restored = state.incarnation is not None and bool(state.incarnation.origin)
+        self.node.options = replace(
+            self.node.options, cluster_incarnation=found, original_history=original, restored=restored
+        )
         self.node.counters["awaits_founding"] = float(found is None)
         if self.listener is not None:
             self.listener.incarnation = found

@@ -205,6 +205,7 @@ class CursorsReply(WireMessage, frozen=True, array_like=True, gc=False):
     error: int
     message: str = ""
     cursors: tuple[CursorInfo, ...] = ()
+    restored: bool = False
 
 
 class ListGroups(WireRequest, frozen=True, array_like=True, gc=False):

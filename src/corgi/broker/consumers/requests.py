@@ -91,7 +91,7 @@ class GroupRequests(Service):
             results = await self._queries.query(client, CURSORS, asked, patience_s)
         results.check()
         units = _units(results) if message.units is None else message.units
-        return g.CursorsReply(OK, "", await self._infos(client, results, units))
+        return g.CursorsReply(OK, "", await self._infos(client, results, units), self._host.options.restored)
 
     def _by_group(self, units: Iterable[g.Unit]) -> dict[GroupId, dict[Partition, None]]:
         """Group the units' partitions by Paxos group. Raises CorgiError if one does not exist."""

@@ -42,9 +42,13 @@ class Store(Protocol):
     Both methods raise ``StoreTroubleError`` for transient errors, and CorgiError "consumer-fenced" if the partition
     has been claimed with a higher owner epoch.
 
-    A store may also have the methods `async offset_history(unit) -> str` and `async set_offset_history(unit, history)`.
-    They read and write one text for each partition, which is "" at first. A run then refuses an offset that a restore
-    or a recovery of the cluster may have given to other messages, until the text is "" again.
+    With four further methods, a run continues safely after a restore, a recovery or a promotion of the cluster:
+
+    - `async offset_history(unit) -> str` and `async set_offset_history(unit, history)` read and write one text for each
+      partition. It is "" at first, and when an operator has set the offset.
+    - `async earlier_offsets(unit) -> list[tuple[int, str]]` returns the offset and that text for each other cluster
+      that has an offset for the same consumer group, topic name and partition.
+    - `async forget_owner(unit)` sets the partition's owner epoch to 0.
     """
 
     @property
@@ -77,6 +81,10 @@ class HistoryStore(Protocol):
     async def offset_history(self, unit: LocalUnit) -> str: ...
 
     async def set_offset_history(self, unit: LocalUnit, history: str) -> None: ...
+
+    async def earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str]]: ...
+
+    async def forget_owner(self, unit: LocalUnit) -> None: ...
 
 
 class LocalStatistics(NamedTuple):

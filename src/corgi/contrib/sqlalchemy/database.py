@@ -201,8 +201,8 @@ class Database:
             The totals of the run, after a graceful shutdown.
 
         Raises:
-            CorgiError: As for `Corgi.run`, and `cluster-replaced` for an offset that a restore or a recovery may have
-                given to other messages. Permanent database errors are raised unchanged.
+            CorgiError: As for `Corgi.run`, and `cluster-replaced` for an offset that a restore, a recovery or a
+                promotion may have given to other messages. Permanent database errors are raised unchanged.
         """
         given: object = handler
         if not callable(given) or inspect.iscoroutinefunction(handler):
@@ -262,6 +262,30 @@ class _Store:
 
     async def set_offset_history(self, unit: LocalUnit, history: str) -> None:
         await self._with_histories(partial(self._histories.write, unit, history))
+
+    async def earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str]]:
+        return await self._with_histories(partial(self._earlier_offsets, unit))
+
+    async def forget_owner(self, unit: LocalUnit) -> None:
+        await self._with_histories(partial(self._forget_owner, unit))
+
+    def _earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str]]:
+        t = self._table.c
+        wanted = (
+            sa.select(t.cluster, t.topic_id, t.next_offset)
+            .filter_by(consumer_group=unit.group, topic=unit.topic, partition_number=unit.partition)
+            .where(t.cluster != unit.cluster, t.next_offset != NOT_BEGUN)
+        )
+        with self._engine.connect() as connection:
+            rows = connection.execute(wanted).all()
+        return [
+            (offset, self._histories.read(unit._replace(cluster=cluster, topic_id=topic_id)))
+            for cluster, topic_id, offset in rows
+        ]
+
+    def _forget_owner(self, unit: LocalUnit) -> None:
+        with self._engine.begin() as connection:
+            connection.execute(sa.update(self._table).where(self._row(unit)).values(owner_epoch=0))
 
     async def _with_histories(self, work: Callable[[], T]) -> T:
         try:

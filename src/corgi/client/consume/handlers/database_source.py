@@ -38,12 +38,13 @@ from corgi.client.consume.delivered import (
     location,
 )
 from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.handlers.database_history import DatabaseHistory
 from corgi.client.consume.handlers.runner import HandlerRunner
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.retry_policy import error_text
 from corgi.client.consume.source import AttemptWithdrawn, SourceStatistics
-from corgi.client.consume.store import NOT_BEGUN, HandlerFailedError, HistoryStore, LocalUnit, Store, StoreTroubleError
+from corgi.client.consume.store import NOT_BEGUN, HandlerFailedError, LocalUnit, Store, StoreTroubleError
 from corgi.client.consume.verdicts import Decision
 from corgi.client.core.subscriber import Start
 from corgi.client.trace.context import follow_trace
@@ -335,17 +336,19 @@ class DatabaseSource:
 
     async def _confirm_fenced(self, unit: AssignedUnit, error: CorgiError) -> None:
         """Raise CorgiError if the cluster still names this consumer as the owner, in conflict with the database."""
-        group = self._member.options.member.group
-        request = Cursors(group, (unit.key,))
-        reply = await self._until_answered(unit, lambda: ask_for(self._shell, request, CursorsReply))
-        cursor = reply.cursors[0]
-        if (cursor.owner_epoch, cursor.member) == (unit.owner_epoch, self._member.membership.member):
+        if await self._is_owner(unit):
+            group = self._member.options.member.group
             raise CorgiError(
                 "invalid-argument",
                 f"{error.message}, but the cluster's latest owner epoch is {unit.owner_epoch}",
-                hint=f"if the consumer group was deleted and recreated, call database.forget({group!r}); after a "
-                "restore or a recovery, also pass start= with the offsets to continue from, or messages are skipped",
+                hint=f"if the consumer group was deleted and recreated, call database.forget({group!r})",
             )
+
+    async def _is_owner(self, unit: AssignedUnit) -> bool:
+        request = Cursors(self._member.options.member.group, (unit.key,))
+        reply = await self._until_answered(unit, lambda: ask_for(self._shell, request, CursorsReply))
+        cursor = reply.cursors[0]
+        return (cursor.owner_epoch, cursor.member) == (unit.owner_epoch, self._member.membership.member)
 
     async def _until_answered(self, unit: AssignedUnit, request: Callable[[], Awaitable[R]]) -> R:
         """Repeat a request for as long as the database or the cluster has transient errors."""
@@ -375,32 +378,29 @@ class DatabaseSource:
             raise CorgiError("closed", f"the database raised {error_text(fault)}") from fault
 
     async def _claim(self, unit: AssignedUnit) -> int:
-        offset = await self._store.claim(self._identity(unit), unit.owner_epoch)
-        await self._check_history(unit, offset)
+        """Call the store's ``claim``, and give the partition an offset that is valid in the cluster's history."""
+        identity = self._identity(unit)
+        history = DatabaseHistory(self._shell, self._store, unit, identity)
+        try:
+            offset = await self._store.claim(identity, unit.owner_epoch)
+        except CorgiError as error:
+            may_be_outdated = error.code == "consumer-fenced" and await self._is_owner(unit)
+            if not (may_be_outdated and await history.forget_earlier_owner()):
+                raise
+            offset = await self._store.claim(identity, unit.owner_epoch)
+        await history.check(offset)
+        if offset != NOT_BEGUN:
+            return offset
+        if not self._starts_at_given_offset():
+            offset = await history.inherited_offset()
         if offset == NOT_BEGUN:
             offset = await self._initial_offset(unit)
-            await self._store.act(self._identity(unit), unit.owner_epoch, (), offset)
+        await self._store.act(identity, unit.owner_epoch, (), offset)
         return offset
 
-    async def _check_history(self, unit: AssignedUnit, offset: int) -> None:
-        """Record the cluster's history in the store, or raise "cluster-replaced" if the offset may skip messages.
-
-        1. The store's offset is 100, and a recovery keeps only the messages up to 90.
-        2. New messages take the offsets 90 to 120, so the end of the partition shows nothing.
-
-        The committed offset is in the same log as the messages, so all messages below it have survived.
-        """
-        store, identity, history = self._store, self._identity(unit), self._shell.core.routing.history
-        if not (history and isinstance(store, HistoryStore)):
-            return
-        stored = await store.offset_history(identity)
-        if stored == history:
-            return
-        if stored:
-            [cursor] = (await ask_for(self._shell, Cursors(identity.group, (unit.key,)), CursorsReply)).cursors
-            if offset > (committed := max(0, cursor.offset)):
-                raise _outdated_offset(identity, offset, committed)
-        await store.set_offset_history(identity, history)
+    def _starts_at_given_offset(self) -> bool:
+        start = self._member.options.start
+        return isinstance(start, dict) or start.kind in ("offset", "time")
 
     async def _initial_offset(self, unit: AssignedUnit) -> int:
         start = self._member.options.start
@@ -418,17 +418,6 @@ class DatabaseSource:
     def _identity(self, unit: AssignedUnit) -> LocalUnit:
         routing, member = self._shell.core.routing, self._member.options.member
         return LocalUnit(routing.cluster, member.group, unit.topic, int(unit.topic_id), unit.partition)
-
-
-def _outdated_offset(unit: LocalUnit, offset: int, committed: int) -> CorgiError:
-    return CorgiError(
-        "cluster-replaced",
-        f"the database has offset {offset} of {unit.topic}/{unit.partition} from before the cluster was restored or "
-        f"recovered, and the offsets from {committed} on may now belong to other messages",
-        hint=f"call database.set_offset({unit.group!r}, {unit.topic!r}, {unit.partition}, OFFSET) with the partition's "
-        f"end right after the restore or recovery, or with {offset} if that is lower; {committed} skips nothing, but "
-        "can repeat messages",
-    )
 
 
 def _size(message: Delivered[Any]) -> int:

@@ -1,0 +1,86 @@
+"""The offsets of a database, after a restore, a recovery or a promotion has replaced the cluster's history (ADR 32).
+
+1. The database's offset is 100, and the new history keeps only the messages up to 90.
+2. New messages take the offsets 90 to 120, so the end of the partition shows nothing.
+
+The committed offset is in the same log as the messages, so all messages below it have survived. An offset above it is
+refused, until an operator sets it. A recovery keeps the cluster's ID, and so the database's row. A restored cluster and
+a promoted standby have another ID, and inherit the offset from the row of the cluster that they continue.
+"""
+
+from __future__ import annotations
+
+from corgi.base import mirrors
+from corgi.base.errors import CorgiError
+from corgi.client.admin.topics import Topics
+from corgi.client.consume.delivered import AssignedUnit
+from corgi.client.consume.store import NOT_BEGUN, HistoryStore, LocalUnit, Store
+from corgi.client.transport.requests import ask_for
+from corgi.client.transport.shell import Shell
+from corgi.wire.group_messages import Cursors, CursorsReply
+
+
+class DatabaseHistory:
+    """The checks for one partition. They accept everything if the store or the cluster does not record histories."""
+
+    def __init__(self, shell: Shell, store: Store, unit: AssignedUnit, identity: LocalUnit) -> None:
+        self._shell = shell
+        self._unit = unit
+        self._identity = identity
+        self._current = shell.core.routing.history
+        self._store = store if self._current and isinstance(store, HistoryStore) else None
+
+    async def check(self, offset: int) -> None:
+        """Record the cluster's history in the store, or raise "cluster-replaced" if the offset may skip messages."""
+        if self._store is None:
+            return
+        stored = await self._store.offset_history(self._identity)
+        if stored == self._current:
+            return
+        if stored and offset > (committed := _committed(await self._cursors())):
+            raise self._outdated(offset, committed)
+        await self._store.set_offset_history(self._identity, self._current)
+
+    async def inherited_offset(self) -> int:
+        """Return the offset in the cluster that this one continues, or NOT_BEGUN. Raises "cluster-replaced"."""
+        if self._store is None or not (earlier := await self._store.earlier_offsets(self._identity)):
+            return NOT_BEGUN
+        cursors = await self._cursors()
+        if not (cursors.restored or await self._is_promoted()):
+            return NOT_BEGUN  # unrelated clusters may share a database
+        committed = _committed(cursors)
+        offsets = {offset for offset, _ in earlier}
+        latest = max(offsets)
+        is_trusted = not any(history for _, history in earlier)
+        if latest == committed or (len(offsets) == 1 and (latest < committed or is_trusted)):
+            return latest
+        raise self._outdated(latest, committed)
+
+    async def forget_earlier_owner(self) -> bool:
+        """Drop the stored owner epoch unless it is from this history, whose epochs can be lower. Return whether so."""
+        if self._store is None or await self._store.offset_history(self._identity) == self._current:
+            return False
+        await self._store.forget_owner(self._identity)
+        return True
+
+    async def _cursors(self) -> CursorsReply:
+        return await ask_for(self._shell, Cursors(self._identity.group, (self._unit.key,)), CursorsReply)
+
+    async def _is_promoted(self) -> bool:
+        topic = await Topics(self._shell).describe(self._unit.topic)
+        return topic.config.get(mirrors.STATE) == mirrors.PROMOTED
+
+    def _outdated(self, offset: int, committed: int) -> CorgiError:
+        unit = self._identity
+        return CorgiError(
+            "cluster-replaced",
+            f"the database has offset {offset} of {unit.topic}/{unit.partition} from before the cluster was promoted, "
+            f"restored or recovered, and the offsets from {committed} on may now belong to other messages",
+            hint=f"call database.set_offset({unit.group!r}, {unit.topic!r}, {unit.partition}, OFFSET) with the "
+            f"partition's end right after that event, or with {offset} if that is lower; {committed} skips nothing, "
+            "but can repeat messages",
+        )
+
+
+def _committed(reply: CursorsReply) -> int:
+    return max(0, reply.cursors[0].offset)
