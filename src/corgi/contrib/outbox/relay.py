@@ -44,6 +44,7 @@ class Relay:
         self._lanes = Lanes(mq, self.expect, partial(self._warn, "the cluster"))
         self._warned_at = -inf
         self._finishing = False
+        self._kept = 0  # rows that the last page has left in the table
 
     async def run(self) -> None:
         """Work until ``finish``, or until the client is closed. Failures are logged and retried."""
@@ -73,16 +74,16 @@ class Relay:
 
     async def _send_all(self) -> bool:
         """Send the messages of the committed rows. Return False if some are still waiting for their first attempt."""
-        kept = 0
+        kept = self._kept
         try:
             while True:
                 # Each page starts at the oldest row. A cursor could pass a row that commits later, and break its order.
-                limit = kept + PAGE_ROWS
+                limit = kept + max(PAGE_ROWS, kept)
                 rows = await self._table.oldest(self._producer, limit)
                 await self._lanes.send(rows)
                 deleted = await self._delete_finished()
                 remaining = [row for row in rows if row.message_id not in deleted]
-                kept = len(remaining)
+                kept = self._kept = len(remaining)
                 if len(rows) < limit:
                     self._lanes.forget_all_but(remaining)
                     return not self._lanes.finished and self._lanes.has_tried(remaining)
