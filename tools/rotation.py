@@ -69,7 +69,7 @@ TEST_SUITES = (
     Suite(
         "tools",
         tests=("tests/docs/test_site.py", "tests/suites", "tests/test_release.py"),
-        subjects=("tests/conftest.py", "tools", "zensical.toml"),
+        subjects=("Makefile", "docs", "tests/conftest.py", "tools", "zensical.toml"),
     ),
 )
 
