@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.errors import CorgiError
-from corgi.history.gaps import fault_gaps, least_rate, partition_gaps
 from corgi.history.lines import KINDS, AnyLine, FaultLine, HistoryLine, SendLine, encode_line
 from corgi.history.loading import read_history
 from corgi.history.model import Partition
+from corgi.history.pauses import fault_pauses, least_rate, partition_pauses
 from corgi.history.verdicts import verify
 
 HEAD = b'{"type":"history","version":1}\n'
@@ -31,8 +31,8 @@ def test_documented_example_passes_and_reaches_every_check() -> None:
     verdicts = {verdict.name: verdict.status for verdict in verify(history)}
     assert verdicts.pop("write-gap") == "idle"  # no limit was named
     assert set(verdicts.values()) == {"clean"}
-    assert [round(gap.seconds * 1000) for gap in partition_gaps(history).values()] == [250, 10]
-    (around,) = fault_gaps(history)
+    assert [round(gap.seconds * 1000) for gap in partition_pauses(history).values()] == [250, 10]
+    (around,) = fault_pauses(history)
     assert (around.fault.kind, round(around.seconds, 3), around.partition) == ("kill", 0.25, Partition("orders", 0))
     assert least_rate(history) > 0
 
@@ -101,7 +101,7 @@ def test_wait_that_spans_two_faults_is_split() -> None:
 
     send = SendLine("p", "t", 0, ("a",), 11.5, "ok", 15.0)
     history = read_history([HEAD, fault(10.0), fault(12.0), encode_line(send)])
-    assert [gap.seconds for gap in fault_gaps(history)] == [0.5, 3.0]
+    assert [gap.seconds for gap in fault_pauses(history)] == [0.5, 3.0]
 
 
 def test_checks_can_be_skipped_and_unknown_names_are_refused() -> None:

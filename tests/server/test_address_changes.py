@@ -113,9 +113,9 @@ def test_a_node_joins_moves_and_is_removed_without_a_warning(tmp_path: Path) -> 
         with server(log, *data, "--listen", new) as process:
             eventually_sync(lambda: advertised_by(cluster.native, 3) == new)
             eventually_sync(lambda: len(mq.status()) == 3)  # a client that was connected all along follows it
-            cluster.settle()
+            cluster.await_moves()
             mq.nodes.drain(3, force=True)
-            cluster.settle()
+            cluster.await_moves()
             mq.nodes.remove(3)
             assert process.wait(PATIENCE_S) == 0
         lines = "".join(path.read_text()[start:] for path, start in (logs | {log: 0}).items()).splitlines()

@@ -204,7 +204,7 @@ async def test_cluster_grows_from_three_to_nine_nodes_under_load(tmp_path: Path)
             await mq.topics.create("second", partitions=6)
             load("second", range(6))
             assert len({*await groups_of(mq, "first"), *await groups_of(mq, "second")}) == 9
-            await asyncio.to_thread(cluster.settle)
+            await asyncio.to_thread(cluster.await_moves)
             await asyncio.to_thread(cluster.kill_at_once, 7)
             await cluster.up(7)
             await eventually(all_lead)

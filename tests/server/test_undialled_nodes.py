@@ -43,7 +43,7 @@ def test_node_rejoins_after_all_known_peers_were_replaced(tmp_path: Path) -> Non
         away = cluster.node(1)
         known = away.config.read_text()
         cluster.kill(1)
-        (new,) = cluster.grow(settle=False)
+        (new,) = cluster.grow(wait=False)
         with connect(new.native) as mq:
             mq.nodes.drain(1)
             cluster.shrink(2, 3, force=True)

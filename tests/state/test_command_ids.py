@@ -148,4 +148,4 @@ def test_deduplication_matches_a_naive_model(steps: list[tuple[int, int, int, in
     assert driver.machine.partitions[16, 3].end == end
     for node, window in driver.machine.windows.items():
         if node > 100:
-            assert all(counter >= window.settled for counter in window.outcomes)
+            assert all(counter >= window.resolved for counter in window.outcomes)

@@ -5,7 +5,7 @@ atomicity, rejection and deduplication. Format version 1, all integers big-endia
 
     value    version u8 | flags u8 | writer u16 | commands u32 | timestamp_ms i64 | crc32c u32 | passed_ms u32 |
              commands…
-    command  version u8 | kind u8 | flags u16 | length u32 | origin u64 | counter u64 | settled u64 | body
+    command  version u8 | kind u8 | flags u16 | length u32 | origin u64 | counter u64 | resolved u64 | body
     DATA     guards u16 | records u16 | appends u32 | guards… | records… | (topic u32, partition u32, length u32)… |
              batches…
     fenced   a command with FLAG_FENCED ends with its leader's ballot u64, after the body (feature level 4)
@@ -92,7 +92,7 @@ class Command(NamedTuple):
     kind: int
     origin: Origin
     counter: int
-    settled: int  # the origin has the results of all lower counters, so those can be discarded
+    resolved: int  # the origin has the results of all lower counters, so those can be discarded
     body: memoryview
     body_at: int  # offset of the body within the value
 
@@ -127,9 +127,9 @@ def same_bytes(one: Buffer, other: Buffer) -> bool:
     return len(one) == len(other) and (one if isinstance(one, bytes) else bytes(one)).startswith(other)
 
 
-def encode_command(kind: int, origin: Origin, counter: int, settled: int, body: Buffer, flags: int = 0) -> bytes:
+def encode_command(kind: int, origin: Origin, counter: int, resolved: int, body: Buffer, flags: int = 0) -> bytes:
     length = COMMAND_HEADER_BYTES + len(body)
-    header = COMMAND_HEADER.pack(FORMAT_VERSION, kind, flags, length, origin, counter, settled)
+    header = COMMAND_HEADER.pack(FORMAT_VERSION, kind, flags, length, origin, counter, resolved)
     return b"".join((header, body))
 
 
@@ -223,14 +223,14 @@ def iter_commands(value: Buffer) -> Iterator[Command]:
     for _ in range(count):
         if at + COMMAND_HEADER_BYTES > end:
             raise CorgiError("record-damaged", "a value ends inside a command header")
-        version, kind, flags, length, origin, counter, settled = COMMAND_HEADER.unpack_from(view, at)
+        version, kind, flags, length, origin, counter, resolved = COMMAND_HEADER.unpack_from(view, at)
         if version != FORMAT_VERSION:
             raise CorgiError("unsupported-version", f"command format {version} is not supported by this release")
         if length < COMMAND_HEADER_BYTES or at + length > end:
             raise CorgiError("record-damaged", "a value ends inside a command")
         body_at = at + COMMAND_HEADER_BYTES
         yield Command(
-            kind, Origin(origin), counter, settled, view[body_at : at + length - _fence_bytes(flags)], body_at
+            kind, Origin(origin), counter, resolved, view[body_at : at + length - _fence_bytes(flags)], body_at
         )
         at += length
     if at != end:

@@ -62,13 +62,13 @@ class Publishes:
     waits: list[tuple[int, float, float]] = field(default_factory=list)  # partition, due, acknowledged
     errors: Counter[str] = field(default_factory=Counter)
 
-    def gaps_s(self, since: float, until: float) -> dict[int, float]:
+    def pauses_s(self, since: float, until: float) -> dict[int, float]:
         """Return each partition's longest wait among the publishes that were pending during this interval."""
-        gaps: dict[int, float] = {}
+        pauses: dict[int, float] = {}
         for partition, due, acknowledged in self.waits:
             if acknowledged >= since and due < until:
-                gaps[partition] = max(gaps.get(partition, 0.0), acknowledged - due)
-        return gaps
+                pauses[partition] = max(pauses.get(partition, 0.0), acknowledged - due)
+        return pauses
 
 
 async def failover(target: Target, options: FailoverOptions) -> dict[str, Any]:
@@ -96,12 +96,12 @@ async def failover(target: Target, options: FailoverOptions) -> dict[str, Any]:
         verdict = await read_back(mq, topic, published)
         await mq.topics.delete(topic)
     began = min(due for _, due, _ in published.waits)
-    gaps = published.gaps_s(killed, float("inf"))
-    slowest = max(gaps, key=lambda partition: gaps[partition])
+    pauses = published.pauses_s(killed, float("inf"))
+    slowest = max(pauses, key=lambda partition: pauses[partition])
     logs = [node.log for node in local.nodes if node.node != victim]
     return {
-        "gap_ms": _ms(gaps[slowest]),
-        "gap_before_ms": _ms(max(published.gaps_s(began + 0.25, killed - 0.001).values(), default=0.0)),
+        "gap_ms": _ms(pauses[slowest]),
+        "gap_before_ms": _ms(max(published.pauses_s(began + 0.25, killed - 0.001).values(), default=0.0)),
         "terms_ms": terms_ms(read_events(logs), killed, groups, _first_acknowledged(published, killed)),
         "victim": victim,
         "groups_led": len(groups),

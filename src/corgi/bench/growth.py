@@ -138,7 +138,7 @@ async def resize(options: GrowthOptions) -> Figures:
             await asyncio.sleep(3 * REST_S)
             began = time.monotonic()
             await mq.nodes.pause()  # so that no move finishes before the new processes have started
-            await asyncio.to_thread(local.grow, 3, settle=False)
+            await asyncio.to_thread(local.grow, 3, wait=False)
             moving = time.monotonic()
             await mq.nodes.resume()
             kills = await _kill_a_moving_leader(local, mq)

@@ -318,7 +318,7 @@ async def move(victim: Victim) -> str:
     async with connect(cluster.direct) as mq:
         await mq.nodes.drain(victim.node, force=True)
         with contextlib.suppress(CorgiError):  # cancelling an unfinished drain is just as good a fault
-            await asyncio.to_thread(cluster.settle, DRAIN_S)
+            await asyncio.to_thread(cluster.await_moves, DRAIN_S)
         await victim.wait()
         await mq.nodes.drain(victim.node, stay=True)
     await asyncio.sleep(victim.chance.random())

@@ -7,8 +7,8 @@ from collections import defaultdict
 from typing import Any, NamedTuple
 
 from corgi.chaos.conductor import Run
-from corgi.history.gaps import fault_gaps, least_rate, partition_gaps
 from corgi.history.model import OK
+from corgi.history.pauses import fault_pauses, least_rate, partition_pauses
 
 
 class KindFigures(NamedTuple):
@@ -25,12 +25,12 @@ class KindFigures(NamedTuple):
 
 def figures(run: Run) -> list[KindFigures]:
     """Return the figures by kind, alphabetically. A leadership change counts for every fault that was active."""
-    gaps: dict[str, list[float]] = defaultdict(list)
+    pauses: dict[str, list[float]] = defaultdict(list)
     changes: dict[str, int] = defaultdict(int)
-    for gap in fault_gaps(run.history):
-        gaps[gap.fault.kind].append(gap.seconds * 1000)
-        changes[gap.fault.kind] += sum(
-            gap.fault.began <= leadership.time <= gap.fault.ended for leadership in run.history.leaderships
+    for pause in fault_pauses(run.history):
+        pauses[pause.fault.kind].append(pause.seconds * 1000)
+        changes[pause.fault.kind] += sum(
+            pause.fault.began <= leadership.time <= pause.fault.ended for leadership in run.history.leaderships
         )
     return [
         KindFigures(
@@ -42,7 +42,7 @@ def figures(run: Run) -> list[KindFigures]:
             round(max((rejoin.whole_s for rejoin in run.rejoins if rejoin.kind == kind), default=0.0), 1),
             max((rejoin.received_bytes for rejoin in run.rejoins if rejoin.kind == kind), default=0),
         )
-        for kind, of_kind in sorted(gaps.items())
+        for kind, of_kind in sorted(pauses.items())
     ]
 
 
@@ -75,14 +75,14 @@ def described(run: Run) -> dict[str, Any]:
         ],
         "faults": [
             {
-                "kind": gap.fault.kind,
-                "target": gap.fault.target,
-                "began_s": round(gap.fault.began - run.began, 3),
-                "ended_s": round(gap.fault.ended - run.began, 3),
-                "gap_ms": round(gap.seconds * 1000, 1),
-                "detail": gap.fault.detail,
+                "kind": pause.fault.kind,
+                "target": pause.fault.target,
+                "began_s": round(pause.fault.began - run.began, 3),
+                "ended_s": round(pause.fault.ended - run.began, 3),
+                "gap_ms": round(pause.seconds * 1000, 1),
+                "detail": pause.fault.detail,
             }
-            for gap in fault_gaps(history)
+            for pause in fault_pauses(history)
         ],
         "rejoins": [
             {
@@ -96,7 +96,7 @@ def described(run: Run) -> dict[str, Any]:
             for rejoin in run.rejoins
         ],
         "kinds": [entry._asdict() for entry in figures(run)],
-        "write_gaps_ms": {str(p): round(gap.seconds * 1000, 1) for p, gap in partition_gaps(history).items()},
+        "write_gaps_ms": {str(p): round(pause.seconds * 1000, 1) for p, pause in partition_pauses(history).items()},
         "leadership_changes": len(history.leaderships),
         "dir": str(run.options.folder),
     }

@@ -13,8 +13,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from html import escape
 
-from corgi.history.gaps import fault_gaps
 from corgi.history.model import OK, UNKNOWN, Fault, History
+from corgi.history.pauses import fault_pauses
 from corgi.history.verdicts import Verdict
 
 WIDTH_PX = 1180.0  # of a short run; a long one scrolls
@@ -141,7 +141,7 @@ class _Picture:
 
     def _faults(self) -> Iterator[str]:
         yield self._heading("faults")
-        gaps = {gap.fault: gap.seconds for gap in fault_gaps(self._history)}
+        pauses = {pause.fault: pause.seconds for pause in fault_pauses(self._history)}
         by_target: dict[str, list[Fault]] = defaultdict(list)
         for fault in sorted(self._history.faults, key=lambda fault: fault.began):
             by_target[fault.target].append(fault)
@@ -149,7 +149,7 @@ class _Picture:
             yield self._label(target)
             for fault in by_target[target]:
                 x, wide = self._span(fault.began, fault.ended)
-                title = f"{fault.kind}: {fault.detail or fault.target}; write gap {gaps[fault] * 1000:.0f} ms"
+                title = f"{fault.kind}: {fault.detail or fault.target}; write gap {pauses[fault] * 1000:.0f} ms"
                 yield (
                     f'<g><title>{escape(title)}</title><rect class="fault" x="{x:.1f}" y="{self._y:.0f}" width="{wide:.1f}" '
                     f'height="{BAR_PX}" rx="3" fill="{self._colour(target)}"/>'
@@ -227,11 +227,11 @@ def _key(nodes: Sequence[str]) -> str:
 
 def _fault_table(history: History, start: float) -> Iterator[str]:
     yield "<table><tr><th>at</th><th>fault</th><th>target</th><th>duration</th><th>write gap</th><th>details</th></tr>"
-    for gap in fault_gaps(history):
-        fault = gap.fault
+    for pause in fault_pauses(history):
+        fault = pause.fault
         yield (
             f'<tr><td class="n">{fault.began - start:.1f} s</td><td>{escape(fault.kind)}</td><td>{escape(fault.target)}</td>'
-            f'<td class="n">{fault.ended - fault.began:.1f} s</td><td class="n">{gap.seconds * 1000:,.0f} ms</td>'
+            f'<td class="n">{fault.ended - fault.began:.1f} s</td><td class="n">{pause.seconds * 1000:,.0f} ms</td>'
             f"<td>{escape(fault.detail)}</td></tr>"
         )
     yield "</table>"

@@ -78,7 +78,7 @@ def check(
 
 def described(history: History, verdicts: list[Verdict]) -> dict[str, Any]:
     """Build the JSON report."""
-    from corgi.history.gaps import partition_gaps
+    from corgi.history.pauses import partition_pauses
 
     return {
         "ok": all(verdict.good for verdict in verdicts),
@@ -95,7 +95,7 @@ def described(history: History, verdicts: list[Verdict]) -> dict[str, Any]:
             }
             for verdict in verdicts
         ],
-        "write_gaps_ms": {str(p): round(gap.seconds * 1000, 1) for p, gap in partition_gaps(history).items()},
+        "write_gaps_ms": {str(p): round(pause.seconds * 1000, 1) for p, pause in partition_pauses(history).items()},
     }
 
 

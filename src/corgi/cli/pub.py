@@ -36,7 +36,7 @@ Acks = Literal["quorum", "leader", "none"]
 Codec = Literal["none", "lz4", "zstd", "gzip", "snappy"]
 PENDING_TIMERS_MAX = 1_000  # delayed publishes in flight
 CHUNKS_AHEAD = 2  # read ahead of publishing
-SETTLE_S = 2.0  # wait for outstanding acknowledgements after an interrupt or a failure
+DRAIN_S = 2.0  # wait for outstanding acknowledgements after an interrupt or a failure
 PROGRESS_S = 0.5  # between progress updates
 LINE_ERRORS = ("record-too-large", "invalid-record")  # caused by a line, not by the topic or cluster
 
@@ -234,7 +234,7 @@ class _Publisher:
             await self._publish_all(mq, reader)
         except (CorgiError, asyncio.CancelledError):
             with contextlib.suppress(TimeoutError):  # give in-flight messages a moment, so that they are counted
-                async with asyncio.timeout(SETTLE_S):
+                async with asyncio.timeout(DRAIN_S):
                     await mq.flush()
             raise
 
@@ -244,7 +244,7 @@ class _Publisher:
         number = 1
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._settle_all())
+                tasks.create_task(self._collect_all())
                 while (chunk := await reader.next()) is not None:
                     for line in chunk:
                         if (record := self._key_of(line)) is not None:
@@ -257,7 +257,7 @@ class _Publisher:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    async def _settle_all(self) -> None:
+    async def _collect_all(self) -> None:
         """Count acknowledgements as they arrive."""
         while self._open or not self._ended:
             if self._open:
@@ -265,7 +265,7 @@ class _Publisher:
                     await self._open[0][0]
                 except CorgiError as error:
                     raise _with_line(self._open[0][1], error) from None
-                self._settle()
+                self._collect()
             else:
                 self._more.clear()
                 await self._more.wait()
@@ -287,7 +287,7 @@ class _Publisher:
         if self._delay is not None or self.once:
             if len(self._open) >= (1 if self.once else PENDING_TIMERS_MAX):  # deduplicated messages could overtake
                 await self._open[0][0]
-                self._settle()
+                self._collect()
             options: dict[str, Any] = {"delay": self._delay, "acks": self._acks}
             for name, text in self.once.items():
                 options[name] = text if number == 1 or name == "dedup_for" else f"{text}/{number}"
@@ -306,13 +306,13 @@ class _Publisher:
                 if error.code != "overloaded":
                     raise _with_line(number, error) from None
                 await mq.ready()
-                self._settle()
+                self._collect()
                 continue
             self._open.append((pending, number))
             self.bytes += len(value)
             return
 
-    def _settle(self) -> None:
+    def _collect(self) -> None:
         """Remove acknowledged messages from the front. Raises the error of a failed message."""
         try:
             while self._open and self._open[0][0].done:

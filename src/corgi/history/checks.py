@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from corgi.history.consuming import exactly_once, handled_twice, key_order, unhandled
-from corgi.history.gaps import fault_gaps, partition_gaps
 from corgi.history.model import (
     BELOW_START,
     FAILED,
@@ -26,6 +25,7 @@ from corgi.history.model import (
     Value,
     Violation,
 )
+from corgi.history.pauses import fault_pauses, partition_pauses
 from corgi.history.registers import UNDECIDED, verify_registers
 from corgi.history.transactions import aborted_transaction_read, precommitted_read, torn_transaction
 
@@ -330,12 +330,12 @@ def write_gap(history: History) -> Iterator[Violation]:
     """No publish waits longer for its acknowledgement than the limit allows."""
     limit_s = history.limits.write_gap_s
     if limit_s is not None:
-        for partition, gap in partition_gaps(history).items():
-            if gap.seconds > limit_s and gap.send is not None:
-                text = f"{partition}: {gap.send} waited {gap.seconds * 1000:.0f} ms (limit {limit_s * 1000:.0f})"
-                yield Violation("write-gap", text, gap.send.due)
+        for partition, pause in partition_pauses(history).items():
+            if pause.seconds > limit_s and pause.send is not None:
+                text = f"{partition}: {pause.send} waited {pause.seconds * 1000:.0f} ms (limit {limit_s * 1000:.0f})"
+                yield Violation("write-gap", text, pause.send.due)
     if any(fault.gap_max_s is not None for fault in history.faults):
-        for fault, seconds, where in fault_gaps(history):
+        for fault, seconds, where in fault_pauses(history):
             if fault.gap_max_s is not None and seconds > fault.gap_max_s:
                 wait = f"{seconds * 1000:.0f} ms (limit {fault.gap_max_s * 1000:.0f})"
                 text = f"{where}: around {fault.kind} of {fault.target} a publish waited {wait}"

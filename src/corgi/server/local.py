@@ -138,14 +138,14 @@ class LocalCluster:
             self.stop(grace_s=0.0)
             raise
 
-    def grow(self, count: int = 1, *, settle: bool = True) -> list[LocalNode]:
-        """Add ``count`` nodes. With ``settle``, wait until they host their share. Blocks, like ``start``."""
+    def grow(self, count: int = 1, *, wait: bool = True) -> list[LocalNode]:
+        """Add ``count`` nodes. With ``wait``, wait until they host their share. Blocks, like ``start``."""
         word = self._ask(lambda mq: mq.nodes.invite(count=count))
         self._reserve_ports(count)
         new = [self._join(word) for _ in range(count)]
         self.start_nodes(new)
-        if settle:
-            self.settle()
+        if wait:
+            self.await_moves()
         return new
 
     def shrink(self, *numbers: int, force: bool = False) -> None:
@@ -175,7 +175,7 @@ class LocalCluster:
             self._drop(node)
         return removed
 
-    def settle(self, timeout_s: float = MOVES_TIMEOUT_S) -> None:
+    def await_moves(self, timeout_s: float = MOVES_TIMEOUT_S) -> None:
         """Wait until all replica moves are complete. Raises "timeout", or "invalid-argument" if moves are paused."""
         self._ask(lambda mq: wait_for_moves(mq, timeout_s))
 
@@ -198,7 +198,7 @@ class LocalCluster:
     def _resize(self) -> None:
         wanted = self.options.nodes
         if wanted > len(self.nodes):
-            self.grow(wanted - len(self.nodes), settle=False)
+            self.grow(wanted - len(self.nodes), wait=False)
         elif wanted < len(self.nodes):
             self.shrink(*(node.node for node in self.nodes[wanted:]), force=True)
 
@@ -381,7 +381,7 @@ class LocalCluster:
             return
         if 0 < self.options.replicas < len(self.nodes):
             self._ask(lambda mq: mq.nodes.set_replicas(self.options.replicas))
-            self.settle()
+            self.await_moves()
         self._made = True
         self._write_identity()
 

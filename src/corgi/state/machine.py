@@ -4,7 +4,7 @@ It reads only the value and this group's state, so replicas that have applied th
 verifies that. No value makes it raise: a command that is malformed or has no rule is refused on every replica.
 
 A DATA command with guards, records or FLAG_ATOMIC is atomic. Otherwise its batches are independent. A client request
-has one command per Paxos group, and a sequence gap in one partition must not fail the other partitions.
+has one command per Paxos group, and a sequence break in one partition must not fail the other partitions.
 
 Invariant: a refused command changes nothing, except that its outcome is recorded.
 """
@@ -174,24 +174,24 @@ class Machine(GroupState):
         window = self.windows.get(origin >> 48)
         if window is None or window.origin < origin:
             return False
-        return window.origin > origin or counter < window.settled or counter in window.outcomes
+        return window.origin > origin or counter < window.resolved or counter in window.outcomes
 
     def _command(
         self, value: Buffer, at: int, end: int, header: tuple[int, int, int, int, Origin, int, int]
     ) -> Outcome:
         """Apply the command with the body ``value[at:end]``, or return its first outcome if it is a duplicate."""
-        version, kind, flags, _, origin, counter, settled = header
+        version, kind, flags, _, origin, counter, resolved = header
         window = self.windows.get(origin >> 48)
         if window is None or window.origin != origin:
             window = admit(self.windows, origin)
-        if window is None or counter < window.settled:
+        if window is None or counter < window.resolved:
             return self._refused(
                 origin, counter, errors.UNSETTLED, "the command was abandoned, or its node has restarted"
             )
-        if settled > window.settled:
-            if settled > counter:
+        if resolved > window.resolved:
+            if resolved > counter:
                 return self._refused(origin, counter, rules.MALFORMED, "a command cannot settle itself")
-            window.settle(settled)
+            window.forget_below(resolved)
         outcome = window.outcomes.get(counter)
         if outcome is not None:
             return outcome

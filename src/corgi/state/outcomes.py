@@ -1,6 +1,6 @@
 """The outcomes of recent commands, for exact duplicate detection.
 
-An origin is one run of one node. It numbers its commands per Paxos group. With ``settled`` it promises that it has the
+An origin is one run of one node. It numbers its commands per Paxos group. With ``resolved`` it promises that it has the
 outcome of every lower number and will not submit those again. So only the outcomes of in-flight commands are kept. A
 restart of the node ends its earlier origins.
 
@@ -41,26 +41,26 @@ class Outcome(NamedTuple):
 
 
 class Window:
-    """The outcomes of a node's latest run, from counter ``settled`` on."""
+    """The outcomes of a node's latest run, from counter ``resolved`` on."""
 
-    __slots__ = ("origin", "outcomes", "settled")
+    __slots__ = ("origin", "outcomes", "resolved")
 
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
-        self.settled = 0
+        self.resolved = 0
         self.outcomes: dict[int, Outcome] = {}
 
-    def settle(self, settled: int) -> None:
-        """Forget the outcomes below ``settled``, which must be above the current value."""
+    def forget_below(self, resolved: int) -> None:
+        """Forget the outcomes below ``resolved``, which must be above the current value."""
         outcomes = self.outcomes
-        if settled - self.settled <= len(outcomes):
-            for counter in range(self.settled, settled):
+        if resolved - self.resolved <= len(outcomes):
+            for counter in range(self.resolved, resolved):
                 outcomes.pop(counter, None)
         else:
             # The counters have gaps, so visiting the stored ones is faster than counting through the range.
-            for counter in [counter for counter in outcomes if counter < settled]:
+            for counter in [counter for counter in outcomes if counter < resolved]:
                 del outcomes[counter]
-        self.settled = settled
+        self.resolved = resolved
 
 
 def admit(windows: dict[int, Window], origin: Origin) -> Window | None:

@@ -124,7 +124,7 @@ class Capture:
             machine.objects,
             machine.store,
             machine.nodes.view,
-            [(window.origin, window.settled, list(window.outcomes.values())) for window in machine.windows.values()],
+            [(window.origin, window.resolved, list(window.outcomes.values())) for window in machine.windows.values()],
             list(topics.by_name.values()) if topics else [],
             list(machine.cursors.items()),
             list(machine.cursors.coordinators.by_home.values()),

@@ -194,7 +194,7 @@ class Restorer:
         window = self.state.windows.get(origin >> 48)
         if window is None:
             window = self.state.windows[origin >> 48] = Window(origin)
-        window.settled = section.settled
+        window.resolved = section.resolved
         for counter, error, appends, timestamp_ms, detail in section.outcomes:
             results = tuple(AppendResult(code, Offset(offset)) for code, offset in appends)
             window.outcomes[counter] = Outcome(origin, counter, error, results, timestamp_ms, detail)

@@ -72,7 +72,7 @@ class StateSection(msgspec.Struct, frozen=True, array_like=True):
 
 class WindowSection(msgspec.Struct, frozen=True, array_like=True):
     origin: int
-    settled: int
+    resolved: int
     outcomes: Sequence[tuple[int, int, Sequence[tuple[int, int]], int, str]]
 
 

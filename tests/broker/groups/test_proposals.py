@@ -84,7 +84,7 @@ def test_command_carries_the_settled_counter(harness: Harness) -> None:
     harness.submit("d")
     encoded = harness.take()[0].encoded
     command = next(iter_commands(encode_value(0, [encoded])))
-    assert (command.counter, command.settled) == (4, 2)
+    assert (command.counter, command.resolved) == (4, 2)
 
 
 def test_new_leader_gets_in_doubt_commands_before_queued_ones(harness: Harness) -> None:

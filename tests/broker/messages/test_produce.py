@@ -163,7 +163,7 @@ def test_gap_caused_by_the_node_is_retryable_until_filled() -> None:
         assert client.call(*produce_of(2, (topic, 0, later))).results[0][0] == errors.UNSETTLED
     for batch in batches:
         assert client.call(*produce_of(2, (topic, 0, batch))).results[0][0] == 0
-        assert not node.services.produces.gaps, "the first batch fills the gap"
+        assert not node.services.produces.breaks, "the first batch fills the gap"
     far = a_batch(b"v", producer_id=7, producer_epoch=0, base_sequence=9)
     assert client.call(*produce_of(2, (topic, 0, far))).results[0][0] == errors.OUT_OF_ORDER_SEQUENCE
 
@@ -235,7 +235,7 @@ def test_more_than_the_node_may_hold_is_refused_as_overloaded(monkeypatch) -> No
     assert node.services.produces.busy
     refused = client.ask(*produce_of(2, (topic, 0, second)))
     assert client.answer(refused).results == ((errors.OVERLOADED, -1, -1),)
-    assert node.services.produces.gaps, "the gap after the refused batch is not the producer's fault"
+    assert node.services.produces.breaks, "the gap after the refused batch is not the producer's fault"
     node.turns()
     assert client.answer(taken).results[0][0] == 0
     assert not node.services.produces.busy

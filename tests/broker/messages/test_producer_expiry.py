@@ -103,7 +103,7 @@ def test_expired_producers_later_batches_wait_for_its_first() -> None:
     assert send(node, topic, 2, client=client) == errors.UNSETTLED, "the first batch is still missing"
     assert [send(node, topic, i, client=client) for i in (1, 2, 3)] == [0, 0, 0]
     assert node.log(topic, 0).end == 4
-    assert not node.services.produces.gaps.first
+    assert not node.services.produces.breaks.first
 
 
 def test_old_producer_keeps_order_in_a_new_partition() -> None:

@@ -9,7 +9,7 @@ How order survives a takeover:
 
 1. A producer's batches 0-9 and 10-19 go out in two commands.
 2. The leader dies. The first command becomes a no-op, and the second is chosen.
-3. When applied, the second leaves a sequence gap, so it is rejected and changes no state.
+3. When applied, the second leaves a sequence break, so it is rejected and changes no state.
 4. The first is still unresolved on this node, so the node keeps the rejected part.
 5. When the new leader's epoch record is applied, both are resubmitted in their original order.
 """
@@ -38,8 +38,8 @@ from corgi.broker.service.scopes import Scopes
 from corgi.state.outcomes import AppendResult, Outcome
 
 DEPOSED = "another leader has taken over"
-GAP_RETRIES_MAX = 20
-LATE_RETRIES_MAX = 3  # for a gap that was reported late, and so may not be the producer's fault
+BREAK_RETRIES_MAX = 20
+LATE_RETRIES_MAX = 3  # for a break that was reported late, and so may not be the producer's fault
 NO_FENCE = Ballot(0)
 
 Done = Callable[[Outcome], None]
@@ -222,10 +222,10 @@ class Proposals:
             self.large_bytes_given += sign * size
 
     def resolve(self, outcome: Outcome, *, late: bool = False) -> None:
-        """Deliver the outcome of an applied command, or retry the appends that failed on a gap of this node's making.
+        """Deliver the outcome of an applied command, or retry the appends that failed on a break of this node's making.
 
-        ``late`` means that the outcome arrived out of order, so the command that was missing before a gap may have been
-        resolved since.
+        ``late`` means that the outcome arrived out of order, so the command that was missing before a break may have
+        been resolved since.
         """
         pending = self._unresolved.get(outcome.counter)
         if pending is None:
@@ -238,9 +238,9 @@ class Proposals:
         if late:
             self._resolved_early_to = self._counter
         late = pending.counter <= self._resolved_early_to and pending.attempts < LATE_RETRIES_MAX
-        gaps = self._own_gaps(pending, outcome, late=late) if outcome.appends else ()
-        if gaps and pending.attempts < GAP_RETRIES_MAX:
-            self._keep_gaps(pending, outcome, gaps)
+        breaks = self._own_breaks(pending, outcome, late=late) if outcome.appends else ()
+        if breaks and pending.attempts < BREAK_RETRIES_MAX:
+            self._keep_breaks(pending, outcome, breaks)
             return
         self._drop(pending)
         pending.done(_merged(pending, outcome))
@@ -252,8 +252,8 @@ class Proposals:
         if pending.ballot:
             self._count_given(pending, -1)
 
-    def _own_gaps(self, pending: Pending, outcome: Outcome, *, late: bool) -> tuple[int, ...]:
-        """Return the appends rejected for a gap whose missing predecessor is, or may have been, unresolved here."""
+    def _own_breaks(self, pending: Pending, outcome: Outcome, *, late: bool) -> tuple[int, ...]:
+        """Return the appends rejected for a break whose missing predecessor is, or may have been, unresolved here."""
         refused = [i for i, result in enumerate(outcome.appends) if result.error == errors.OUT_OF_ORDER_SEQUENCE]
         if not refused or pending.fence:
             return ()
@@ -264,8 +264,8 @@ class Proposals:
         earlier: set[tuple[int, int, int]] = set()
         for other in self._earlier(pending):
             earlier.update(_producers(other.encoded))
-        gaps = tuple(i for i in refused if late or mine[i] in earlier)
-        return tuple(refused) if gaps and whole else gaps
+        breaks = tuple(i for i in refused if late or mine[i] in earlier)
+        return tuple(refused) if breaks and whole else breaks
 
     def _earlier(self, pending: Pending) -> Iterator[Pending]:
         """Yield the unresolved DATA commands that were submitted before this one."""
@@ -273,11 +273,11 @@ class Proposals:
             if other.order < pending.order and other.kind is CommandKind.DATA:
                 yield other
 
-    def _keep_gaps(self, pending: Pending, outcome: Outcome, gaps: Sequence[int]) -> None:
+    def _keep_breaks(self, pending: Pending, outcome: Outcome, breaks: Sequence[int]) -> None:
         """Keep the rejected appends under a new id at their old position, to be resent after their predecessor."""
         self._count("own_gaps", 1)
         appends = list(iter_data(pending.encoded))
-        body: Buffer = encode_data([appends[i] for i in gaps])
+        body: Buffer = encode_data([appends[i] for i in breaks])
         if is_atomic(pending.encoded):
             body = memoryview(pending.encoded)[COMMAND_HEADER_BYTES:]
         self._drop(pending)
@@ -293,7 +293,10 @@ class Proposals:
             again.ballot = pending.ballot
             again.given_at = pending.given_at
             self._count_given(again, 1)
-        again.partial = (_merged(pending, outcome), tuple(gaps) if pending.partial is None else _compose(pending, gaps))
+        again.partial = (
+            _merged(pending, outcome),
+            tuple(breaks) if pending.partial is None else _compose(pending, breaks),
+        )
 
     def new_leader(self, ballot: Ballot) -> None:
         """Resubmit the commands sent to older leaders, now that the epoch record of ``ballot`` is applied."""
@@ -410,11 +413,11 @@ def _has_placeholder(encoded: bytes) -> bool:
     return False
 
 
-def _compose(pending: Pending, gaps: Sequence[int]) -> tuple[int, ...]:
+def _compose(pending: Pending, breaks: Sequence[int]) -> tuple[int, ...]:
     """Map the appends of a repeated retry to their indexes in the original command."""
     assert pending.partial is not None
     indexes = pending.partial[1]
-    return tuple(indexes[i] for i in gaps)
+    return tuple(indexes[i] for i in breaks)
 
 
 def _merged(pending: Pending, outcome: Outcome) -> Outcome:

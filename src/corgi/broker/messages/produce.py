@@ -27,7 +27,7 @@ from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.appends import may_produce
 from corgi.broker.access.declarations import handles
-from corgi.broker.messages.gaps import SequenceGaps
+from corgi.broker.messages.sequence_breaks import SequenceBreaks
 from corgi.broker.service.bounds import (
     COMMAND_FILL_MAX,
     GATHERED_BYTES_MAX,
@@ -150,7 +150,7 @@ class _Part:
 
     def applied(self, outcome: Outcome) -> None:
         request = self.request
-        if request.produces.gaps.first:
+        if request.produces.breaks.first:
             request.produces.first_ended(request, self.indexes, outcome)
         if not request.answered:
             request.produces.take_outcome(request, self.indexes, outcome)
@@ -173,13 +173,13 @@ class _DividedPart(_Part):
 class Produces(Service):
     """All unfinished produce requests of a node."""
 
-    __slots__ = ("_delayed", "_host", "_known", "_router", "_silent", "bytes_in_flight", "counters", "gaps")
+    __slots__ = ("_delayed", "_host", "_known", "_router", "_silent", "breaks", "bytes_in_flight", "counters")
 
     def __init__(self, host: ServiceHost, router: PartitionRouter) -> None:
         self._host = host
         self._router = router
         self._silent: dict[ClientSession, int] = {}  # unfinished bytes with acks 0
-        self.gaps = SequenceGaps()
+        self.breaks = SequenceBreaks()
         # Producers with a batch stored in a partition so recently that their state cannot have expired.
         self._known: ExpiringCache[tuple[TopicId, int, int], bool] = ExpiringCache(
             host.clock, host.options.producer_idle_s / 2
@@ -212,7 +212,7 @@ class Produces(Service):
             self._submit(request, payload, patience_s)
 
     def client_closed(self, client: ClientSession) -> None:
-        self.gaps.client_closed(client)
+        self.breaks.client_closed(client)
         self._silent.pop(client, None)
 
     def take_outcome(self, request: _Request, indexes: list[int], outcome: Outcome, first: int = 0) -> None:
@@ -225,7 +225,7 @@ class Produces(Service):
             if error:
                 self._refuse(request, i, error, outcome.detail)
                 continue
-            if self.gaps.lowest:
+            if self.breaks.lowest:
                 self._gap_error(request, i, OK)
             if with_offset:
                 results[i] = (OK, offset, outcome.timestamp_ms)
@@ -236,13 +236,13 @@ class Produces(Service):
             topic, partition, _ = request.message.batches[i]
             header = request.headers[i]
             if header is not None:
-                self.gaps.ended(topic, partition, header)
+                self.breaks.ended(topic, partition, header)
                 if outcome.appends and not outcome.appends[k].error:
                     self._known.put((topic, partition, header.producer_id), True)
 
     def appended(self, request: _Request, outcome: Outcome, at: int) -> None:
         """Finish a single-batch request, whose result is at index ``at`` of a shared command."""
-        if self.gaps.first:
+        if self.breaks.first:
             self.first_ended(request, _FIRST, outcome, at)
         self.take_outcome(request, _FIRST, outcome, at)
         self.part_done(request)
@@ -374,11 +374,11 @@ class Produces(Service):
                     self._keep_divided(request, i, route.group, parts)
             if not group.is_serving:
                 if header.producer_id >= 0 and not self._known.get((topic, partition, header.producer_id)):
-                    self.gaps.begin(request.client, topic, partition, header)
+                    self.breaks.begin(request.client, topic, partition, header)
             elif 0 <= header.producer_id < group.machine.producers_expired_below:
                 log = group.machine.partitions.get((topic, partition))
                 if log is not None and header.producer_id not in log.producers:
-                    self.gaps.begin(request.client, topic, partition, header)
+                    self.breaks.begin(request.client, topic, partition, header)
         except CorgiError as error:
             self._refuse(request, i, error.kind.number, error.message)
             return None
@@ -420,7 +420,7 @@ class Produces(Service):
         if header is None or header.producer_id < 0:
             return error
         topic, partition, _ = request.message.batches[i]
-        return self.gaps.answer(request.client, topic, partition, header, error)
+        return self.breaks.answer(request.client, topic, partition, header, error)
 
     def _answer(self, request: _Request) -> None:
         request.answered = True

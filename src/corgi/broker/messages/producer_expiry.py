@@ -2,8 +2,8 @@
 
 As in Kafka, an expired producer can continue where it stopped: without state, it may start at any sequence number. The
 mark that allows this is an upper bound on ids, and ids grow with time, so it also covers old producers that are new to
-a partition. For those, the node that accepts the batches keeps them in order (``gaps``). Release 0.1.0 does not, so
-nothing is proposed below feature level 2.
+a partition. For those, the node that accepts the batches keeps them in order (``sequence_breaks``). Release 0.1.0 does
+not, so nothing is proposed below feature level 2.
 
 Idleness is measured in elapsed time. Below that feature level, a retry could be stored twice:
 

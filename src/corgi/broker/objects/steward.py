@@ -1,6 +1,6 @@
 """The background work on the objects of one Paxos group, for as long as this node leads it (ADR 48).
 
-Only the leader writes to the store, so that a group's objects have one writer. When it takes office, it gets a
+Only the leader writes a group's objects, so that they have one writer. When it takes office, it gets a
 ``Custody``, which checks that the group's part of the store belongs to this copy of the log. Uploads, deletions,
 verification and moves run as jobs of that custody, so they all end with the term.
 

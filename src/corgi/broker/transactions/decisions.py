@@ -134,7 +134,7 @@ class Decisions:
             if record.state != Phase.STAGED or self._in_doubt.committed(record):
                 await self._marking.join(key, self._mark_decided, name, record, remaining_s)
                 return
-            await unless_overtaken(self._in_doubt.settle(name, record, remaining_s))
+            await unless_overtaken(self._in_doubt.resolve(name, record, remaining_s))
         await self._marking[key]
 
     async def _mark_decided(self, name: str, record: TransactionState, remaining_s: float) -> None:

@@ -127,7 +127,7 @@ class InDoubt:
                 known[group] = max(fence, known.get(group, fence), key=_age)
         self._reported.put(producer_id, known)
 
-    async def settle(self, name: str, record: TransactionState, remaining_s: float) -> None:
+    async def resolve(self, name: str, record: TransactionState, remaining_s: float) -> None:
         """Resolve a staged transaction, and record an abort.
 
         Afterwards, ``committed`` or the record has the outcome. Raises "unsettled" if another node changed the record.

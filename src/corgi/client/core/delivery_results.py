@@ -99,7 +99,7 @@ class DeliveryResults:
         self._counters.refused += 1
         queue.refused = True
         if number in SEQUENCE_TROUBLE and queue.safe and not queue.spooling:
-            self._on_sequence_gap(batch, error)
+            self._on_sequence_break(batch, error)
         elif BY_NUMBER.get(number, error.kind).retryable:
             queue.stale = True
         elif self._routing.lags(number, queue.topic_name, queue.topic, queue.partition):
@@ -108,8 +108,8 @@ class DeliveryResults:
         else:
             self._reject(batch, error)
 
-    def _on_sequence_gap(self, batch: OutgoingBatch, error: CorgiError) -> None:
-        """Handle a sequence gap: usually the previous batch was lost and will be resent, or the producer id expired."""
+    def _on_sequence_break(self, batch: OutgoingBatch, error: CorgiError) -> None:
+        """Handle a sequence break: usually the previous batch was lost and is resent, or the producer id expired."""
         queue = batch.queue
         queue.stale = True
         if queue.in_flight[0] is not batch:
@@ -124,7 +124,7 @@ class DeliveryResults:
 
     def _reject(self, batch: OutgoingBatch, error: CorgiError) -> None:
         queue = batch.queue
-        if queue.safe and not queue.spooling:  # a spool accepts later batches despite the gap
+        if queue.safe and not queue.spooling:  # a spool accepts later batches despite the break
             self._hold_from(queue, queue.in_flight.index(batch) + 1)
             queue.doubtful |= batch.unknown
         if batch.unknown:

@@ -8,8 +8,8 @@ How order is preserved and duplicates are avoided:
 3. After a batch is lost or gets a retryable error, nothing new is sent. Once every attempt of the queue is answered or
    lost, all its in-flight batches are resent in order. The state machine drops the duplicates.
 4. A batch whose outcome is still unknown at its deadline fails for its publisher, but stays in flight. Dropping it
-   would leave a sequence gap that blocks later batches, and renumbering those could store them twice.
-5. A permanently rejected batch does leave such a gap. Earlier batches are answered first. Later batches cannot have
+   would leave a sequence break that blocks later batches, and renumbering those could store them twice.
+5. A permanently rejected batch does leave such a break. Earlier batches are answered first. Later batches cannot have
    been stored, so they are resent with the producer's next epoch, which fences delayed requests of the old one. But if
    the rejected batch had an attempt with an unknown outcome, later batches that also had one fail as unknown.
 6. ``spooling`` adds rules for topics that accept messages without a quorum.

@@ -50,7 +50,7 @@ def test_draining_unit_is_released_when_its_last_commit_is_refused(
     member._listener = cast(Any, dropped)
     member._draining = {unit: cast(Any, SimpleNamespace(cancel=lambda: told.append(("cancelled", key))))}
     member.streams = cast(Any, SimpleNamespace(detach=lambda unit: None))
-    member._settled = asyncio.Event()
+    member._progressed = asyncio.Event()
     verdict(member, unit)
     assert told == [("dropped", key), ("cancelled", key), ("forgotten", key), ("released", key)]
     assert not member.units

@@ -38,7 +38,7 @@ class CommitListener(Protocol):
 
     def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None: ...
 
-    def settled(self, unit: AssignedUnit) -> None:
+    def all_committed(self, unit: AssignedUnit) -> None:
         """There was nothing to commit."""
         ...
 
@@ -161,7 +161,7 @@ class Committer:
         if not unit.finished:
             del self._dirty[unit]
         if unit.in_flight is None:
-            self._listener.settled(unit)
+            self._listener.all_committed(unit)
         return unit.in_flight
 
     def _start_transaction(self, group: int, unit: AssignedUnit, commit: InFlightCommit) -> None:

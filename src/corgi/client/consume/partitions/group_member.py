@@ -93,7 +93,7 @@ class GroupMember:
         self.start_offsets = StartOffsets(shell, options.member.group, topics, options.start, origin)
         self._tasks: set[asyncio.Task[None]] = set()
         self._draining: dict[AssignedUnit, asyncio.TimerHandle] = {}
-        self._settled: asyncio.Event = asyncio.Event()
+        self._progressed: asyncio.Event = asyncio.Event()
         self._closing = False
         self._closed = asyncio.Event()
         self._client_closing = False  # the client is closing, but commits are still possible
@@ -260,7 +260,7 @@ class GroupMember:
         self._listener.stored(unit, commit)
         self._check_drained(unit)
 
-    def settled(self, unit: AssignedUnit) -> None:
+    def all_committed(self, unit: AssignedUnit) -> None:
         self._check_drained(unit)
 
     def fenced(self, unit: AssignedUnit) -> None:
@@ -338,8 +338,8 @@ class GroupMember:
             if unit.state is not UnitState.STARTING:
                 self.committer.touch(unit, now=True)
         while not all(map(self.committer.idle, self.units.values())):
-            self._settled.clear()
-            await self._settled.wait()
+            self._progressed.clear()
+            await self._progressed.wait()
 
     # Units
 
@@ -386,7 +386,7 @@ class GroupMember:
         task.add_done_callback(self._tasks.discard)
 
     def _check_drained(self, unit: AssignedUnit) -> None:
-        self._settled.set()
+        self._progressed.set()
         if unit.state is UnitState.DRAINING and not unit.running and self.committer.idle(unit):
             self._release(unit)
 
@@ -415,5 +415,5 @@ class GroupMember:
         unit.end()
         if not notified:
             self._listener.dropped(unit)
-        self._settled.set()
+        self._progressed.set()
         self._listener.notify()

@@ -1,6 +1,6 @@
-"""Write gaps, per partition and per fault. Delayed messages are excluded.
+"""Write pauses, per partition and per fault. Delayed messages are excluded.
 
-A partition's gap is the longest time that a publish to it waited for its acknowledgement, measured from its scheduled
+A partition's pause is the longest time that a publish to it waited for its acknowledgement, measured from its scheduled
 time. An unacknowledged publish waited at least until its producer gave up. Measuring the pause between acknowledgements
 across all partitions would hide a single stalled partition.
 """
@@ -13,18 +13,18 @@ from typing import NamedTuple
 
 from corgi.history.model import NEVER, OK, Fault, History, Partition, Send
 
-RATE_MIN = 50.0  # publishes per second and partition; below this rate gaps are imprecise
+RATE_MIN = 50.0  # publishes per second and partition; below this rate pauses are imprecise
 AFTERMATH_S = 2.0  # waits that begin this soon after a fault are attributed to it
 
 
-class Gap(NamedTuple):
+class Pause(NamedTuple):
     """The longest wait of a partition (s), and the publish that waited."""
 
     seconds: float
     send: Send | None
 
 
-class FaultGap(NamedTuple):
+class FaultPause(NamedTuple):
     """The longest wait around one fault, over all partitions."""
 
     fault: Fault
@@ -32,19 +32,19 @@ class FaultGap(NamedTuple):
     partition: Partition | None
 
 
-def partition_gaps(history: History) -> dict[Partition, Gap]:
-    """Return the gap of each partition that was written to."""
+def partition_pauses(history: History) -> dict[Partition, Pause]:
+    """Return the pause of each partition that was written to."""
     last = _last_time(history)
-    gaps: dict[Partition, Gap] = {}
+    pauses: dict[Partition, Pause] = {}
     for send in _immediate(history):
         waited = _waited(send, last)
-        known = gaps.get(send.partition)
+        known = pauses.get(send.partition)
         if known is None or waited > known.seconds:
-            gaps[send.partition] = Gap(waited, send)
-    return dict(sorted(gaps.items()))
+            pauses[send.partition] = Pause(waited, send)
+    return dict(sorted(pauses.items()))
 
 
-def fault_gaps(history: History) -> list[FaultGap]:
+def fault_pauses(history: History) -> list[FaultPause]:
     """Return the longest wait around each fault, in the order of the faults.
 
     A publish counts if it was waiting between the fault's start and shortly after its end. Its wait is measured from
@@ -60,13 +60,13 @@ def fault_gaps(history: History) -> list[FaultGap]:
         ended = fault.ended if fault.ended >= fault.began else last
         following = next((other.began for other in faults[number + 1 :] if other.began >= ended), float("inf"))
         until = min(ended + AFTERMATH_S, following)
-        best = FaultGap(fault, 0.0, None)
+        best = FaultPause(fault, 0.0, None)
         for at in range(bisect_left(dues, fault.began - longest), bisect_left(dues, until)):
             due, waited, partition = waits[at]
             if due + waited >= fault.began:
                 because = min(due + waited, following) - max(due, fault.began)
                 if because > best.seconds:
-                    best = FaultGap(fault, because, partition)
+                    best = FaultPause(fault, because, partition)
         out.append(best)
     return out
 

@@ -1,9 +1,9 @@
-"""Sequence gaps of idempotent producers: recognising those that this node caused, and preventing undetectable ones.
+"""Sequence breaks of idempotent producers: recognising those that this node caused, and preventing undetectable ones.
 
-A batch that is rejected temporarily (overloaded, no quorum, timeout) leaves a gap before the batches that the client
+A batch that is rejected temporarily (overloaded, no quorum, timeout) leaves a break before the batches that the client
 sent after it. Applying those fails with "out of order", which would make the client give up. They are answered with
 "unsettled" instead, which the client retries in order. A client that keeps repeating a later batch without the rejected
-one no longer has that one, for example because another node has spooled it. It is then told of the gap.
+one no longer has that one, for example because another node has spooled it. It is then told of the break.
 
 For a producer id below the expiry mark, a partition without state for it accepts any sequence number, because the state
 may have expired. So the producer's first batch is submitted alone, and later ones get "unsettled" until it has an
@@ -19,13 +19,13 @@ from corgi.base.errors import BY_NUMBER, OK, OUT_OF_ORDER_SEQUENCE, UNSETTLED, C
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
 
-GAPS_MAX = 10_000  # beyond this, the oldest is forgotten
+BREAKS_MAX = 10_000  # beyond this, the oldest is forgotten
 REPEATS_MAX = 3  # of a later batch, without another attempt of the rejected one
 
 _Key = tuple[ClientSession, TopicId, int, int]
 
 
-class SequenceGaps:
+class SequenceBreaks:
     """The lowest temporarily rejected sequence number, by client, partition and producer.
 
     ``first`` has the sequence numbers of first batches in flight, by partition and producer.
@@ -35,7 +35,7 @@ class SequenceGaps:
 
     def __init__(self) -> None:
         self.lowest: dict[_Key, int] = {}
-        self._repeated: dict[_Key, tuple[int, int]] = {}  # the lowest sequence after the gap, and its repetitions
+        self._repeated: dict[_Key, tuple[int, int]] = {}  # the lowest sequence after the break, and its repetitions
         self.first: dict[tuple[TopicId, int, int], int] = {}
 
     def __bool__(self) -> bool:
@@ -68,12 +68,12 @@ class SequenceGaps:
                 self._forget(key)
             return error
         if error == OUT_OF_ORDER_SEQUENCE:
-            is_after_gap = lowest is not None and header.base_sequence > lowest
-            return UNSETTLED if is_after_gap and self._may_be_filled(key, header.base_sequence) else error
+            is_after_break = lowest is not None and header.base_sequence > lowest
+            return UNSETTLED if is_after_break and self._may_be_filled(key, header.base_sequence) else error
         if BY_NUMBER[error].retryable and (lowest is None or header.base_sequence <= lowest):
             self.lowest[key] = header.base_sequence
             self._repeated.pop(key, None)
-            if len(self.lowest) > GAPS_MAX:
+            if len(self.lowest) > BREAKS_MAX:
                 self._forget(next(iter(self.lowest)))
         return error
 
@@ -82,7 +82,7 @@ class SequenceGaps:
             self._forget(key)
 
     def _may_be_filled(self, key: _Key, sequence: int) -> bool:
-        """Count a batch after the gap. Return False, and forget the gap, once it has been repeated too often."""
+        """Count a batch after the break. Return False, and forget the break, once it has been repeated too often."""
         first_after, repeats = self._repeated.get(key, (sequence, -1))
         if sequence <= first_after:
             repeats = repeats + 1 if sequence == first_after else 0
