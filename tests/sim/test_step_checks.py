@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from corgi.history import checks, gaps, registers, verdicts
+from corgi.history import checks, pauses, registers, verdicts
 from corgi.sim import report
 from corgi.sim.checks import findings, ledger, messages, votes
 from corgi.sim.checks.ledger import Ledger
@@ -50,7 +50,7 @@ def test_checker_that_uses_randomness_is_detected(monkeypatch: pytest.MonkeyPatc
     assert run_seed(7, OPTIONS).trace_hash != watched.trace_hash
 
 
-@pytest.mark.parametrize("module", [checks, gaps, registers, verdicts, findings, ledger, messages, votes, report])
+@pytest.mark.parametrize("module", [checks, pauses, registers, verdicts, findings, ledger, messages, votes, report])
 def test_no_checker_has_a_random_source(module: object) -> None:
     for node in ast.walk(ast.parse(inspect.getsource(module))):  # type: ignore[arg-type]
         if isinstance(node, ast.Import | ast.ImportFrom):
