@@ -96,7 +96,32 @@ class CorgiBackend(private.Backend):
         self._write(lambda mq: results.put(mq, key, _bytes(value), expires_s=expires_s))
 
     def _put_result(self, key: bytes, value: str | bytes, state: str) -> None:
-        self.set(key, value, self._failure_expires if state == states.FAILURE else None)
+        if state == states.RETRY:
+            self._put_retry(key, value)
+        else:
+            self.set(key, value, self._failure_expires if state == states.FAILURE else None)
+
+    def _put_retry(self, key: bytes, value: str | bytes) -> None:
+        """Store the state RETRY, and restore a success that this has overwritten.
+
+        1. A task publishes its retry, and Celery checks that it has not succeeded.
+        2. Another process runs the retry, and stores its success.
+        3. The first process stores RETRY, so callers would wait for ever.
+        """
+        results = self._results
+        before = self._read(lambda mq: results.newest(mq, key))
+        if before is not None and self._is_success(jobs.live_value(before)):
+            return
+        offset = self._write(lambda mq: results.put(mq, key, _bytes(value)))
+        seen = -1 if before is None else before.offset
+        changes = self._persist(lambda: self._read(lambda mq: results.changes(mq, key, seen)))
+        overwritten = [change.value for change in changes if change.offset < offset]
+        success = next(filter(self._is_success, overwritten), None)
+        if success is not None:
+            self._persist(lambda: self.set(key, success))
+
+    def _is_success(self, value: bytes | None) -> bool:
+        return value is not None and self.decode(value)["status"] == states.SUCCESS
 
     def delete(self, key: bytes) -> None:
         results = self._results
