@@ -26,25 +26,27 @@ class Placement:
 
     def partition(self, source: TopicRoute, input_partition: int, target: TopicRoute, key: bytes | None) -> int:
         """Return the partition of ``target`` for the result of a message in ``input_partition`` of ``source``."""
-        partition = self._choose(source, input_partition, target, key)
-        is_declared = partition == input_partition and source.is_colocated_with(target)
-        is_beside = target.groups[partition] == source.groups[input_partition]
-        if is_beside and not is_declared and source.info.settings.in_memory:
+        group = source.groups[input_partition]
+        is_beside = input_partition < target.partitions and target.groups[input_partition] == group
+        colocated = source.is_colocated_with(target)
+        if is_beside and colocated and not target.queues:
+            return input_partition  # without hashing the key
+        partition = self._choose(source, input_partition, target, key, is_beside=is_beside)
+        is_declared = partition == input_partition and colocated
+        if target.groups[partition] == group and not is_declared and source.info.settings.in_memory:
             self._warn(source, target, "can be stored only because these memory topics happen to share a Paxos group")
         return partition
 
-    def _choose(self, source: TopicRoute, input_partition: int, target: TopicRoute, key: bytes | None) -> int:
-        group = source.groups[input_partition]
-        is_beside = input_partition < target.partitions and target.groups[input_partition] == group
+    def _choose(
+        self, source: TopicRoute, input_partition: int, target: TopicRoute, key: bytes | None, *, is_beside: bool
+    ) -> int:
         if key is None:
-            return input_partition if is_beside else _nearest(target, group, input_partition)
+            return input_partition if is_beside else _nearest(target, source.groups[input_partition], input_partition)
         keyed = target.keyed[key]
         if target.queues or not is_beside or keyed == input_partition:
             return keyed
-        colocated = source.is_colocated_with(target)
-        if colocated:
-            return input_partition
-        obstacle = _UNKNOWN if colocated is None else self._routing.two_phase_obstacle((source, target))
+        is_unknown = source.is_colocated_with(target) is None
+        obstacle = _UNKNOWN if is_unknown else self._routing.two_phase_obstacle((source, target))
         if not obstacle:
             return keyed
         self._warn(source, target, f"go to the partition of their input, and not to that of their key: {obstacle}")
