@@ -4,7 +4,7 @@ import pytest
 from celery import Celery
 
 import corgi.contrib.celery  # noqa: F401 - registers the URLs
-from corgi.contrib.jobs import ResultStore
+from corgi.contrib.jobs import ResultStore, close_clients
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 
@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 def backend(servers, name):
     with Celery(name, backend=f"corgi://{servers}/{name}", set_as_current=False) as app:
         yield app.backend
+    close_clients()
 
 
 def test_retry_is_stored(backend):
