@@ -95,6 +95,9 @@ async def test_a_cluster_is_recovered_from_one_disk(tmp_path: Path) -> None:
         reader = aiter(client.subscribe("jobs", start="earliest"))
         await anext(reader)
         await cluster.health(lambda report: not any(node["lag"] for node in report["nodes"]))
+        cluster.down(2)
+        await client.topics.alter("jobs", retention_ms=86_400_000)  # needs node 3 to sync its log, with all of OLD
+        await cluster.up(2)
         first, survivor = cluster.incarnation(3), cluster.node(3).folder
 
         assert "stop that node first" in (await cluster.recover(3))[2]
