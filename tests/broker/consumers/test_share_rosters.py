@@ -157,3 +157,10 @@ def test_restore_removes_the_members() -> None:
     assert inbox.delete() == ""
     inbox.run(1.5, 0.05)
     assert inbox.rosters() == []
+
+
+def test_join_with_too_many_topics_adds_no_member(monkeypatch) -> None:
+    monkeypatch.setattr(share_groups, "TOPICS_MAX", 0)
+    inbox = Inbox()
+    assert inbox.beat("one", JOIN) == "invalid-argument"
+    assert inbox.delete() == ""

@@ -136,6 +136,8 @@ class ShareGroups(Service):
                 self._remove(group, member)
             self._rosters.remove(name, request.member)  # it may have joined an earlier coordinator
             return ShareHeartbeatResult(OK, epoch=-1)
+        if request.topics is not None and len(request.topics) > TOPICS_MAX:
+            raise CorgiError("invalid-argument", f"a member may subscribe to at most {TOPICS_MAX} topics")
         if request.epoch == 0:
             group = self._join(term, name, request)
             member = group.members[request.member]
@@ -145,8 +147,6 @@ class ShareGroups(Service):
             raise CorgiError("generation-over", f"the member's epoch is {member.epoch}, not {request.epoch}")
         now = member.heard_at = self._host.clock.now()
         if request.topics is not None:
-            if len(request.topics) > TOPICS_MAX:
-                raise CorgiError("invalid-argument", f"a member may subscribe to at most {TOPICS_MAX} topics")
             member.topics = tuple(sorted(set(request.topics)))
         timing = self._configs.share_settings(name).timing
         assignment = self._assignment(member)
