@@ -81,6 +81,7 @@ async def test_ending_wakes_the_caller(virtual_cluster, end, state, delay):
     await end(mq, job)
     failure = await caller
     assert (failure.code, failure.id, failure.state) == ("job-failed", job.id, state)
+    assert str(failure).count("does not match") == (state == "filtered")
     assert not await job.cancel()
 
 

@@ -30,7 +30,7 @@ _ENDINGS = {
     "purged": "was purged",
     "expired": "has expired",
     "skipped": "was skipped",
-    "filtered": "does not match its consumer group's filter",
+    "filtered": "was filtered out",
     "no_result": "was acknowledged without a result, by a consumer that does not use results=True",
     "deleted": "was deleted with its topic",
     "result_expired": "has ended, but its outcome is no longer stored",
