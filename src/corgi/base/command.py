@@ -120,6 +120,24 @@ class Data(NamedTuple):
     appends: Sequence[Append]
 
 
+class SplitBody:
+    """The body of a command in pieces, which are joined only with its header. That saves a copy of large batches."""
+
+    __slots__ = ("parts",)
+
+    def __init__(self, parts: Sequence[Buffer]) -> None:
+        self.parts = parts
+
+    def __len__(self) -> int:
+        return sum(map(len, self.parts))
+
+    def __bytes__(self) -> bytes:
+        return b"".join(self.parts)
+
+
+Body = Buffer | SplitBody
+
+
 def same_bytes(one: Buffer, other: Buffer) -> bool:
     """Compare two buffers. ``==`` is 30 times slower if either is a memoryview: 33 ms for 7.5 MB."""
     if one is other:
@@ -127,9 +145,11 @@ def same_bytes(one: Buffer, other: Buffer) -> bool:
     return len(one) == len(other) and (one if isinstance(one, bytes) else bytes(one)).startswith(other)
 
 
-def encode_command(kind: int, origin: Origin, counter: int, resolved: int, body: Buffer, flags: int = 0) -> bytes:
+def encode_command(kind: int, origin: Origin, counter: int, resolved: int, body: Body, flags: int = 0) -> bytes:
     length = COMMAND_HEADER_BYTES + len(body)
     header = COMMAND_HEADER.pack(FORMAT_VERSION, kind, flags, length, origin, counter, resolved)
+    if isinstance(body, SplitBody):
+        return b"".join((header, *body.parts))
     return b"".join((header, body))
 
 
@@ -164,13 +184,20 @@ def encode_append(topic: TopicId, partition: int, batch: Buffer) -> bytes:
     return b"".join((_ONE_APPEND.pack(0, 0, 1, topic, partition, len(batch)), batch))
 
 
+def split_appends(appends: Sequence[tuple[TopicId, int, Buffer]]) -> SplitBody:
+    """Like ``encode_data`` for appends alone, without copying them. They must not change until it is submitted."""
+    table = [APPEND_ENTRY.pack(topic, partition, len(batch)) for topic, partition, batch in appends]
+    batches = [batch for _, _, batch in appends]
+    return SplitBody([DATA_HEADER.pack(0, 0, len(appends)), *table, *batches])
+
+
 def writer_of(ballot: int) -> int:
     """Return the ``writer`` of the values that a ballot's leader creates after its first."""
     return ballot % _WRITERS + 1
 
 
 def encode_value(timestamp_ms: int, commands: Sequence[Buffer], passed_ms: int = 0, writer: int = 0) -> bytes:
-    """Join encoded commands into the value of one slot. This is the only copy on the write path."""
+    """Join encoded commands into the value of one slot."""
     start = _VALUE_START.pack(FORMAT_VERSION, 0, writer, len(commands), timestamp_ms)
     passed = _VALUE_PASSED.pack(passed_ms)
     crc = crc32c.crc32c(passed, crc32c.crc32c(start))

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from typing import Any
+
+import pytest
 
 from corgi.base import errors
 from corgi.base.command import CommandKind
@@ -106,3 +109,20 @@ def test_refusal_is_reported_to_every_request() -> None:
     world.publish(1, a_batch(b"1"))
     assert world.end_turn() == 0
     assert world.results() == [(errors.OVERLOADED, -1)] * 2
+
+
+@pytest.mark.parametrize("partitions", [1, 2])
+def test_large_batches_are_copied_once_into_their_command(partitions: int) -> None:
+    world = BatchingFixture()
+    batch = a_batch(b"x" * 100_000)
+    request = m.Produce(2, 1000, tuple([(world.topic, number, len(batch)) for number in range(partitions)]))
+    payload = batch * partitions
+    tracemalloc.start()
+    try:
+        world.ask(0, request, payload)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert round(peak / len(payload)) == 1
+    assert world.end_turn() == 1
+    assert world.results() == [(0, 0)]

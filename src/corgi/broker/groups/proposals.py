@@ -24,6 +24,7 @@ from corgi.base import errors
 from corgi.base.batch import HEADER_BYTES, parse_header
 from corgi.base.command import (
     COMMAND_HEADER_BYTES,
+    Body,
     Buffer,
     CommandKind,
     encode_command,
@@ -137,7 +138,7 @@ class Proposals:
     def submit(
         self,
         kind: CommandKind,
-        body: Buffer,
+        body: Body,
         done: Done,
         deadline: float,
         leader_ack: Callable[[], None] | None = None,
@@ -186,7 +187,7 @@ class Proposals:
         self._counter += 1
         return self._counter
 
-    def _add(self, pending: Pending, body: Buffer, flags: int = 0) -> None:
+    def _add(self, pending: Pending, body: Body, flags: int = 0) -> None:
         counter = pending.counter
         pending.encoded = encode_command(pending.kind, self.origin, counter, self.resolved_mark(), body, flags)
         self._unresolved[counter] = pending

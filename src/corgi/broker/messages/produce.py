@@ -20,7 +20,7 @@ import msgspec
 
 from corgi.base import levels
 from corgi.base.batch import HEADER_BYTES, BatchHeader, check_batch, parse_header
-from corgi.base.command import CommandKind, encode_append, encode_data
+from corgi.base.command import Body, CommandKind, encode_data, split_appends
 from corgi.base.errors import BY_NUMBER, OK, OVERLOADED, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
@@ -313,7 +313,7 @@ class Produces(Service):
                 self._submit_divided(request, command.indexes[0], command.group, patience_s)
             else:
                 part = _Part(request, command.indexes)
-                self._submit_part(part, command.group, encode_data(command.appends), patience_s)
+                self._submit_part(part, command.group, split_appends(command.appends), patience_s)
         self.part_done(request)  # replies now if no batch was submitted
 
     def _submit_one(self, request: _Request, batch: memoryview, patience_s: float) -> None:
@@ -328,13 +328,13 @@ class Produces(Service):
         elif request.size <= GATHERED_BYTES_MAX and request.message.acks == ACKS_QUORUM:
             self._host.append(group, topic, partition, batch, request, timeout_s=patience_s)
         else:
-            self._submit_part(_Part(request, _FIRST), group, encode_append(topic, partition, batch), patience_s)
+            self._submit_part(_Part(request, _FIRST), group, split_appends([(topic, partition, batch)]), patience_s)
 
     def _submit_divided(self, request: _Request, i: int, group: GroupId, patience_s: float) -> None:
         assert request.divided is not None
         self._submit_part(_DividedPart(request, [i]), group, encode_data(request.divided[i], WHOLE), patience_s)
 
-    def _submit_part(self, part: _Part, group: GroupId, body: bytes, patience_s: float) -> None:
+    def _submit_part(self, part: _Part, group: GroupId, body: Body, patience_s: float) -> None:
         leader_ack = part.on_leader_disk if part.request.message.acks == ACKS_LEADER else None
         self._host.submit(
             group,

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 
 from corgi.base import errors
-from corgi.base.command import Buffer, CommandKind
+from corgi.base.command import Body, CommandKind
 from corgi.base.errors import TIMEOUT
 from corgi.base.ids import Ballot, GroupId, Origin, TopicId, make_origin, next_boot, origin_boot
 from corgi.broker.groups.context import NodeContext
@@ -43,7 +43,7 @@ class Submitter:
         self,
         group: GroupId,
         kind: CommandKind,
-        body: Buffer,
+        body: Body,
         done: Callable[[Outcome], None],
         *,
         timeout_s: float,
@@ -69,7 +69,7 @@ class Submitter:
         if type(fence) is not Unfenced and (fence is not None or kind is not CommandKind.BARRIER):
             ballot = found.replica.ballot
             if found.replica.leading and fence in (None, ballot) and not found.stopped_at:
-                flags, body = seal(kind, body, ballot, found.machine.level)
+                flags, body = seal(kind, bytes(body), ballot, found.machine.level)
             else:
                 error = errors.NOT_LEADER
         if error:

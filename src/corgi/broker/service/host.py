@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from corgi.base.command import Buffer, CommandKind
+from corgi.base.command import Body, CommandKind
 from corgi.base.ids import Ballot, Elapsed, GroupId, LeaderEpoch, NodeId, Slot, TopicId
 from corgi.base.levels import Level
 from corgi.base.ports import Clock, Random
@@ -195,7 +195,7 @@ class ServiceHost(Protocol):
         self,
         group: GroupId,
         kind: CommandKind,
-        body: Buffer,
+        body: Body,
         done: Callable[[Outcome], None],
         *,
         timeout_s: float,
