@@ -20,6 +20,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.records import (
     RECORD_OVERHEAD_MAX,
     BatchBuilder,
+    OpenBatch,
     decode_batch,
     encode_batch,
     iter_batch,
@@ -295,3 +296,12 @@ def test_codec_is_imported_without_breaking_aiokafka() -> None:
         "assert ours.CorruptRecordError is aiokafka.errors.CorruptRecordException\n"
     )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE_S)
+
+
+def test_pick_finds_records_of_every_size() -> None:
+    """A record's length takes one byte below 64, two below 8,192, and three below 1 MiB."""
+    sizes = [*range(200), *range(8_100, 8_200), 2**20, 0]
+    batch = OpenBatch(encode_batch([(None, bytes(size), (), 0) for size in sizes]))
+    for parity in (0, 1):
+        picked = decode_batch(batch.pick(range(parity, len(sizes), 2)))
+        assert [len(record.value) for record in picked] == sizes[parity::2]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from typing import NamedTuple
 
 import crc32c
@@ -265,29 +266,37 @@ class OpenBatch:
 
     def _find_ends(self) -> array[int]:
         """Return the record boundaries: the end of the header, then the end of each record."""
-        plain = bytes(self._plain)
+        plain, records, sizes = bytes(self._plain), range(self.header.record_count), _short_record_sizes()
         at = HEADER_BYTES
         found = [at]
-        for _ in range(self.header.record_count):  # a record's length is a non-negative zigzag varint
-            length = plain[at]
-            if length < 0x80:
-                at += 1 + (length >> 1)
-            elif (second := plain[at + 1]) < 0x80:
-                at += 2 + ((second << 6) | (length & 0x7F) >> 1)
-            else:
-                shift, length = 14, (second & 0x7F) << 7 | length & 0x7F
-                at += 2
-                while True:
-                    byte = plain[at]
-                    at += 1
-                    length |= (byte & 0x7F) << shift
-                    if byte < 0x80:
-                        break
-                    shift += 7
-                at += length >> 1
+        for _ in records:
+            try:
+                at += sizes[plain[at]][plain[at + 1]]
+            except IndexError:
+                at = _record_end(plain, at)
             found.append(at)
         ends = self._ends = array("I", found)
         return ends
+
+
+@cache
+def _short_record_sizes() -> list[Sequence[int]]:
+    """Return the sizes of records by their first two bytes, for those whose length needs no further byte."""
+    one_byte = [bytes([1 + (first >> 1)]) * 256 for first in range(0x80)]
+    two_bytes = [array("H", range(2 + (first >> 1), 2 + (0x80 << 6), 1 << 6)) for first in range(0x80)]
+    return [*one_byte, *two_bytes]
+
+
+def _record_end(plain: bytes, at: int) -> int:
+    """Return the end of the record at ``at``, which starts with its length as a non-negative zigzag varint."""
+    length = shift = 0
+    while True:
+        byte = plain[at]
+        at += 1
+        length |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return at + (length >> 1)
+        shift += 7
 
 
 def _compressed(batch: bytearray, codec: int) -> Buffer:
