@@ -14,12 +14,22 @@ from corgi.broker.key_index.runs import SPAN_MAX, Footer, Postings, RunWriter
 MEMTABLE_POSTINGS = 65_536
 MEMTABLE_LOG_BYTES = 64 * MIB  # bounds how much of the log a restart reads to rebuild a memtable
 SHORT_SEARCH = 512  # up to this many postings are searched without numpy, which costs more per call
+SORT_AFTER_SCANS = 32  # sorting the postings costs about as much as this many scans of them
+_POSITION_BITS = 17  # a large last batch may have postings beyond that, which are always scanned
+_POSITION_MASK = (1 << _POSITION_BITS) - 1
+_HASH_MASK = (1 << 63 - _POSITION_BITS) - 1
 
 
 class Memtable:
-    """Covers the offsets from ``first`` to before ``end``. The other attributes are those of a run's footer."""
+    """Covers the offsets from ``first`` to before ``end``. The other attributes are those of a run's footer.
 
-    __slots__ = ("complete", "end", "epoch", "expiring", "first", "hashes", "log_bytes", "offsets")
+    A search for a key scans the postings. Once the scans have cost as much as sorting would, the postings so far get
+    a sorted directory, whose entries are the low bits of a hash followed by its position.
+    """
+
+    __slots__ = (
+        "_directory", "_scanned", "complete", "end", "epoch", "expiring", "first", "hashes", "log_bytes", "offsets",
+    )  # fmt: skip
 
     def __init__(self, first: Offset, epoch: LeaderEpoch) -> None:
         self.first = self.end = first
@@ -29,6 +39,8 @@ class Memtable:
         self.log_bytes = 0
         self.hashes = array("q")
         self.offsets = array("q")
+        self._directory = array("q")
+        self._scanned = 0  # postings, since the directory was built
 
     @property
     def full(self) -> bool:
@@ -48,7 +60,37 @@ class Memtable:
         following = self.hashes[start : start + limit]
         if following and following[-1] == key_hash and following == array("q", [key_hash]) * len(following):
             return self.offsets[start : start + limit].tolist()  # as in a topic without keys
+        if self._scanned > SORT_AFTER_SCANS * len(self.hashes):
+            self._sort()
+        if start >= len(self._directory):
+            return self._scan(key_hash, start, limit)
+        found = self._look_up(key_hash, start, limit)
+        if len(found) < limit and len(self._directory) < len(self.hashes):
+            found += self._scan(key_hash, len(self._directory), limit - len(found))
+        return found
+
+    def _sort(self) -> None:
+        hashes = np.frombuffer(self.hashes, np.int64)[: _POSITION_MASK + 1]
+        entries = (hashes & _HASH_MASK) << _POSITION_BITS | np.arange(len(hashes))
+        self._directory = array("q", np.sort(entries).tobytes())
+        self._scanned = 0
+
+    def _look_up(self, key_hash: int, start: int, limit: int) -> list[int]:
+        """Search the directory, from the position ``start`` on."""
+        directory, hashes, offsets = self._directory, self.hashes, self.offsets
+        prefix = (key_hash & _HASH_MASK) << _POSITION_BITS
+        found: list[int] = []
+        for i in range(bisect_left(directory, prefix | start), len(directory)):
+            position = directory[i] - prefix
+            if position > _POSITION_MASK or len(found) >= limit:
+                break
+            if hashes[position] == key_hash:
+                found.append(offsets[position])
+        return found
+
+    def _scan(self, key_hash: int, start: int, limit: int) -> list[int]:
         if len(self.hashes) - start > SHORT_SEARCH and is_loaded():
+            self._scanned += len(self.hashes) - start
             positions = (np.frombuffer(self.hashes, np.int64)[start:] == key_hash).nonzero()[0][:limit]
             return [self.offsets[start + i] for i in positions.tolist()]
         return [self.offsets[i] for i, one in enumerate(self.hashes[start:], start) if one == key_hash][:limit]
