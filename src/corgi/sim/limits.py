@@ -27,7 +27,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "READY_MIN": (2, 8),
     },
     "broker.queues.dispatch.ready_queues": {"STEP_QUEUES": (1, 5), "UNPACKED_MIN": (0, 3)},
-    "broker.queues.dispatch.rounds": {"BUCKET_BITS": (0, 3)},
+    "broker.queues.dispatch.rounds": {"BUCKET_BITS": (0, 3), "WIDE_FROM": (2, 4)},
     "broker.queues.dispatch.queue_state": {"SHARDS": (1, 4)},
     "broker.queues.partition": {"ANNOUNCE_STEP": (2, 10), "MEMORY_FROM_READERS": (1, 2)},
     "broker.queues.led_partitions": {
@@ -49,6 +49,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "MEMTABLE_POSTINGS": (4, 16),
         "MEMTABLE_LOG_BYTES": (500, 2_000),
         "SHORT_SEARCH": (0, 2),
+        "SORT_AFTER_SCANS": (0, 1),
     },
     "broker.key_index.runs": {"BLOCK_POSTINGS": (1, 4), "TOP_KEYS": (1, 4)},
     "broker.key_index.merging": {"FAN_IN": (2, 3), "STEP_POSTINGS": (2, 16)},

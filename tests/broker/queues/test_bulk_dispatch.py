@@ -152,6 +152,7 @@ def release_each(leases: Leases, offsets: Iterable[Offset], client: object) -> t
 @pytest.mark.parametrize("seed", range(cases(60)))
 def test_bulk_steps_equal_the_general_rules(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "BUCKET_BITS", (10, 4)[seed % 2])
+    monkeypatch.setattr(rounds, "WIDE_FROM", (3, 10, 250)[seed % 3])
     monkeypatch.setattr(dispatcher, "RUN_MAX", 2)  # so that a dead worker's queues soon get runs again
     in_bulk = deliveries(seed)
     monkeypatch.setattr(Turns, "_unrestricted", lambda _: False)
@@ -213,6 +214,31 @@ def test_every_key_gets_one_turn_per_round() -> None:
         served += [names[offset] for offset in taken]
         partition.acknowledge(taken)
     assert [sorted(served[at : at + keys]) for at in range(0, 3 * keys, keys)] == [list(range(1, keys + 1))] * 3
+
+
+@pytest.mark.parametrize(("keys", "each"), [(rounds.WIDE_FROM - 1, 2), (rounds.WIDE_FROM, 1)])
+def test_wide_round_gives_each_key_one_message(keys: int, each: int) -> None:
+    partition = Partition()
+    partition.publish(list(range(1, keys + 1)) * 4)
+    partition.acknowledge(partition.take(partition.takers[0], keys))
+    assert sorted(partition.take(partition.takers[0], 2 * keys)) == list(range(keys, keys + each * keys))
+
+
+def test_many_new_keys_do_not_shorten_the_turn_of_a_busy_key() -> None:
+    partition, new_keys = Partition(), range(2, 2 + rounds.WIDE_FROM)
+    partition.publish([1] * 200)
+    partition.acknowledge(partition.take(partition.takers[0], 1))
+    partition.publish(new_keys)
+    assert len(partition.take(partition.takers[0], 500)) == len(new_keys) + RUN_MAX
+
+
+@pytest.mark.parametrize("names", [[1] * 9, [1] * 4 + [2] + [1] * 4, [KEYLESS] * 9, [UNREADABLE] * 9])
+def test_scan_of_one_long_queue_misses_nothing(names: list[int]) -> None:
+    partition, taken = Partition(), []
+    partition.publish(names)
+    while some := partition.take(partition.takers[0], 100):
+        taken += some
+    assert sorted(taken) == [offset for offset, name in enumerate(names) if name != UNREADABLE]
 
 
 def test_lookup_tests_only_messages_that_may_be_settled(monkeypatch: pytest.MonkeyPatch) -> None:

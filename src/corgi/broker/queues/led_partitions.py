@@ -44,7 +44,7 @@ BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers
 REQUEST_WEIGHT = 4  # resuming a request counts as this many items of a step
 READY_QUEUES_MAX = 1_000_000  # in all dispatchers of a node, at 32 bytes each
-UNPACKED_QUEUES_MAX = 25_000  # of those; an unpacked queue takes up to 1 KiB, and needs fewer lookups
+UNPACKED_QUEUES_MAX = 25_000  # of those; an unpacked queue takes up to 1.6 KiB, and needs fewer lookups
 OPENED_BYTES = 16 * MIB  # batches from which only some records have been taken so far
 MEMORY_BYTES = 16 * MIB  # recent messages of queues with many readers
 

@@ -21,6 +21,8 @@ class PriorityRounds:
 
     __slots__ = ("_earned", "_last_reserved", "_levels", "_selected", "_weight", "count")
 
+    is_wide = False
+
     def __init__(self, priorities: int) -> None:
         self.count = 0
         self._levels = [Rounds() for _ in range(priorities)]

@@ -22,7 +22,7 @@ from corgi.broker.queues.dispatch.queue_state import SHARDS, Queue
 from corgi.broker.queues.dispatch.ready_queues import QUEUE_COST, STEP_QUEUES, ReadyQueues
 from corgi.broker.queues.dispatch.sources import Unkeyed
 
-KNOWN_MAX = 16  # messages of one queue that are looked up in advance
+KNOWN_MAX = 32  # messages of one queue that are looked up in advance
 SKIP_MAX = 8_192  # settled messages that one lookup passes over
 SCAN_STEP = 2_048  # offsets: 0.5 ms, or up to 10 ms if each belongs to a new queue
 SINGLY_MAX = 4  # with this few messages per queue in a step, admitting each is cheaper than a later lookup
@@ -117,6 +117,11 @@ class Scanner:
         elif len(still_open) < len(offsets):
             name_at = dict(zip(offsets, names, strict=True))
             offsets, names = still_open, [name_at[offset] for offset in still_open]
+        if len(names) > SINGLY_MAX and names[0] == names[-1] != UNREADABLE and names.count(names[0]) == len(names):
+            backlog.cost += QUEUE_COST * (1 + len(names) // 32)  # one queue, as in a topic without keys
+            self._note_messages(names[:1], offsets[:1], complete=complete)
+            self._note_messages(names[:1], offsets[-1:], complete=False)
+            return
         lasts = dict(zip(names, offsets, strict=True))
         backlog.cost += QUEUE_COST * (len(lasts) + len(names) // 32)
         if len(names) <= SINGLY_MAX * len(lasts) and UNREADABLE not in lasts:

@@ -91,14 +91,20 @@ class Turns:
                     taken += heads
             if queue := queues.whose_turn(name):
                 self._position += (queue.head - self._position) / max(active, 1)
-                sharing = 1 if fewest_queues else rounds.competing + len(queues.unplaced) + 1
-                share = max(1, (limit - len(taken)) // sharing)
+                share = limit - len(taken) if fewest_queues else self._share_of(limit - len(taken))
                 run_end = self._position + RUN_AHEAD if active >= RUN_AHEAD_FROM and not fewest_queues else inf
                 taken += self._turn(queue, taker, share, taker.run_max, run_end)
         rounds.served(len(taken))
         if queues.ready_count and not taken and limit > 0:
             self._host.schedule()
         return taken
+
+    def _share_of(self, limit: int) -> int:
+        """Return how many of ``limit`` messages the queue may supply whose turn it is."""
+        rounds = self._queues.rounds
+        if rounds.is_wide:
+            return 1
+        return max(1, limit // (rounds.competing + len(self._queues.unplaced) + 1))
 
     def _read(self, reader: Taker, name: int, limit: int) -> list[Offset]:
         queue = self._queues.unpacked.get(name)
@@ -147,6 +153,8 @@ class Turns:
         """
         queues, tries = self._queues, self._backlog.settled.tries
         scarce = 2 * (rounds.competing + len(queues.unplaced) + 1) - limit  # turns with a share of one message
+        if rounds.is_wide:
+            scarce = turns
         is_scarce, tries_end = scarce > 0, tries.end
         names = rounds.peek(min(turns, limit - 1, scarce if is_scarce else turns))
         heads: dict[Offset, Queue] = {}
