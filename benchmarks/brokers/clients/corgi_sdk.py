@@ -14,7 +14,7 @@ import corgi
 from corgi.client.publish.receipts import PendingReceipt
 
 KEYS = 10_000
-CONCURRENCY = 200  # 1,000 jobs are prefetched at first, and up to 4,000
+CONCURRENCY = 200  # 1,000 jobs are prefetched at first, and then up to 4,000 for each partition
 TURN = 100  # messages published between yields to the event loop
 
 

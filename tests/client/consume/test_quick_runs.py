@@ -1,8 +1,10 @@
 """Runs of quick jobs give the same results as jobs that are handled one by one."""
 
 import asyncio
+import gc
 import random
 import sys
+import weakref
 from pathlib import Path
 
 import pytest
@@ -11,8 +13,10 @@ import corgi
 from corgi.client.consume import handler_run
 from corgi.client.consume.handlers.quick_runner import RUN_MAX, QuickRunner
 from corgi.client.consume.handlers.runner import HandlerRunner
+from corgi.client.consume.leases.prefetch import Prefetch
 from corgi.client.consume.leases.queue_source import QueueSource
 from corgi.client.trace.context import current_trace
+from waiting import eventually
 
 CLIENT = str(Path(corgi.__file__).parent / "client")
 BEHAVIOURS = ["quick"] * 12 + ["wait", "fail once", "fail", "ack", "reject", "retry once", "cancel itself", "traced"]
@@ -185,3 +189,63 @@ async def test_calls_per_quick_job(mq, keys, calls_max):
     finally:
         sys.setprofile(before)
     assert calls / jobs < calls_max
+
+
+async def test_prefetch_counts_every_start_of_a_run(mq, monkeypatch):
+    jobs, counts, started = 3 * RUN_MAX + 7, [], Prefetch.started
+    monkeypatch.setattr(Prefetch, "started", lambda self, at, count=1: (counts.append(count), started(self, at, count)))
+    stop = asyncio.Event()
+
+    async def handle(_):
+        pass
+
+    await fill(mq, "t", ["quick"] * jobs)
+    run = asyncio.create_task(mq.run(handle, "t", group="g", concurrency=100, stop=stop))
+    await asyncio.sleep(2)
+    stop.set()
+    assert (await run).handled == sum(counts) == jobs
+
+
+class Fatal(BaseException):
+    pass
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("keys", [0, 3])
+@pytest.mark.parametrize("ending", ["stop", "cancel", "fault", "deletion"])
+async def test_ended_run_is_freed(real_mq, ending, keys, caplog):
+    """Its tracebacks refer to messages, and those to the consumer. A virtual loop would keep all its tasks."""
+    mq, is_waiting, stop, resume = real_mq, asyncio.Event(), asyncio.Event(), asyncio.Event()
+    caplog.set_level("CRITICAL", "corgi.client")  # pytest would keep a logged exception
+    topic = f"freed-{ending}-{keys}"
+    await fill(mq, topic, ["quick"] * 5 + ["fail"] + ["wait"] * 50, keys)
+
+    class Application:
+        async def handle(self, message):
+            if message.value == b"fail":
+                raise ValueError
+            if message.value == b"wait":
+                is_waiting.set()
+                await resume.wait()
+                if ending == "fault":
+                    raise Fatal
+
+    application = Application()
+    application.run = asyncio.create_task(mq.run(application.handle, topic, group="g", concurrency=4, stop=stop))
+    await is_waiting.wait()
+    if ending == "stop":
+        stop.set()
+    elif ending == "cancel":
+        application.run.cancel()
+    elif ending == "deletion":
+        await mq.topics.delete(topic)
+    resume.set()
+    await asyncio.gather(application.run, return_exceptions=True)
+    reference = weakref.ref(application)
+    del application
+
+    def is_freed():
+        gc.collect()
+        return reference() is None
+
+    await eventually(is_freed)

@@ -145,7 +145,7 @@ def run_instantly(prefetch: Prefetch, partition: Partition, checks: int) -> None
 @pytest.mark.parametrize(
     ("concurrency", "bytes_max", "limit", "expected"),
     [(1, 10**6, 0, 250), (64, 10**6, 0, 4_000), (64, 100_000, 0, 1_000), (64, 10**6, 100, 100)],
-    ids=["per handler", "in total", "by size", "set by the caller"],
+    ids=["per handler", "per partition", "by size", "set by the caller"],
 )
 def test_fast_handlers_raise_the_limit_to_its_cap(concurrency: int, bytes_max: int, limit: int, expected: int) -> None:
     partition = Partition(0, limit or prefetch_limit(concurrency))
@@ -194,3 +194,30 @@ def test_checks_stop_when_nothing_is_held() -> None:
     assert worker.started.total() == 6
     assert not worker.prefetch.active
     assert all(partition.credit for partition in worker.partitions)
+
+
+def check_after_instant_jobs(prefetch: Prefetch, partitions: list[Partition], jobs_each: int) -> None:
+    for partition in partitions:
+        partition.running = partition.credit
+        prefetch.delivered(partition, partition.credit, partition.credit * 100)
+        prefetch.started(partition, jobs_each)
+        partition.running = 0
+    prefetch.check(idle=True)
+
+
+@pytest.mark.parametrize(("count", "credit"), [(1, 4_000), (2, 4_000), (8, 2_000), (32, 500)])
+def test_fast_limit_has_a_cap_per_partition_and_in_total(count: int, credit: int) -> None:
+    partitions = [Partition(0, 10) for _ in range(count)]
+    prefetch = Prefetch(partitions, 100, 10**8)
+    for _ in range(10):
+        check_after_instant_jobs(prefetch, partitions, 50_000)
+    assert {partition.credit for partition in partitions} == {credit}
+    assert prefetch.first_credit(0) == credit
+
+
+def test_starved_worker_gets_one_interval_of_work_at_once() -> None:
+    partition = Partition(0, prefetch_limit(100))
+    prefetch = Prefetch([partition], 100, 10**8)
+    for _ in range(2):
+        check_after_instant_jobs(prefetch, [partition], 3_000)
+    assert partition.credit == 100 + 3_000

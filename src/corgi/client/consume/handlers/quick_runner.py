@@ -17,8 +17,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from corgi.client.consume.delivered import Delivered
@@ -31,10 +29,6 @@ if TYPE_CHECKING:
 
 RUN_MAX = 100  # jobs of one partition, before the next partition has its turn
 WAKEUPS_MAX = 8  # a delivery of up to this many jobs wakes a worker for each, which is cheaper than deferring that
-
-_copied_fields: Callable[[object], tuple[str, int, int, int, Any, Any, Any, int]] = attrgetter(
-    "topic", "partition", "offset", "timestamp", "key", "value", "headers", "attempt"
-)
 
 
 class QuickRunner(HandlerRunner):
@@ -74,12 +68,15 @@ class QuickRunner(HandlerRunner):
             await super()._attempt(attempt, message, task)
             return
         handler, decode, clock, is_cancelling = self._handler, self._decode, self._clock, task.cancelling
+        topic, number = message.topic, message.partition
         until = min(self._gate.open_until, partition.leased_until)
         attempt.has_resumed = False
         error: BaseException | None = None
         for earlier, job in enumerate(partition.run_from(message, RUN_MAX)):  # noqa: B007 - read after the loop
             attempt.message = job
-            copy = attempt.copy = Delivered(*_copied_fields(job), attempt)
+            copy = attempt.copy = Delivered(
+                topic, number, job.offset, job.timestamp, job.key, job.value, job.headers, job.attempt, attempt
+            )
             if copy.headers or current_trace() is not None:
                 follow(copy)
             try:

@@ -36,7 +36,8 @@ BACKLOG_CHECKS = 2  # consecutive checks at its credit after which a partition h
 PREFETCH_PER_HANDLER = 4
 PREFETCH_MIN = 16
 BATCHES_PER_HANDLER = 3  # one that waits, one that runs, and one whose acknowledgement is being stored
-FAST_PREFETCH_MAX = 4_000
+FAST_PREFETCH_MAX = 16_000
+FAST_PER_PARTITION = 4_000  # when a worker dies, its leader takes these back in one step
 FAST_PER_HANDLER = 250  # after a crash, each of them waits for a round before it starts (``suspects``)
 RATE_WEIGHT = 0.3  # of the latest interval in the average rate
 AMPLE_BYTES = 4 * MIB  # a leader has no more than this on its way to a worker anyway
@@ -136,7 +137,7 @@ class Prefetch:
 
     def first_credit(self, added: int) -> int:
         """Return the credit for each of some partitions that will be added."""
-        return even_credit(self._budget, len(self._usage) + added)
+        return self._share_among(len(self._usage) + added)
 
     def delivered(self, partition: CreditedPartition, count: int, size: int) -> None:
         """Record a delivery of ``count`` messages in ``size`` bytes."""
@@ -177,7 +178,10 @@ class Prefetch:
         overloaded = bool(waits) and self.checks - min(waits) > WAIT_CHECKS and not idle
         if overloaded and self._budget > self._limit:  # the handlers are no longer fast
             self._rate = min(self._rate, started)
-        sustainable = self._usable_slots(running) + int(self._rate)
+        rate = int(self._rate)
+        if starved and not overloaded:  # the budget has limited the rate, so the average would raise it only slowly
+            rate = max(rate, started)
+        sustainable = self._usable_slots(running) + rate
         budget = sustainable if overloaded else max(self._budget, sustainable)
         if idle and budget < self._slots:  # a small budget keeps the rate low, which then cannot raise it
             budget += 1
@@ -208,6 +212,9 @@ class Prefetch:
             if partition.credit >= HYSTERESIS * share:
                 partition.set_credit(share)
 
+    def _share_among(self, partitions: int) -> int:
+        return min(even_credit(self._budget, partitions), max(self._limit, FAST_PER_PARTITION))
+
     def _usable_slots(self, running: int | None) -> int:
         """Return how many messages can be expected to run at once. It can double with each check."""
         if running is None:
@@ -221,7 +228,7 @@ class Prefetch:
                 partition.set_credit(0, return_unstarted=returns)
         paused = [partition for partition in self._usage if not partition.credit]
         self._paused = deque(sorted(paused, key=lambda partition: self._usage[partition].started_at))
-        self._share = even_credit(self._budget, len(paused))
+        self._share = self._share_among(len(paused))
 
     def _resume(self, count: int) -> None:
         for _ in range(min(count, len(self._paused))):
@@ -233,7 +240,7 @@ class Prefetch:
         backlogged = sum([usage.full_checks >= BACKLOG_CHECKS for usage in self._usage.values()])
         if not backlogged:
             return
-        share = self._share = even_credit(self._budget, backlogged)
+        share = self._share = self._share_among(backlogged)
         smallest = even_credit(self._budget, 2 * len(self._usage))
         underused = sum([usage.peak for usage in self._usage.values()]) < self._slots
         for partition, usage in self._usage.items():

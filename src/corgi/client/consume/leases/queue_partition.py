@@ -176,26 +176,26 @@ class QueuePartition(HeldMessages):
 
         Resuming the iterator acknowledges the previous message, and is valid only if the event loop has not run since.
         """
+        yield message
+        self.ack(message)  # this also schedules the request for the later acknowledgements
         ready, work, leased, acks, lines = self.ready, self.work, self.open, self._acks, self._lines
-        for left in range(limit - 1, -1, -1):
-            yield message
-            acks[message.offset] = None  # as in ``ack``
-            del leased[message.offset]
-            if line := message.line:
-                if len(line) == 1:  # as in ``advance``
-                    del line[0], lines[message.lane]
-                else:
-                    self.advance((message,))
-            if not self._flush_due:
-                self._flush_soon()
-            if not (left and ready) or ready[0]._suspect:
+        for starts in range(self.run_starts + 1, self.run_starts + limit):
+            if not ready or ready[0]._suspect:
                 return
             message = ready.popleft()
             message.state = STARTED
             if work.kept:  # see ``keeper``
                 message.state = RESERVED
                 return
-            self.run_starts += 1
+            self.run_starts = starts
+            yield message
+            acks[message.offset] = None  # as in ``ack``
+            del leased[message.offset]
+            if message.line:
+                if len(message.line) == 1:  # as in ``advance``
+                    del message.line[0], lines[message.lane]
+                else:
+                    self.advance((message,))
 
     def put_back(self, message: QueueMessage) -> None:
         """Undo the start of a message. It runs again without using an attempt."""
