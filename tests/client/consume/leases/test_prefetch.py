@@ -221,3 +221,33 @@ def test_starved_worker_gets_one_interval_of_work_at_once() -> None:
     for _ in range(2):
         check_after_instant_jobs(prefetch, [partition], 3_000)
     assert partition.credit == 100 + 3_000
+
+
+def test_raised_credits_fall_before_the_checks_stop() -> None:
+    partitions = [Partition(0, 10) for _ in range(8)]
+    prefetch = Prefetch(partitions, 100, 10**8)
+    for _ in range(5):
+        check_after_instant_jobs(prefetch, partitions, 5_000)
+    for _ in range(20):
+        if prefetch.active:
+            prefetch.check(idle=True)
+    assert not prefetch.active
+    assert [(partition.credit, partition.changes) for partition in partitions] == [(500, 2)] * 8
+
+
+@pytest.mark.parametrize("starts", [[3_000, 600], [3_000, 3_000, 3_000, 300]])
+def test_uneven_rate_does_not_change_the_credit(starts: list[int]) -> None:
+    partition = Partition(0, prefetch_limit(100))
+    prefetch = Prefetch([partition], 100, 10**8)
+    for jobs in starts * 20:
+        check_after_instant_jobs(prefetch, [partition], jobs)
+    assert partition.changes == 1
+
+
+def test_limit_for_large_batches_is_not_capped() -> None:
+    partition = Partition(0, 10)
+    prefetch = Prefetch([partition], 4, 10**8, batch=500)
+    for _ in range(3):
+        check_after_instant_jobs(prefetch, [partition], 100)
+    prefetch.check(idle=True)
+    assert partition.credit == prefetch_limit(4, 500) == 6_000

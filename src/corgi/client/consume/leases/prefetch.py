@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from math import inf
+from math import ceil, inf
 from typing import Protocol
 
 from corgi.base.limits import MIB
@@ -38,6 +38,7 @@ PREFETCH_MIN = 16
 BATCHES_PER_HANDLER = 3  # one that waits, one that runs, and one whose acknowledgement is being stored
 FAST_PREFETCH_MAX = 16_000
 FAST_PER_PARTITION = 4_000  # when a worker dies, its leader takes these back in one step
+RESTING_PREFETCH_MAX = 4_000  # kept for the next burst, whose jobs may be slow or large
 FAST_PER_HANDLER = 250  # after a crash, each of them waits for a round before it starts (``suspects``)
 RATE_WEIGHT = 0.3  # of the latest interval in the average rate
 AMPLE_BYTES = 4 * MIB  # a leader has no more than this on its way to a worker anyway
@@ -107,6 +108,7 @@ class Prefetch:
         self._bytes_max = bytes_max
         self._budget = self._limit = limit or prefetch_limit(concurrency, batch)
         self._fast_limit = limit or min(FAST_PREFETCH_MAX, FAST_PER_HANDLER * self._slots)
+        self._resting_limit = max(self._limit, RESTING_PREFETCH_MAX)
         self._share = even_credit(self._budget, len(partitions))
         self._paused: deque[CreditedPartition] = deque()
         self._started = 0  # since the last check
@@ -119,7 +121,9 @@ class Prefetch:
     @property
     def active(self) -> bool:
         """Whether further checks are needed before the next delivery."""
-        return bool(self._paused) or any(usage.peak or usage.full_checks for usage in self._usage.values())
+        if self._paused or self._budget > self._resting_limit:
+            return True
+        return any(usage.peak or usage.full_checks for usage in self._usage.values())
 
     def add(self, partition: CreditedPartition) -> None:
         """Give a partition a share of the budget, unless it has one."""
@@ -178,10 +182,9 @@ class Prefetch:
         overloaded = bool(waits) and self.checks - min(waits) > WAIT_CHECKS and not idle
         if overloaded and self._budget > self._limit:  # the handlers are no longer fast
             self._rate = min(self._rate, started)
-        rate = int(self._rate)
         if starved and not overloaded:  # the budget has limited the rate, so the average would raise it only slowly
-            rate = max(rate, started)
-        sustainable = self._usable_slots(running) + rate
+            self._rate = max(self._rate, started)
+        sustainable = self._usable_slots(running) + int(self._rate)
         budget = sustainable if overloaded else max(self._budget, sustainable)
         if idle and budget < self._slots:  # a small budget keeps the rate low, which then cannot raise it
             budget += 1
@@ -236,9 +239,20 @@ class Prefetch:
             self._usage[partition].full_checks = 0
             partition.set_credit(min(max(self._share, partition.held_count + 1), ROOM_MAX))
 
+    def _rest(self) -> None:
+        """Lower the credits that an earlier backlog has raised, once the rate has fallen."""
+        total = sum([partition.credit for partition in self._usage])
+        if self._budget > self._resting_limit or total < HYSTERESIS * self._resting_limit:
+            return
+        for partition in self._usage:
+            credit = ceil(partition.credit * self._resting_limit / total)
+            if credit < partition.credit:
+                partition.set_credit(credit)
+
     def _rebalance(self, *, starved: bool) -> None:
         backlogged = sum([usage.full_checks >= BACKLOG_CHECKS for usage in self._usage.values()])
         if not backlogged:
+            self._rest()
             return
         share = self._share = self._share_among(backlogged)
         smallest = even_credit(self._budget, 2 * len(self._usage))
