@@ -18,7 +18,12 @@ EACH = 0.5  # probability that such a seed shrinks a given limit
 
 # Module below ``corgi`` -> constant -> the values that a seed chooses from.
 LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
-    "broker.queues.dispatch.turns": {"READ_MAX": (1, 3), "RUN_AHEAD": (0, 5), "RUN_AHEAD_FROM": (1, 3)},
+    "broker.queues.dispatch.turns": {
+        "READ_MAX": (1, 3),
+        "RUN_AHEAD": (0, 5),
+        "RUN_AHEAD_FROM": (1, 3),
+        "WIDE_FROM": (2, 4),
+    },
     "broker.queues.dispatch.dispatcher": {"RUN_MAX": (1, 3)},
     "broker.queues.dispatch.scanner": {
         "KNOWN_MAX": (1, 3),
@@ -27,7 +32,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "READY_MIN": (2, 8),
     },
     "broker.queues.dispatch.ready_queues": {"STEP_QUEUES": (1, 5), "UNPACKED_MIN": (0, 3)},
-    "broker.queues.dispatch.rounds": {"BUCKET_BITS": (0, 3), "WIDE_FROM": (2, 4)},
+    "broker.queues.dispatch.rounds": {"BUCKET_BITS": (0, 3)},
     "broker.queues.dispatch.queue_state": {"SHARDS": (1, 4)},
     "broker.queues.partition": {"ANNOUNCE_STEP": (2, 10), "MEMORY_FROM_READERS": (1, 2)},
     "broker.queues.led_partitions": {

@@ -38,8 +38,11 @@ def test_lookups_of_many_keys_stop_scanning_the_whole_table(depth, scans_max, mo
     """The deeper table has more postings than a directory can name."""
     keys, table, starts, scan = range(1, 501), Memtable(0, 1), [], Memtable._scan
     monkeypatch.setattr(Memtable, "_scan", lambda *given: starts.append(given[2]) or scan(*given))
+    sorts, sort = [], Memtable._sort
+    monkeypatch.setattr(Memtable, "_sort", lambda self: sorts.append(sort(self)))
     table.add(range(len(keys) * depth), list(keys) * depth)
     for key in keys:
         assert table.find(key, 0, depth + 1) == list(range(key - 1, len(keys) * depth, len(keys)))
     assert starts.count(0) == SORT_AFTER_SCANS + 1
+    assert len(sorts) <= 2
     assert len(starts) <= scans_max

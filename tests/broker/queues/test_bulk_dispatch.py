@@ -17,7 +17,7 @@ from corgi.base.ids import Offset, TopicId
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.key_index.names import KEYLESS
-from corgi.broker.queues.dispatch import dispatcher, rounds
+from corgi.broker.queues.dispatch import dispatcher, rounds, turns
 from corgi.broker.queues.dispatch.dispatcher import RUN_MAX, Dispatcher
 from corgi.broker.queues.dispatch.leases import Leases
 from corgi.broker.queues.dispatch.queue_state import Queue
@@ -152,7 +152,7 @@ def release_each(leases: Leases, offsets: Iterable[Offset], client: object) -> t
 @pytest.mark.parametrize("seed", range(cases(60)))
 def test_bulk_steps_equal_the_general_rules(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "BUCKET_BITS", (10, 4)[seed % 2])
-    monkeypatch.setattr(rounds, "WIDE_FROM", (3, 10, 250)[seed % 3])
+    monkeypatch.setattr(turns, "WIDE_FROM", (3, 10, 250)[seed % 3])
     monkeypatch.setattr(dispatcher, "RUN_MAX", 2)  # so that a dead worker's queues soon get runs again
     in_bulk = deliveries(seed)
     monkeypatch.setattr(Turns, "_unrestricted", lambda _: False)
@@ -216,20 +216,50 @@ def test_every_key_gets_one_turn_per_round() -> None:
     assert [sorted(served[at : at + keys]) for at in range(0, 3 * keys, keys)] == [list(range(1, keys + 1))] * 3
 
 
-@pytest.mark.parametrize(("keys", "each"), [(rounds.WIDE_FROM - 1, 2), (rounds.WIDE_FROM, 1)])
-def test_wide_round_gives_each_key_one_message(keys: int, each: int) -> None:
+@pytest.mark.parametrize(
+    ("keys", "limit", "counts"),
+    [(600, 500, [500, 100]), (300, 500, [500, 0]), (600, 3_000, [3_000, 0]), (60, 50, [50, 50])],
+    ids=["wide", "below the limit", "large limit", "few keys"],
+)
+def test_only_a_wide_round_limits_its_last_keys_to_one_message(keys: int, limit: int, counts: list[int]) -> None:
     partition = Partition()
-    partition.publish(list(range(1, keys + 1)) * 4)
+    partition.publish(list(range(1, keys + 1)) * 10)
+    while partition.dispatch.scan():
+        pass
     partition.acknowledge(partition.take(partition.takers[0], keys))
-    assert sorted(partition.take(partition.takers[0], 2 * keys)) == list(range(keys, keys + each * keys))
+    assert [len(partition.take(partition.takers[0], limit)) for _ in counts] == counts
+
+
+def test_deep_backlog_needs_few_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+    partition, lookups, find = Partition(), [], KeyIndex.find
+    monkeypatch.setattr(KeyIndex, "find", lambda *given: lookups.append(given[1]) or find(*given))
+    partition.publish(list(range(1, 11)) * 300)
+    while taken := partition.take(partition.takers[0], 10):
+        partition.acknowledge(taken)
+    assert partition.dispatch.settled.floor == 3_000
+    assert len(lookups) <= 3_000 // 25
+
+
+def test_scan_of_one_queue_hashes_few_names() -> None:
+    hashed = []
+
+    class Name(int):
+        def __hash__(self) -> int:
+            hashed.append(self)
+            return int.__hash__(self)
+
+    partition = Partition()
+    partition.dispatch.scanner._admit(list(range(1_000)), [Name(KEYLESS)] * 1_000, complete=True)
+    assert partition.queues.ready_count == 1
+    assert len(hashed) < 10
 
 
 def test_many_new_keys_do_not_shorten_the_turn_of_a_busy_key() -> None:
-    partition, new_keys = Partition(), range(2, 2 + rounds.WIDE_FROM)
+    partition, new_keys = Partition(), range(2, 602)
     partition.publish([1] * 200)
     partition.acknowledge(partition.take(partition.takers[0], 1))
     partition.publish(new_keys)
-    assert len(partition.take(partition.takers[0], 500)) == len(new_keys) + RUN_MAX
+    assert [len(partition.take(partition.takers[0], 500)) for _ in range(2)] == [500, 100 + RUN_MAX]
 
 
 @pytest.mark.parametrize("names", [[1] * 9, [1] * 4 + [2] + [1] * 4, [KEYLESS] * 9, [UNREADABLE] * 9])

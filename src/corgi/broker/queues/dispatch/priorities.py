@@ -21,7 +21,7 @@ class PriorityRounds:
 
     __slots__ = ("_earned", "_last_reserved", "_levels", "_selected", "_weight", "count")
 
-    is_wide = False
+    width = 0  # never wide, because its turns are not served together
 
     def __init__(self, priorities: int) -> None:
         self.count = 0

@@ -2,9 +2,6 @@
 
 Every queue gets one turn per round. A queue that becomes ready joins the next round, in which new queues go first, so a
 new queue waits for at most one round. The other queues go in log order, so that neighbouring messages share a read.
-
-In a *wide* round, many queues continue a backlog, and each gets one message. Otherwise the last ones would share what
-is left of a worker's credit, and run ahead of their neighbours, which scatters reads and acknowledgements.
 """
 
 from __future__ import annotations
@@ -17,18 +14,17 @@ from functools import partial
 from corgi.broker.queues.dispatch.queue_state import Queue
 
 BUCKET_BITS = 10  # queues whose next messages are this close count as neighbours
-WIDE_FROM = 250  # queues in a round, besides the new ones
 NEW = -1
 
 
 class Rounds:
     """Holds queue names, 8 bytes each."""
 
-    __slots__ = ("_at", "_buckets", "_current", "_next", "count", "is_wide")
+    __slots__ = ("_at", "_buckets", "_current", "_next", "count", "width")
 
     def __init__(self) -> None:
         self.count = 0
-        self.is_wide = False  # the current round
+        self.width = 0  # the queues with which the current round began, besides the new ones
         self._current = array("q")  # the bucket that is being served, from ``_at`` on
         self._at = 0
         self._buckets: list[array[int]] = []  # the rest of this round, last first
@@ -77,7 +73,7 @@ class Rounds:
         if self._at == len(self._current):
             if not self._buckets:
                 self._buckets = [self._next[number] for number in sorted(self._next, reverse=True)]
-                self.is_wide = self.count - len(self._next.get(NEW >> BUCKET_BITS, ())) >= WIDE_FROM
+                self.width = self.count - len(self._next.get(NEW >> BUCKET_BITS, ()))
                 self._next.clear()
             self._current, self._at = self._buckets.pop(), 0
         self._at += 1

@@ -4,6 +4,9 @@ An unordered queue takes turns like any other, and costs the same however long i
 messages as singles. A single is leased, fails and waits for its retry alone. New keyless messages are leased as one
 run instead, and become singles only if they are not simply settled.
 
+A round is *wide* if its many queues with a backlog can fill a taker's limit with one message each. Its last queues
+then get no more than the first. Otherwise they would run ahead, which scatters reads and acknowledgements.
+
 Invariants:
 
 - The messages of an ordered queue are delivered in order, and to one taker until that has none left in flight.
@@ -33,6 +36,7 @@ from corgi.broker.queues.dispatch.withheld import Withheld
 RUN_AHEAD = 8_192  # a run ends this many offsets after the average position of the queues,
 RUN_AHEAD_FROM = 64  # if this many are active; otherwise they drift apart, and each needs its own read from disk
 RUN_MESSAGES_PER_COST = 8  # leasing this many messages in a run takes as long as an operation on a queue
+WIDE_FROM = 250  # a round with fewer queues is never wide
 READ_MAX = 500  # messages that the reader of a queue receives at once
 
 
@@ -81,8 +85,9 @@ class Turns:
         while turns and len(taken) < limit:
             turns -= 1
             name = rounds.pop()
+            is_wide = rounds.width >= WIDE_FROM and rounds.width >= limit and not fewest_queues
             if has_short_turns and turns and isinstance(rounds, Rounds):
-                heads = self._short_turns(rounds, turns, limit - len(taken))
+                heads = self._short_turns(rounds, turns, limit - len(taken), is_wide=is_wide)
                 # After one failure the remaining turns are full ones, so that no queue is examined again and again.
                 if heads and (has_short_turns := self._are_deliverable(heads)):
                     self._lease_heads(heads, taker)
@@ -91,20 +96,14 @@ class Turns:
                     taken += heads
             if queue := queues.whose_turn(name):
                 self._position += (queue.head - self._position) / max(active, 1)
-                share = limit - len(taken) if fewest_queues else self._share_of(limit - len(taken))
+                sharing = 1 if fewest_queues else rounds.competing + len(queues.unplaced) + 1
+                share = 1 if is_wide else max(1, (limit - len(taken)) // sharing)
                 run_end = self._position + RUN_AHEAD if active >= RUN_AHEAD_FROM and not fewest_queues else inf
                 taken += self._turn(queue, taker, share, taker.run_max, run_end)
         rounds.served(len(taken))
         if queues.ready_count and not taken and limit > 0:
             self._host.schedule()
         return taken
-
-    def _share_of(self, limit: int) -> int:
-        """Return how many of ``limit`` messages the queue may supply whose turn it is."""
-        rounds = self._queues.rounds
-        if rounds.is_wide:
-            return 1
-        return max(1, limit // (rounds.competing + len(self._queues.unplaced) + 1))
 
     def _read(self, reader: Taker, name: int, limit: int) -> list[Offset]:
         queue = self._queues.unpacked.get(name)
@@ -146,14 +145,14 @@ class Turns:
         limited = self._withheld.pauses or self._throttle.controls is not NO_CONTROLS or self._leases.busy
         return not (limited or self._backlog.keys_unordered or self._backlog.source.priorities > 1)
 
-    def _short_turns(self, rounds: Rounds, turns: int, limit: int) -> dict[Offset, Queue]:
+    def _short_turns(self, rounds: Rounds, turns: int, limit: int, *, is_wide: bool) -> dict[Offset, Queue]:
         """Return the next message of each queue, from the current one on, until a turn is not short.
 
         One of the further ``turns`` and one message of the ``limit`` are left for the full turn that follows.
         """
         queues, tries = self._queues, self._backlog.settled.tries
         scarce = 2 * (rounds.competing + len(queues.unplaced) + 1) - limit  # turns with a share of one message
-        if rounds.is_wide:
+        if is_wide:
             scarce = turns
         is_scarce, tries_end = scarce > 0, tries.end
         names = rounds.peek(min(turns, limit - 1, scarce if is_scarce else turns))
