@@ -251,3 +251,15 @@ def test_limit_for_large_batches_is_not_capped() -> None:
         check_after_instant_jobs(prefetch, [partition], 100)
     prefetch.check(idle=True)
     assert partition.credit == prefetch_limit(4, 500) == 6_000
+
+
+@pytest.mark.parametrize(("earlier_jobs", "jobs"), [(0, 0), (0, 1_000), (5_000, 1_000)])
+def test_credits_rest_only_after_a_fast_backlog_has_ended(earlier_jobs: int, jobs: int) -> None:
+    """A credit that has just been raised is not yet full, which looks like the end of its backlog."""
+    partitions = [Partition(0, 4_000) for _ in range(3)]
+    prefetch = Prefetch(partitions, 100, 10**8)
+    check_after_instant_jobs(prefetch, partitions, earlier_jobs)
+    for _ in range(20):
+        prefetch.started(partitions[0], 3 * jobs)
+        prefetch.check(idle=True)
+    assert not any(partition.changes for partition in partitions)

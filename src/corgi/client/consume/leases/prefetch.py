@@ -39,6 +39,7 @@ BATCHES_PER_HANDLER = 3  # one that waits, one that runs, and one whose acknowle
 FAST_PREFETCH_MAX = 16_000
 FAST_PER_PARTITION = 4_000  # when a worker dies, its leader takes these back in one step
 RESTING_PREFETCH_MAX = 4_000  # kept for the next burst, whose jobs may be slow or large
+RESTING_RATE = 500  # starts per check, below which a fast backlog counts as ended
 FAST_PER_HANDLER = 250  # after a crash, each of them waits for a round before it starts (``suspects``)
 RATE_WEIGHT = 0.3  # of the latest interval in the average rate
 AMPLE_BYTES = 4 * MIB  # a leader has no more than this on its way to a worker anyway
@@ -110,6 +111,7 @@ class Prefetch:
         self._fast_limit = limit or min(FAST_PREFETCH_MAX, FAST_PER_HANDLER * self._slots)
         self._resting_limit = max(self._limit, RESTING_PREFETCH_MAX)
         self._share = even_credit(self._budget, len(partitions))
+        self._is_raised = False  # the budget has exceeded the resting limit, and the credits may still do so
         self._paused: deque[CreditedPartition] = deque()
         self._started = 0  # since the last check
         self._rate = 0.0  # starts per check
@@ -121,7 +123,7 @@ class Prefetch:
     @property
     def active(self) -> bool:
         """Whether further checks are needed before the next delivery."""
-        if self._paused or self._budget > self._resting_limit:
+        if self._paused or self._is_raised:
             return True
         return any(usage.peak or usage.full_checks for usage in self._usage.values())
 
@@ -190,6 +192,7 @@ class Prefetch:
             budget += 1
         by_size = max(self._concurrency, int(self._bytes_max / self._message_bytes))
         self._budget = min(budget, max(self._limit, min(sustainable, self._fast_limit)), by_size)
+        self._is_raised |= self._budget > self._resting_limit
         self.fit_link(running, ahead_bytes)
         if overloaded:
             self._pause(keeps=sum([one.ready_count for one in self._usage]) <= KEEP_CHECKS * min(self._rate, started))
@@ -241,8 +244,11 @@ class Prefetch:
 
     def _rest(self) -> None:
         """Lower the credits that an earlier backlog has raised, once the rate has fallen."""
+        if not self._is_raised or self._rate >= RESTING_RATE:
+            return
+        self._is_raised = False
         total = sum([partition.credit for partition in self._usage])
-        if self._budget > self._resting_limit or total < HYSTERESIS * self._resting_limit:
+        if total < HYSTERESIS * self._resting_limit:
             return
         for partition in self._usage:
             credit = ceil(partition.credit * self._resting_limit / total)
