@@ -262,7 +262,7 @@ async def pause(cluster: LocalCluster) -> Figures:
             os.kill(cluster.node(victim).pid, signal.SIGCONT)
         await load
         await mq.topics.delete(topic)
-    return {"write gap after a pause, ms": 1000 * max(published.pauses_s(paused, float("inf")).values())}
+    return {"write gap after a pause, ms": 1000 * max(published.pauses_s(paused).values())}
 
 
 async def workload(cluster: LocalCluster, test: str, seconds: float, rows: dict[str, str]) -> Figures:

@@ -268,8 +268,13 @@ def test_timestamp_is_read_back() -> None:
 def test_a_gap_is_the_longest_wait_of_one_partition() -> None:
     """The partitions taken together never pause for 0.1 s here, but partition 1 stalls for 0.9 s."""
     published = Publishes(waits=[(0, t / 10, t / 10 + 0.01) for t in range(20)] + [(1, 0.55, 1.45), (1, 1.5, 1.51)])
-    assert published.pauses_s(0.5, float("inf")) == {0: pytest.approx(0.01), 1: pytest.approx(0.9)}
-    assert published.pauses_s(1.46, float("inf"))[1] == pytest.approx(0.01)
+    assert published.pauses_s(0.5) == {0: pytest.approx(0.01), 1: pytest.approx(0.9)}
+    assert published.pauses_s(1.46)[1] == pytest.approx(0.01)
+
+
+def test_baseline_excludes_the_warm_up_and_publishes_that_the_fault_delays() -> None:
+    warming, usual, interrupted = (0, 0.0, 0.2), (0, 0.5, 0.51), (0, 0.99, 1.05)
+    assert Publishes(waits=[warming, usual, interrupted]).longest_wait_before_s(1.0) == pytest.approx(0.01)
 
 
 def test_failover_phases_come_from_the_victims_slowest_group() -> None:

@@ -30,6 +30,7 @@ from corgi.client.publish.receipts import PendingReceipt
 
 LEAST_RATE = 50.0  # publishes per second and partition; a lower rate measures the gap too coarsely
 DRAIN_S = 60.0
+WARM_UP_S = 0.25
 EVENTS = ("peer-lost", "prepare-sent", "promise-quorum", "leading")
 
 
@@ -62,13 +63,18 @@ class Publishes:
     waits: list[tuple[int, float, float]] = field(default_factory=list)  # partition, due, acknowledged
     errors: Counter[str] = field(default_factory=Counter)
 
-    def pauses_s(self, since: float, until: float) -> dict[int, float]:
-        """Return each partition's longest wait among the publishes that were pending during this interval."""
+    def pauses_s(self, since: float) -> dict[int, float]:
+        """Return each partition's longest wait among the publishes that ended at or after this time."""
         pauses: dict[int, float] = {}
         for partition, due, acknowledged in self.waits:
-            if acknowledged >= since and due < until:
+            if acknowledged >= since:
                 pauses[partition] = max(pauses.get(partition, 0.0), acknowledged - due)
         return pauses
+
+    def longest_wait_before_s(self, fault: float) -> float:
+        """Return the longest wait that ended after the warm-up and before the time of the fault."""
+        warm = min(due for _, due, _ in self.waits) + WARM_UP_S
+        return max((ended - due for _, due, ended in self.waits if warm <= ended < fault), default=0.0)
 
 
 async def failover(target: Target, options: FailoverOptions) -> dict[str, Any]:
@@ -95,13 +101,12 @@ async def failover(target: Target, options: FailoverOptions) -> dict[str, Any]:
             await asyncio.to_thread(local.start_nodes, [local.node(victim)])
         verdict = await read_back(mq, topic, published)
         await mq.topics.delete(topic)
-    began = min(due for _, due, _ in published.waits)
-    pauses = published.pauses_s(killed, float("inf"))
+    pauses = published.pauses_s(killed)
     slowest = max(pauses, key=lambda partition: pauses[partition])
     logs = [node.log for node in local.nodes if node.node != victim]
     return {
         "gap_ms": _ms(pauses[slowest]),
-        "gap_before_ms": _ms(max(published.pauses_s(began + 0.25, killed - 0.001).values(), default=0.0)),
+        "gap_before_ms": _ms(published.longest_wait_before_s(killed)),
         "terms_ms": terms_ms(read_events(logs), killed, groups, _first_acknowledged(published, killed)),
         "victim": victim,
         "groups_led": len(groups),

@@ -104,15 +104,12 @@ async def measure_gap(cluster: ChaosCluster, options: GapOptions) -> dict[str, A
         await wait_healthy(mq, len(cluster.nodes), HEALTHY_S)
         verdict = await read_back(mq, topic, published)
         await mq.topics.delete(topic)
-    first = min(due for _, due, _ in published.waits)
-    calm = Publishes(waits=[wait for wait in published.waits if wait[2] < began])
     changed = Counter(group for group, _, at in leaderships([n.log for n in cluster.nodes]) if at >= began)
-    pauses = published.pauses_s(began, float("inf"))
-    before = calm.pauses_s(first + 0.25, began)
+    pauses = published.pauses_s(began)
     return {
         "fault": options.fault,
         "gap_ms": round(max(pauses.values(), default=0.0) * 1000, 2),
-        "gap_before_ms": round(max(before.values(), default=0.0) * 1000, 2),
+        "gap_before_ms": round(published.longest_wait_before_s(began) * 1000, 2),
         "changes": changed.total(),
         "changes_elsewhere": sum(count for group, count in changed.items() if group not in led),
         "changes_most": max(changed.values(), default=0),
