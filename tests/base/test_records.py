@@ -43,7 +43,7 @@ records = st.lists(
 
 
 def signed(batch: bytes) -> bytes:
-    """The batch with a checksum that fits, whatever is in it."""
+    """Return the batch with a valid checksum, even if its records are malformed."""
     crc = crc32c.crc32c(batch[CRC_FROM:])
     return batch[: CRC_FROM - 4] + crc.to_bytes(4, "big") + batch[CRC_FROM:]
 

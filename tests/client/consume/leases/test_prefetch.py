@@ -263,3 +263,26 @@ def test_credits_rest_only_after_a_fast_backlog_has_ended(earlier_jobs: int, job
         prefetch.started(partitions[0], 3 * jobs)
         prefetch.check(idle=True)
     assert not any(partition.changes for partition in partitions)
+
+
+def overload(prefetch: Prefetch, partition: Partition, waiting: int, started: int) -> None:
+    partition.waiting.extend([prefetch.checks - WAIT_CHECKS] * waiting)
+    prefetch.started(partition, started)
+    prefetch.starved()
+    prefetch.check(idle=False)
+
+
+def test_paused_partition_resumes_within_its_cap() -> None:
+    partition = Partition(0, 10)
+    prefetch = Prefetch([partition], 100, 10**8)
+    check_after_instant_jobs(prefetch, [partition], 50_000)
+    overload(prefetch, partition, waiting=1, started=50_000)
+    assert partition.credit == 0
+    prefetch.starved()
+    assert partition.credit == 4_000
+
+
+def test_one_fast_interval_does_not_let_an_overloaded_worker_keep_its_messages() -> None:
+    partition = Partition(0, prefetch_limit(100))
+    overload(Prefetch([partition], 100, 10**8), partition, waiting=400, started=100)
+    assert partition.backlog == 400

@@ -6,15 +6,16 @@ The leader of each partition delivers up to that partition's *credit* of unsettl
 1. Partitions with a backlog share the budget, if handlers are idle. The others keep a small credit.
 2. If a message has waited for a free handler for ``WAIT_CHECKS`` checks, the worker is overloaded. It returns all
    unstarted messages so that other workers can take them, pauses the partitions with a backlog, and shrinks its
-   budget to what it can start promptly. It keeps messages that it is about to start, since returning those would only
-   have them delivered again.
+   budget to its rate of starts. It keeps messages that it is about to start, since returning those would only have
+   them delivered again.
 3. Paused partitions resume as handlers become free, least recently served first.
 
 A handler that computes occupies the event loop, so fewer run at once than the concurrency allows. The budget therefore
 follows the number of handlers that are seen to run. On a narrow link, it follows the throughput too (``downlink``).
 
 Each refill of a credit costs a consensus round. Unless the caller sets the limit, it therefore rises to the number of
-messages that the worker starts between two checks.
+messages that the worker starts between two checks. When such a backlog has ended, the credits fall to
+``RESTING_PREFETCH_MAX`` in total, unless they exceed that by less than the factor ``HYSTERESIS``.
 
 This module does no I/O and reads no clock.
 """
@@ -42,8 +43,8 @@ RESTING_PREFETCH_MAX = 4_000  # kept for the next burst, whose jobs may be slow 
 RESTING_RATE = 500  # starts per check, below which a fast backlog counts as ended
 FAST_PER_HANDLER = 250  # after a crash, each of them waits for a round before it starts (``suspects``)
 RATE_WEIGHT = 0.3  # of the latest interval in the average rate
-AMPLE_BYTES = 4 * MIB  # a leader has no more than this on its way to a worker anyway
-LINK_HYSTERESIS = 2.5  # the measurement is noisy, and a change of credit voids the deliveries on their way
+AMPLE_BYTES = 4 * MIB  # a leader has no more than this in transit to a worker
+LINK_HYSTERESIS = 2.5  # the measurement is noisy, and a change of credit voids the deliveries in transit
 HYSTERESIS = 1.5  # a credit changes only by at least this factor, since each change costs a request
 
 
@@ -172,7 +173,7 @@ class Prefetch:
         Args:
             idle: Whether a handler is free, or waits for its batch to fill.
             running: The number of handlers that have messages, if it is known.
-            ahead_bytes: How much may be on its way to the worker.
+            ahead_bytes: The number of bytes that may be in transit to the worker.
         """
         self.checks += 1
         started, starved = self._started, self._starved or idle
@@ -203,7 +204,7 @@ class Prefetch:
             usage.peak = partition.held_count
 
     def fit_link(self, running: int | None, ahead_bytes: float) -> None:
-        """Lower the budget and the credits to what the link carries promptly."""
+        """Lower the budget and the credits to match the link's throughput."""
         if not self._ahead_bytes / LINK_HYSTERESIS < ahead_bytes < self._ahead_bytes * LINK_HYSTERESIS:
             self._ahead_bytes = ahead_bytes
         ahead = self._ahead_bytes / self._message_bytes if self._knows_size else 1
