@@ -88,7 +88,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.trace.jobs": {"READ_BATCHES_MAX": (1, 3), "RECORDS_PER_STEP": (1, 5)},
     "state.settled": {"TRIES_MAX": (2, 8), "SHORT": (1, 4), "PIECE_BITS": (3, 5)},
     "state.snapshot": {"PIECE": (1, 4), "SETTLED_PIECES": (1, 2)},
-    "client.consume.leases.queue_partition": {"ENTRIES_MAX": (1, 3)},
+    "client.consume.leases.pending_settlements": {"ENTRIES_MAX": (1, 3)},
     "client.consume.leases.queue_source": {"READER_CREDIT": (1, 3)},
     "state.packed_table": {"BUCKET_RECORDS": (1, 4), "RUN_BUCKETS": (1, 2)},
     "state.timer_history": {"GENERATION_BYTES_MAX": (1, 40)},

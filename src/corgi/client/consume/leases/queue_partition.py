@@ -13,23 +13,21 @@ import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from hashlib import blake2b
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, Protocol, cast
 
 from corgi.base import legacy_settlements
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset
-from corgi.base.limits import HEADER_BYTES_MAX, MIB
-from corgi.base.retry_tracebacks import RetryTracebacks, group_tracebacks
 from corgi.base.settlements import Cause
 from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.consume.leases.held_messages import RESERVED, STARTED, HeldMessages, Lane, QueueMessage
-from corgi.client.consume.result_batches import ResultBatches, pack
+from corgi.client.consume.leases.pending_settlements import PendingRetry, PendingSettlements, SettlementBatch
+from corgi.client.consume.result_batches import pack
 from corgi.client.consume.tracebacks import traceback_in
 from corgi.client.core.links import Answer
 from corgi.client.core.queue_workers import WorkerSpec
 from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import NO_NODE
-from corgi.client.publish.transactions import Part
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_bounds import NAME_CHARS_MAX
@@ -38,9 +36,6 @@ from corgi.wire.queue_bounds import REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 
 logger = logging.getLogger("corgi.client")
-ENTRIES_MAX = 5_000  # acknowledgements, and as many retries, in one request
-TEXT_BYTES_MAX = HEADER_BYTES_MAX // 2  # of the reasons and tracebacks in one request
-RESULTS_BYTES = MIB  # a request is closed once its results reach this size
 SETTLE_TIMEOUT_S = 30.0
 GATHERED_MIN = 50  # with this many acknowledgements at once, a request waits for more,
 GATHERED_PER_READY = 4  # until it has this many for each message that is ready,
@@ -48,16 +43,6 @@ GATHER_S = 0.03  # or for this long
 REFUSED_DELAY_S = 1.0  # before a message whose settlement was refused is given back for redelivery
 
 Watcher = Callable[[CorgiError | None], None]
-
-
-class _Retry(NamedTuple):
-    """A failure that the leader has not confirmed yet. ``postponement`` is the ID of one that costs no attempt."""
-
-    attempt: int
-    delay_ms: int
-    reason: str
-    postponement: int = 0
-    traceback: str = ""
 
 
 class PartitionEvents(Protocol):
@@ -117,15 +102,10 @@ class QueuePartition(HeldMessages):
         self._postponements = 0
         self._shell = shell
         self._events = events
-        self._acks: dict[int, None] = {}
-        self._results: dict[int, Result] = {}  # of acknowledgements that are unsent or in flight
-        self._retries: dict[int, _Retry] = {}
+        self._pending = PendingSettlements()
         self._failed_queues: dict[Lane, int] = {}  # the offset of a failure that the leader has not confirmed
         self._inherited: frozenset[int] = frozenset()  # from an earlier leader, which may have queued them differently
         self._term: int | None = None
-        self._in_flight: frozenset[int] = frozenset()
-        self._refused: set[int] = set()
-        self._entries_max = ENTRIES_MAX
         self._flush_due = False
         self._gathering: asyncio.TimerHandle | None = None
         self._reattaching = False  # for a change of credit
@@ -178,7 +158,7 @@ class QueuePartition(HeldMessages):
         """
         yield message
         self.ack(message)  # this also schedules the request for the later acknowledgements
-        ready, work, leased, acks, lines = self.ready, self.work, self.open, self._acks, self._lines
+        ready, work, leased, acks, lines = self.ready, self.work, self.open, self._pending.acks, self._lines
         for starts in range(self.run_starts + 1, self.run_starts + limit):
             if not ready or ready[0]._suspect:
                 return
@@ -210,18 +190,15 @@ class QueuePartition(HeldMessages):
     @property
     def flushed(self) -> bool:
         """Whether the leader knows about every settlement and change of credit."""
-        return not (self._acks or self._retries or self._in_flight or self._reattaching)
+        return not (self._pending.count or self._reattaching)
 
     # Listener
 
     def held(self) -> Sequence[Offset]:
-        return cast("list[Offset]", [*self.open, *self._unconfirmed()])
+        return cast("list[Offset]", [*self.open, *self._pending.offsets()])
 
     def busy(self) -> Sequence[Offset]:
-        return [*self.started(unreported=False), *map(Offset, self._unconfirmed())]
-
-    def _unconfirmed(self) -> tuple[int, ...]:
-        return *self._acks, *self._retries, *self._in_flight, *self._refused
+        return [*self.started(unreported=False), *map(Offset, self._pending.offsets())]
 
     def taken(self, message: Taken, payload: memoryview) -> None:
         if message.settled:
@@ -273,11 +250,10 @@ class QueuePartition(HeldMessages):
         count, self._revocations = len(self.open), self._revocations + 1
         self.forget_all()
         self._failed_queues.clear()
-        for unsent in (self._acks, self._results, self._retries, self._refused):
-            unsent.clear()
+        self._pending.discard()
         if self.watchers:
             error = CorgiError("not-delivered", f"the lease on the messages of {self.topic!r} has ended")
-            self._report(self.watchers.keys() - self._in_flight, error)
+            self._report(self.watchers.keys() - self._pending.in_flight, error)
         self._events.lost(self, count)
 
     def failed(self, error: CorgiError) -> None:
@@ -290,7 +266,7 @@ class QueuePartition(HeldMessages):
 
     @property
     def held_count(self) -> int:
-        return len(self.open) + len(self._acks) + len(self._retries) + len(self._in_flight)
+        return len(self.open) + self._pending.count
 
     @property
     def ready_since(self) -> int | None:
@@ -339,7 +315,7 @@ class QueuePartition(HeldMessages):
 
     def ack(self, message: Any) -> None:
         """Acknowledge a leased head with the next request, and let its successor start."""
-        self._acks[message.offset] = None  # first, so that ``busy`` never misses it
+        self._pending.acks[message.offset] = None  # first, so that ``busy`` never misses it
         del self.open[message.offset]
         if message.line:
             self.advance((message,))
@@ -348,14 +324,14 @@ class QueuePartition(HeldMessages):
 
     def ack_with_result(self, message: Any, result: Result) -> None:
         """Like ``ack``, and store a result atomically with the acknowledgement, unless the job was settled before."""
-        self._results[message.offset] = result
+        self._pending.results[message.offset] = result
         self.ack(message)
 
     def ack_batch(self, messages: Iterable[Any]) -> None:
         """Like ``ack``, for messages in the order of their lines. Those that are no longer leased are ignored."""
         leased = self.open
         held = {one.offset: one for one in messages if one.offset in leased and leased[one.offset] is one}
-        self._acks.update(dict.fromkeys(held))
+        self._pending.acks.update(dict.fromkeys(held))
         for offset in held:
             del leased[offset]
         self.advance(held.values())
@@ -364,7 +340,7 @@ class QueuePartition(HeldMessages):
     def retry(self, message: Any, delay_s: float, reason: str, *, postponed: bool = False) -> None:
         """Return a leased message, and the rest of its queue, with the next request. ``postponed`` costs no attempt."""
         postponement = self._next_postponement() if postponed else 0
-        self._retries[message.offset] = _Retry(
+        self._pending.retries[message.offset] = PendingRetry(
             message.attempt, int(delay_s * 1000), reason[:REASON_MAX], postponement, traceback_in(reason)
         )
         self.forget(message.with_followers())
@@ -434,7 +410,7 @@ class QueuePartition(HeldMessages):
         return self._shell.process_name[:NAME_CHARS_MAX]
 
     def _flush_soon(self) -> None:
-        if not self._flush_due and (self._acks or self._retries):
+        if not self._flush_due and (self._pending.acks or self._pending.retries):
             self._flush_due = True
             self._shell.before_end(self._flush)
 
@@ -443,7 +419,7 @@ class QueuePartition(HeldMessages):
 
         That pays only for fast handlers with plenty of ready messages, which do not need the refill yet.
         """
-        is_early = GATHERED_MIN <= len(self._acks) < len(self.ready) * GATHERED_PER_READY and not self.watchers
+        is_early = GATHERED_MIN <= len(self._pending.acks) < len(self.ready) * GATHERED_PER_READY and not self.watchers
         if is_early and self._gathering is None:
             self._gathering = self._shell.loop.call_later(GATHER_S, self._gathered)
         elif self._gathering is not None and not is_early:
@@ -458,48 +434,31 @@ class QueuePartition(HeldMessages):
     def _flush(self, *, gather: bool = True) -> None:
         """Send the pending settlements, unless a request is in flight."""
         self._flush_due = False
-        if self._in_flight or not (self._acks or self._retries) or (gather and self._gathers()):
+        pending = self._pending
+        if pending.in_flight or not (pending.acks or pending.retries) or (gather and self._gathers()):
             return
         if self.work.attach_due:
             self._flush_soon()  # after the attach request of this iteration, which would otherwise have to be repeated
             return
-        acks = cast("tuple[Offset, ...]", tuple(self._acks)[: self._entries_max])
-        parts: Sequence[Part] = ()
-        if self._results:
-            acks, parts = self._with_results(acks)
-        space = self._entries_max if self._entries_max == ENTRIES_MAX else self._entries_max - len(acks)
-        retries = self._take_retries(space) if self._retries and not parts else {}
-        self._in_flight = frozenset((*acks, *retries))
-        self._forget_acks(acks)
+        batch = pending.take()
+        acks, retries, parts = batch
         self.commits += 1
         spec, number, term, revocations = self.work.spec, self.work.number, self.work.term, self._revocations
-        request = SettleMessages(
-            spec.topic, spec.partition, spec.group, acks,
-            tuple([(offset, retry.delay_ms) for offset, retry in retries.items()]),
-            tuple([(*part.place, len(part.batch)) for part in parts]) if parts else (),
-            worker=self._worker_name(),
-            reasons=tuple([(offset, retry.reason) for offset, retry in retries.items()]),
-            attempts=tuple([(offset, retry.attempt) for offset, retry in retries.items()]), resets=self.work.resets,
-            patient=not (self.watchers or self.open),
-            postponed=tuple([offset for offset, retry in retries.items() if retry.postponement]),
-            cause=Cause.CONSUMER, postponement_ids=_postponements_of(retries) if retries else (),
-            retry_tracebacks=_tracebacks_of(retries) if retries else (),
-        )  # fmt: skip
+        request = batch.request(spec, self._worker_name(), self.work.resets, patient=not (self.watchers or self.open))
         request = legacy_settlements.encode_request(request, self._shell.core.routing.level, NAME_CHARS_MAX)
 
         def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:
-            offsets, self._in_flight = self._in_flight, frozenset()
+            offsets = pending.answered()
             error = answer if isinstance(answer, CorgiError) else _error_in(answer)
             if parts and error is not None and not is_passing(error) and error.code != "consumer-fenced":
                 self._results_refused(acks, answer, error, is_current=revocations == self._revocations)
             elif error is not None and error.code in _ENTRY_ERRORS and not self.work.ended:
-                self._isolate(acks, retries, error)
+                self._isolate(batch, offsets, error)
             elif error is not None and is_passing(error) and revocations == self._revocations and not self.work.ended:
-                self._send_again(acks, retries)
+                pending.send_again(acks, retries)
             else:
-                self._entries_max = min(ENTRIES_MAX, 2 * self._entries_max)
-                self._forget(offsets)
-                self._forget_results(offsets if parts else ())
+                pending.finish(batch)
+                self._forget_failures(offsets)
                 if error is not None:
                     self._warn(len(offsets), error)
                 partial = answer.refused if isinstance(answer, SettleMessagesReply) else ()
@@ -520,82 +479,33 @@ class QueuePartition(HeldMessages):
             timeout_s=SETTLE_TIMEOUT_S, patient=True, payload=[part.batch for part in parts] if parts else (),
         )  # fmt: skip
 
-    def _with_results(self, acks: tuple[Offset, ...]) -> tuple[tuple[Offset, ...], Sequence[Part]]:
-        """Return the acknowledgements of the next request, and its results. Either all of them have one, or none.
-
-        A request with results is refused as a whole, and the history shows that its jobs have had results.
-        """
-        if not acks or acks[0] not in self._results or (self._retries and self.commits % 2):
-            return tuple([offset for offset in acks if offset not in self._results]), ()
-        batches = ResultBatches()
-        taken = []
-        for offset in filter(self._results.__contains__, acks):
-            batches.add(self._results[offset])
-            taken.append(offset)
-            if batches.bytes >= RESULTS_BYTES:
-                break
-        return tuple(taken), batches.parts()
-
     def _results_refused(self, acks: Sequence[Offset], answer: Answer, error: CorgiError, *, is_current: bool) -> None:
         """Send the results of the unsettled jobs again, if others were settled before. Any other refusal is fatal."""
         stale = frozenset(answer.stale or ()) if isinstance(answer, SettleMessagesReply) else frozenset()
         if stale and is_current:
-            self._forget_results(stale)
-            self._send_again([offset for offset in acks if offset not in stale], {})
+            self._pending.forget_results(stale)
+            self._pending.send_again([offset for offset in acks if offset not in stale], {})
         else:
-            self._forget_results(acks)
+            self._pending.forget_results(acks)
         if error.code == "checkpoint-moved":
             self._shell.core.queue_workers.renew(self.work)
         else:
             self._events.fail(error)
 
-    def _forget_results(self, offsets: Iterable[int]) -> None:
-        for offset in offsets:
-            if offset not in self._acks:
-                self._results.pop(offset, None)
-
-    def _forget_acks(self, sent: Sequence[Offset]) -> None:
-        if len(sent) == len(self._acks):
-            self._acks.clear()
-            return
-        for offset in sent:
-            del self._acks[offset]
-
-    def _take_retries(self, limit: int) -> dict[Offset, _Retry]:
-        """Remove the next retries, as many as one request has space for."""
-        retries: dict[Offset, _Retry] = {}
-        tracebacks: set[str] = set()
-        size = 0
-        for offset in list(self._retries)[:limit]:
-            retry = retries[Offset(offset)] = self._retries.pop(offset)
-            size += len(retry.reason.encode())
-            if retry.traceback not in tracebacks:
-                tracebacks.add(retry.traceback)
-                size += len(retry.traceback.encode())
-            if size >= TEXT_BYTES_MAX:
-                break
-        return retries
-
-    def _isolate(self, acks: Sequence[Offset], retries: dict[Offset, _Retry], error: CorgiError) -> None:
-        """Bisect a refused request, so that only the invalid entry fails."""
-        offsets = frozenset((*acks, *retries))
+    def _isolate(self, batch: SettlementBatch, offsets: frozenset[int], error: CorgiError) -> None:
+        """Bisect a refused request, or fail its only entry."""
         if len(offsets) > 1:
-            self._entries_max = len(offsets) // 2
-            self._send_again(acks, retries)
+            self._pending.bisect(batch)
             return
         self._warn(1, error)
         self._report(offsets, error)
-        self._refused |= offsets
+        self._pending.refused |= offsets
         self._shell.loop.call_later(REFUSED_DELAY_S, self._release_refused, offsets)
 
-    def _send_again(self, acks: Sequence[Offset], retries: dict[Offset, _Retry]) -> None:
-        self._acks = {**dict.fromkeys(acks), **self._acks}
-        self._retries = {**retries, **self._retries}  # type: ignore[dict-item]
-
     def _release_refused(self, offsets: frozenset[int]) -> None:
-        if self._refused & offsets:
-            self._refused -= offsets
-            self._forget(offsets)
+        if self._pending.refused & offsets:
+            self._pending.refused -= offsets
+            self._forget_failures(offsets)
             self._shell.core.queue_workers.renew(self.work)
 
     def _report(self, offsets: Iterable[int], error: CorgiError | None) -> None:
@@ -608,7 +518,7 @@ class QueuePartition(HeldMessages):
         for watcher in watchers:
             watcher(error)
 
-    def _forget(self, offsets: frozenset[int]) -> None:
+    def _forget_failures(self, offsets: frozenset[int]) -> None:
         for key in [key for key, offset in self._failed_queues.items() if offset in offsets]:
             del self._failed_queues[key]
 
@@ -635,14 +545,6 @@ _ENTRY_ERRORS = frozenset(("invalid-argument", "offset-out-of-range"))  # a sing
 def is_passing(error: CorgiError) -> bool:
     """Return whether a settlement that failed with this error should be sent again."""
     return error.retryable or error.code == "outcome-unknown"
-
-
-def _tracebacks_of(retries: dict[Offset, _Retry]) -> RetryTracebacks:
-    return group_tracebacks([(offset, retry.traceback) for offset, retry in retries.items()])
-
-
-def _postponements_of(retries: dict[Offset, _Retry]) -> tuple[tuple[Offset, int], ...]:
-    return tuple([(offset, retry.postponement) for offset, retry in retries.items() if retry.postponement])
 
 
 def _retryable_in(answer: WireMessage) -> CorgiError | None:
