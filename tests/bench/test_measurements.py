@@ -273,7 +273,7 @@ def test_a_gap_is_the_longest_wait_of_one_partition() -> None:
 
 
 def test_baseline_excludes_the_warm_up_and_publishes_that_the_fault_delays() -> None:
-    warming, usual, interrupted = (0, 0.0, 0.2), (0, 0.5, 0.51), (0, 0.99, 1.05)
+    warming, usual, interrupted = (0, 0.0, 0.3), (0, 0.5, 0.51), (0, 0.99, 1.05)
     assert Publishes(waits=[warming, usual, interrupted]).longest_wait_before_s(1.0) == pytest.approx(0.01)
 
 

@@ -72,9 +72,9 @@ class Publishes:
         return pauses
 
     def longest_wait_before_s(self, fault: float) -> float:
-        """Return the longest wait that ended after the warm-up and before the time of the fault."""
+        """Return the longest wait that began after the warm-up and ended before the time of the fault."""
         warm = min(due for _, due, _ in self.waits) + WARM_UP_S
-        return max((ended - due for _, due, ended in self.waits if warm <= ended < fault), default=0.0)
+        return max((ended - due for _, due, ended in self.waits if warm <= due and ended < fault), default=0.0)
 
 
 async def failover(target: Target, options: FailoverOptions) -> dict[str, Any]:

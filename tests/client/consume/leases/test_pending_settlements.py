@@ -116,3 +116,22 @@ def test_late_answer_keeps_the_result_of_a_redelivered_job():
     pending.answered()
     pending.finish(stale)
     assert pending.take().parts
+
+
+def test_discard_keeps_only_the_request_in_flight():
+    pending = pending_with(acks=[1])
+    pending.take()
+    add_result(pending, 2)
+    pending.retries[3] = RETRY
+    pending.refused.add(4)
+    assert sorted(pending.offsets()) == [1, 2, 3, 4]
+    pending.discard()
+    assert pending.offsets() == (1,)
+    assert not pending.results
+
+
+def test_long_reasons_close_a_request():
+    pending = PendingSettlements()
+    for offset in range(3):
+        pending.retries[offset] = RETRY._replace(reason="x" * (TEXT_BYTES_MAX // 2))
+    assert list(confirm_next(pending).retries) == [0, 1]

@@ -14,8 +14,8 @@ A handler that computes occupies the event loop, so fewer run at once than the c
 follows the number of handlers that are seen to run. On a narrow link, it follows the throughput too (``downlink``).
 
 Each refill of a credit costs a consensus round. Unless the caller sets the limit, it therefore rises to the number of
-messages that the worker starts between two checks. When such a backlog has ended, the credits fall to
-``RESTING_PREFETCH_MAX`` in total, unless they exceed that by less than the factor ``HYSTERESIS``.
+messages that the worker starts between two checks. If a backlog has raised the budget above ``RESTING_PREFETCH_MAX``,
+the credits fall to that total when it ends, unless the change would be less than the factor ``HYSTERESIS``.
 
 This module does no I/O and reads no clock.
 """
