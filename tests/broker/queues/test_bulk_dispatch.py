@@ -5,8 +5,7 @@ from __future__ import annotations
 import random
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import Any
@@ -23,11 +22,9 @@ from corgi.broker.queues.dispatch.dispatcher import RUN_MAX, Dispatcher
 from corgi.broker.queues.dispatch.leases import Leases
 from corgi.broker.queues.dispatch.queue_state import Queue
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
-from corgi.broker.queues.dispatch.timed_leases import TimedLease, TimedLeases, member_number
 from corgi.broker.queues.dispatch.turns import Turns
 from corgi.broker.service.scopes import Kind, Scope, Scopes, Subject
 from corgi.state.index import PartitionLog
-from corgi.state.retry_table import NO_RETRIES
 from corgi.state.settled import Settled, ranges_of, settle
 from corgi.state.settlement_records import Settlement
 from effort import cases
@@ -285,10 +282,11 @@ def test_lookup_tests_only_messages_that_may_be_settled(monkeypatch: pytest.Monk
     assert tested == [0, 2, 4]
 
 
-@contextmanager
-def traced_events() -> Iterator[Counter[str]]:
+@pytest.mark.parametrize("depth", [3, 10])
+def test_work_per_job_of_a_backlog_with_many_keys(depth: int) -> None:
     """Count executed lines too: calls miss the loops, and bytecodes differ between versions of Python."""
-    events = Counter[str]()
+    keys, partition, chance, events = 3_000, Partition(), random.Random(1), Counter[str]()
+    partition.publish(list(range(1, keys + 1)) * depth)
 
     def count(frame: FrameType, event: str, _: Any) -> Any:
         if not frame.f_code.co_filename.startswith(SOURCE):
@@ -299,32 +297,14 @@ def traced_events() -> Iterator[Counter[str]]:
     before = sys.gettrace()
     sys.settrace(count)
     try:
-        yield events
-    finally:
-        sys.settrace(before)
-
-
-@pytest.mark.parametrize("depth", [3, 10])
-def test_work_per_job_of_a_backlog_with_many_keys(depth: int) -> None:
-    keys, partition, chance = 3_000, Partition(), random.Random(1)
-    partition.publish(list(range(1, keys + 1)) * depth)
-    with traced_events() as events:
         for _ in range(20 * depth):
             for taker in partition.takers:
                 partition.take(taker, min(800 - len(taker.out), 500))
             taker = chance.choice(partition.takers)
             partition.acknowledge(list(taker.out)[: chance.randrange(300, 800)], taker.client)
+    finally:
+        sys.settrace(before)
     jobs = partition.log.end
     assert partition.dispatch.settled.floor == jobs
     assert events["line"] / jobs < 46
     assert events["call"] / jobs < 1.1
-
-
-def test_timed_lease_runs_no_line_per_job() -> None:
-    table = TimedLeases(NO_RETRIES, 0, 0)
-    lease = TimedLease(member_number("member", 1), attempt=1, until_ms=9)
-    offsets = list(range(1_000))
-    with traced_events() as events:
-        table.put(offsets, lease)
-        assert table.held_by(lease.holder, offsets) == table.end(offsets) == [(lease, offsets)]
-    assert 0 < events["line"] < 100

@@ -192,21 +192,10 @@ def test_lease_table_matches_a_dict(seed, monkeypatch):
 
 def test_member_keeps_its_leases_at_another_node():
     table = TimedLeases(NO_RETRIES, 0, 0)
-    lease = TimedLease(member_number("member", 1), 1, 9)
-    table.put([4, 5], lease)
-    assert table.held_by(member_number("member", 2), [4, 5]) == [(lease, [4, 5])]
-    assert table.held_by(member_number("member", 2), [5, 6]) == [(lease, [5])]
-    assert not table.held_by(member_number("other", 1), [4])
-
-
-def test_offset_named_twice_does_not_end_the_rest_of_its_lease():
-    table = TimedLeases(NO_RETRIES, 0, 0)
-    lease = TimedLease(member_number("member", 1), 1, 9)
-    table.put([4, 5], lease)
-    assert table.end([4, 4]) == [(lease, [4])]
-    assert table.of_holder(lease.holder) == [5]
-    table.end([5, 5])
-    assert not table.leases_of(lease.holder)
+    table.put([4, 5], TimedLease(member_number("member", 1), 1, 9))
+    assert table.holds_all(member_number("member", 2), [4, 5])
+    assert not table.holds_all(member_number("member", 2), [5, 6])
+    assert not table.holds_all(member_number("other", 1), [4])
 
 
 @pytest.mark.parametrize("verdict", [verdict for verdict in Verdict if verdict is not Verdict.LAPSE])

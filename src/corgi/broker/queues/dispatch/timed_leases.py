@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import heapify, heappop, heappush
-from itertools import count, groupby, repeat
+from itertools import count, groupby
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -108,11 +108,10 @@ class TimedLeases:
 
     def put(self, offsets: Collection[Offset], lease: TimedLease) -> None:
         """Give these messages a new lease, which replaces any that they have."""
-        granted = dict.fromkeys(offsets, lease)  # the operations below reuse its hashes
-        if not self.leases.keys().isdisjoint(granted.keys()):
+        if not self.leases.keys().isdisjoint(offsets):
             self._remove(offsets)
-        lease.offsets.update(granted)
-        self.leases.update(granted)
+        lease.offsets.update(offsets)
+        self.leases.update(dict.fromkeys(offsets, lease))
         self._by_consumer.setdefault(consumer_of(lease.holder), {})[lease] = None
         self._count += 1
         self._check_at(lease.until_ms, lease)
@@ -141,10 +140,9 @@ class TimedLeases:
         """Return the messages that this holder has leased, in order."""
         return sorted([offset for lease in self.leases_of(holder) for offset in lease.offsets])
 
-    def held_by(self, holder: int, offsets: Collection[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
-        """Like ``grouped``, for the leases of one holder."""
+    def holds_all(self, holder: int, offsets: Collection[Offset]) -> bool:
         own = self.leases_of(holder)
-        return [(lease, some) for lease, some in self.grouped(offsets) if lease in own]
+        return sum([len(some) for lease, some in self.grouped(offsets) if lease in own]) == len(offsets)
 
     def run_of(self, offset: Offset) -> list[Offset]:
         """Return the leased messages of this message's queue, in order. They expire together."""
@@ -172,21 +170,14 @@ class TimedLeases:
         return sorted(found)
 
     def _remove(self, offsets: Collection[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
-        listed = list(offsets)
-        removed = []
-        end = 0
-        # An offset that is named twice has no lease the second time.
-        for lease, same in groupby(map(self.leases.pop, listed, repeat(None))):
-            first = end
-            end += len(list(same))
-            if lease is None:
-                continue
-            some = listed[first:end]
-            removed.append((lease, some))
-            if len(some) == len(lease.offsets):
-                self._forget(lease)
-            else:
+        removed, forget_message = self.grouped(offsets), self.leases.pop
+        for lease, some in removed:
+            for offset in some:
+                forget_message(offset, None)
+            if lease.offsets:  # an offset may be named twice
                 lease.offsets.difference_update(some)
+                if not lease.offsets:
+                    self._forget(lease)
         return removed
 
     def _forget(self, lease: TimedLease) -> None:

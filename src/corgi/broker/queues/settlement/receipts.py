@@ -119,7 +119,7 @@ class Receipts:
         for offset, duration_ms in times.items():
             together = [offset] if message.polled else timed.run_of(offset)
             for one in together:
-                if timed.held_by(holder, [one]):
+                if timed.holds_all(holder, [one]):
                     durations.setdefault(one, duration_ms)
         by_duration: dict[int, list[Offset]] = {}
         for offset in sorted(durations):

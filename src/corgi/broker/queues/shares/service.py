@@ -300,15 +300,12 @@ class Shares(Service):
             part.ack_error = INVALID_ARGUMENT
             return
         work, allowed = share.at, VERDICTS.keys() - (set() if settings.renew_enabled else {RENEW})
-        held = {kind: work.timed.held_by(share.holder, offsets) for kind, offsets in by_kind.items()}
-        held_count = sum([len(some) for groups in held.values() for _, some in groups])
-        if not by_kind.keys() <= allowed or held_count < sum(map(len, by_kind.values())):
+        if not (by_kind.keys() <= allowed and all(work.timed.holds_all(share.holder, one) for one in by_kind.values())):
             part.ack_error = _NOT_DELIVERED
             return
         for kind, offsets in by_kind.items():
-            if share.unsent:
-                share.unsent.difference_update(offsets)
-            for lease, some in held[kind]:
+            share.unsent.difference_update(offsets)
+            for lease, some in work.timed.grouped(offsets):
                 result = transition(State.TIMED, VERDICTS[kind], lease.attempt, settings.attempts)
                 if result.fate is Fate.SETTLED:
                     part.accepted += some

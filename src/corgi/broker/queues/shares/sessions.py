@@ -195,7 +195,8 @@ class Share:
 
     def leased_among(self, offsets: Collection[Offset]) -> list[Offset]:
         """Return those of these messages that are leased to the member."""
-        return [offset for _, some in self.at.timed.held_by(self.holder, offsets) for offset in some]
+        own = self.leases
+        return [offset for lease, some in self.at.timed.grouped(offsets) if lease in own for offset in some]
 
     def deliverable(self, offsets: Iterable[Offset]) -> list[Offset]:
         """Return those of these messages that it has taken and still has, or that are to be delivered again."""
