@@ -17,7 +17,7 @@ from corgi.base.limits import LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
-NEWEST = Level(7)  # tools/release.py raises it
+NEWEST = Level(8)  # tools/release.py raises it
 
 # Level 2, release 0.2.0
 LOG_TIME = Level(2)  # log time can be set back
@@ -112,6 +112,8 @@ FILTERS = Level(7)  # consumer groups have filters, and a settled set records ho
 JOB_RESULTS = Level(7)  # a topic can have a results_group
 NOTICE_LABELS = Level(7)  # a topic's label can request the end notices of a queue without an ended_topic
 SHARE_ROSTERS = Level(7)  # `__groups` records which members a share group has
+
+# Level 8, release 0.8.0
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}
