@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test everything long integration check fast newest pythons lint docs demo bench campaign contract compat containers clients coverage format lock lowest wheels release clean
+.PHONY: help venv test everything long integration check fast newest pythons lint docs demo bench campaign model contract compat containers clients coverage format lock lowest wheels release clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -94,6 +94,9 @@ bench: $(READY) ## Measure a cluster on this machine: make bench ARGS="echo --ra
 
 campaign: $(READY) ## Run the next part of the tests with fresh seeds and the simulations in full: make campaign MINUTES=55
 	CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "campaign or not integration" --journal=build/campaign --minutes=$(MINUTES) $(ARGS)
+
+model: $(READY) ## Compare Corgi with the model of its manual, with fresh seeds
+	PYTHONHASHSEED=1 PYTHONPATH=tests $(BIN)/python -m model $(ARGS)
 
 contract: $(READY) ## Run every framework's workers through every fault: make contract CONTRACT=taskiq,run ARGS="-k poison"
 	CONTRACT=$${CONTRACT:-all} $(BIN)/python -m pytest -qs -p no:randomly tests/contract $(ARGS)
