@@ -620,5 +620,29 @@ async def _consume_one(mq, topic):
             return message.value
 
 
-WRITERS = {2: write_level_2, 3: write_level_3, 4: write_level_4, 5: write_level_5, 6: write_level_6, 7: write_level_7}
-CHECKS = {2: check_level_2, 3: check_level_3, 4: check_level_4, 5: check_level_5, 6: check_level_6, 7: check_level_7}
+async def write_level_8(mq, prefix):
+    """Write the records of level 8, which has none yet."""
+
+
+async def check_level_8(mq, prefix):
+    """Check and use what ``write_level_8`` stored."""
+
+
+WRITERS = {
+    2: write_level_2,
+    3: write_level_3,
+    4: write_level_4,
+    5: write_level_5,
+    6: write_level_6,
+    7: write_level_7,
+    8: write_level_8,
+}
+CHECKS = {
+    2: check_level_2,
+    3: check_level_3,
+    4: check_level_4,
+    5: check_level_5,
+    6: check_level_6,
+    7: check_level_7,
+    8: check_level_8,
+}

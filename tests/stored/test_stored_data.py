@@ -100,6 +100,10 @@ async def all_messages(mq):
     return {topic.name: await values_by_key(mq, topic.name) for topic in await mq.topics.list()}
 
 
+def test_every_level_has_a_writer_and_a_check():
+    assert list(contents.WRITERS) == list(contents.CHECKS) == list(range(2, levels.NEWEST + 1))
+
+
 def test_every_released_level_and_version_is_recorded():
     assert set(map(level_of, RELEASES)) >= set(range(levels.FIRST, levels.NEWEST)), "only the newest can be unreleased"
     major, minor, _ = number(corgi.__version__)
