@@ -1,6 +1,6 @@
 """An estimate of a node's memory by use, from the sizes of its tables. It visits no message or table entry.
 
-The constants are approximations for 64-bit CPython. ``benchmarks/growth.py`` measures the real costs.
+The constants are approximations for 64-bit CPython. ``tests/state/test_memory_costs.py`` measures the real costs.
 """
 
 from __future__ import annotations
