@@ -15,10 +15,7 @@ TARGETS = test
 NEWEST_PYTHON = 3.15
 # A part of `make campaign` starts no test after this time.
 MINUTES ?= 55
-# CI omits some suites and some releases (tools/rotation.py).
-SKIPPED_TESTS =
-SKIPPED_RELEASES =
-RUN_TESTS = $(BIN)/python -m pytest $(PYTEST_FLAGS) --slowest-modules=10 $(SKIPPED_TESTS)
+RUN_TESTS = $(BIN)/python -m pytest $(PYTEST_FLAGS) --slowest-modules=10
 # One process first compiles the modules, or every worker would do it.
 COMPILE_TESTS = $(BIN)/python -m pytest --collect-only --quiet > /dev/null 2>&1
 # The same order of sets in every run. Only a campaign varies it.
@@ -47,7 +44,7 @@ test: $(READY) ## Run every check, the fast tests and one real pass through each
 	$(RUN_TESTS) -m "smoke or not long and not integration and not extended"; tested=$$?; \
 	$(AWAIT_LINT)
 
-everything: ## Run make test, long, compat, newest and integration, with no suite left out
+everything: ## Run make test, long, compat, newest and integration
 	@$(MAKE) --no-print-directory --keep-going test long compat newest integration
 
 long: $(READY) ## Run the long tests, which need only Python
@@ -102,7 +99,7 @@ contract: $(READY) ## Run every framework's workers through every fault: make co
 	CONTRACT=$${CONTRACT:-all} $(BIN)/python -m pytest -qs -p no:randomly tests/contract $(ARGS)
 
 compat: $(READY) ## Run the programs of earlier releases, if they are beside the checkout
-	@SKIPPED_RELEASES="$(SKIPPED_RELEASES)" sh tools/check-releases.sh $(BIN) ../shared/compat
+	@sh tools/check-releases.sh $(BIN) ../shared/compat
 
 containers: ## Build the image and run the systemd unit, without a container engine
 	sh tools/check-containers.sh $(ARGS)

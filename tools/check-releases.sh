@@ -1,6 +1,6 @@
 #!/bin/sh
 # Run the maintainers' programs and data of every release, in the folder $2, against the environment whose bin is $1.
-# Every check.py in that folder or directly below it is a check. SKIPPED_RELEASES lists the folders to omit.
+# Every check.py in that folder or directly below it is a check.
 #
 # A check picks free ports some time before its nodes listen on them, so another check could take one. Two run at
 # once only if each can have a loopback interface of its own, in a network namespace.
@@ -71,10 +71,6 @@ if [ -z "$programs" ]; then
     echo "FAILED: $checks has no checks" >&2
     exit 1
 fi
-
-for release in ${SKIPPED_RELEASES:-}; do
-    programs=$(echo "$programs" | grep -vxF "$release/check.py")
-done
 
 if (isolated_python -c pass) 2>/dev/null; then
     python=isolated_python

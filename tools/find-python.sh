@@ -13,6 +13,7 @@ for python in "python$version" "$prefix/bin/python"; do
 done
 
 if ! timeout 300 micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "python=$version" >&2; then
+    rm -rf "$prefix" # the next attempt must not find a part of it
     echo "error: python$version is not on the PATH, and micromamba could not install it" >&2
     echo "hint: install Python $version with its venv package, or install micromamba" >&2
     exit 1

@@ -1,7 +1,8 @@
 """Requirements of tests besides Python: ``@pytest.mark.integration("helm", "git-history")``.
 
 This is the only place that skips a test. It does so before any fixture runs, so a skip leaves nothing open. The summary
-of the run lists the missing programs.
+of the run lists the missing programs. With ``--require-programs``, a missing program is an error, and only a property
+of the machine or the checkout can cause a skip.
 """
 
 import functools
@@ -82,7 +83,7 @@ def _has_kafka() -> bool:
 
 
 def _has_package_index() -> bool:
-    return _succeeds(sys.executable, "-m", "pip", "index", "versions", "--retries=1", "msgspec")
+    return _succeeds(sys.executable, "-m", "pip", "index", "versions", "--retries=7", "msgspec")
 
 
 def _is_privileged() -> bool:
@@ -124,7 +125,7 @@ def _run_pod() -> None:
         Network(Path(folder)).close()
 
 
-REQUIREMENTS = {
+PROGRAMS = {
     "chromium": Requirement(_has_chromium, "install chromium"),
     "curl": _program("curl", "curl"),
     "docker-compose": _program("docker-compose", "docker-compose, version 2 or newer"),
@@ -138,6 +139,7 @@ REQUIREMENTS = {
     "seaweedfs": _program("weed", "SeaweedFS (seaweedfs on conda-forge)"),
     "systemd": _program("systemd-analyze", "systemd"),
     "pycurl": Requirement(lambda: importlib.util.find_spec("pycurl"), "run `.venv/bin/pip install pycurl`"),
+    "package-index": Requirement(_has_package_index, "give pip access to a package index"),
     # Built by `make clients`
     "kafka": Requirement(_has_kafka, "install a JDK and Maven, and run `make clients`"),
     "kafka-go": _client("go", None, "Go"),
@@ -149,9 +151,10 @@ REQUIREMENTS = {
     "sqs-go": _client("sqs/go", None, "Go"),
     "sqs-java": _java_client("sqs/java"),
     "sqs-node": _client("sqs/node", "node", "Node.js and npm"),
-    # Properties of the checkout and the machine
+}
+# Properties of the checkout and the machine, which CI cannot install
+PROPERTIES = {
     "git-history": Requirement(lambda: _succeeds("git", "cat-file", "-e", FIRST_RELEASE), "use a full git clone"),
-    "package-index": Requirement(_has_package_index, "give pip access to a package index"),
     "root": Requirement(_is_privileged, "run as root, with the right to mount and to create namespaces"),
     "tap-devices": Requirement(_has_tap_devices, "run as root, with network namespaces and /dev/net/tun"),
     "user-namespaces": Requirement(_works(_run_pod), "install iproute2 and util-linux, and allow user namespaces"),
@@ -159,6 +162,7 @@ REQUIREMENTS = {
     "ipv6": Requirement(_works(_bind_ipv6), "enable IPv6 on the loopback interface"),
     "cachestat": Requirement(_counts_dirty_pages, "use Linux 6.5 or newer, with TMPDIR on a disk"),
 }
+REQUIREMENTS = PROGRAMS | PROPERTIES
 
 
 @functools.cache
@@ -170,6 +174,10 @@ def _needed_by(item: pytest.Item) -> list[str]:
     return [name for marker in item.iter_markers("integration") for name in marker.args]
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--require-programs", action="store_true", help="fail the tests whose programs are missing")
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     for name in _needed_by(item):
         if name not in REQUIREMENTS:
@@ -179,11 +187,30 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     for name in _needed_by(item):
-        if not _is_met(name):
-            pytest.skip(f"needs {name}: {REQUIREMENTS[name].remedy}")
+        if _is_met(name):
+            continue
+        advice = f"{name}: {REQUIREMENTS[name].remedy}"
+        if name in PROGRAMS and item.config.option.require_programs:
+            item.user_properties.append(("missing", advice))
+            pytest.fail(f"needs {advice}", pytrace=False)
+        pytest.skip(f"needs {advice}")
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    _list_skipped_tests(terminalreporter)
+    _list_missing_programs(terminalreporter)
+
+
+def _list_missing_programs(terminalreporter: pytest.TerminalReporter) -> None:
+    errors = [report for report in terminalreporter.stats.get("error", []) if report.when == "setup"]
+    missing = {advice for report in errors for key, advice in report.user_properties if key == "missing"}
+    if missing:
+        terminalreporter.section("missing programs")
+    for advice in sorted(missing):
+        terminalreporter.line(f"MISSING {advice}", red=True)
+
+
+def _list_skipped_tests(terminalreporter: pytest.TerminalReporter) -> None:
     """List the skipped tests by their missing requirement."""
     skipped: dict[str, list[str]] = {}
     for report in terminalreporter.stats.get("skipped", []):
@@ -192,6 +219,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if skipped:
         terminalreporter.section("skipped tests")
     for reason, tests in sorted(skipped.items()):
-        terminalreporter.line(reason, yellow=True)
+        terminalreporter.line(f"SKIPPED {reason}", yellow=True)
         for test in sorted(tests):
             terminalreporter.line(f"    {test}")

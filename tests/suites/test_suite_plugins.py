@@ -110,6 +110,15 @@ def test_a_missing_program_skips_before_any_fixture(checkout: Path) -> None:
     assert "needs nginx: install nginx\n    test_sample.py::test_missing" in output
 
 
+def test_required_program_fails_and_kernel_feature_skips(checkout: Path) -> None:
+    needs_root = "@pytest.mark.integration('root')\ndef test_privileged(): pass"  # the PATH has no unshare
+    (checkout / "test_sample.py").write_text(SAMPLE + needs_root)
+    outcomes, output = run(checkout, "-m", "integration", "--require-programs")
+    assert outcomes == {"test_marked": "PASSED", "test_missing": "ERROR", "test_privileged": "SKIPPED"}
+    assert "\nMISSING nginx: install nginx\n" in output
+    assert "\nSKIPPED needs root" in output
+
+
 def test_only_a_campaign_has_fresh_seeds(checkout: Path) -> None:
     def draws(**variables: str) -> tuple[list[str], list[str], list[str]]:
         (checkout / "examples").write_text("")
@@ -158,10 +167,6 @@ def test_release_checks_are_found_and_all_run(tmp_path: Path) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (1, "FAILED: broken/check.py\n")
     assert done.stdout.count("ran with --corgi") == 2
-
-    environment = os.environ | {"SKIPPED_RELEASES": "broken first"}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
-    assert re.findall(r"\w+/check.py", done.stdout) == ["added/check.py"]
 
 
 @pytest.mark.integration
