@@ -16,6 +16,7 @@ The status, the probes, the stop checks and the choice of leaders all use this o
 from __future__ import annotations
 
 from math import inf
+from typing import NamedTuple
 
 from corgi.base.ids import NodeId
 from corgi.broker.groups.context import NodeContext
@@ -29,8 +30,44 @@ GAIN_S = 0.5  # the rate of gain is that of the last one or two such periods
 UNKNOWN = -1
 
 
+class _Versions(NamedTuple):
+    """The versions of two nodes' heartbeat entries. A count stays valid while neither changes."""
+
+    own: int
+    peer: int
+
+
+class _Count(NamedTuple):
+    """The bytes that a peer lacked when they were last counted."""
+
+    at: float
+    versions: _Versions
+    lag_bytes: int
+
+
+class _PassStart(NamedTuple):
+    """The start of a pass, which ends once ``Lag.chosen_bytes`` has grown by ``lag_bytes``, or no lag is left."""
+
+    at: float
+    lag_bytes: int
+    chosen_bytes: int
+
+
+class _Sample(NamedTuple):
+    """``Lag.chosen_bytes`` at the start of a period of GAIN_S."""
+
+    at: float
+    chosen_bytes: int
+
+
 class Lag:
-    """``chosen_bytes`` is the total size of the values that this process has seen chosen."""
+    """This node's lag, and the counts that it reports to its peers.
+
+    Attributes:
+        bytes: The largest lag in the peers' recent reports.
+        seconds: The longest estimate of the time to catch up.
+        chosen_bytes: The total size of the values that this process has seen chosen.
+    """
 
     def __init__(self, ctx: NodeContext, detector: FailureDetector) -> None:
         self._ctx = ctx
@@ -38,12 +75,13 @@ class Lag:
         self.bytes = 0
         self.seconds = 0.0
         self.chosen_bytes = 0
-        self._counts: dict[NodeId, tuple[float, tuple[int, int], int]] = {}  # when, for which versions, and the bytes
-        self._pass = (0.0, 0, 0)  # its start, and the lag and ``chosen_bytes`` of that time
-        self._own_bytes_per_s = inf
+        self._counts: dict[NodeId, _Count] = {}
+        self._pass = _PassStart(at=0.0, lag_bytes=0, chosen_bytes=0)
+        self._own_bytes_per_s = inf  # the rate of the last pass, if that was slow
         self._has_passed = False
         self._refreshed_at = ctx.clock.now()
-        self._gains = ((self._refreshed_at, 0), (self._refreshed_at, 0))  # two times, with their ``chosen_bytes``
+        self._older_sample = _Sample(at=self._refreshed_at, chosen_bytes=0)
+        self._newer_sample = self._older_sample
         self._cut_off_at: float | None = None  # when contact was last missing, until a later pass has ended
         self._is_in_doubt = False
 
@@ -63,11 +101,12 @@ class Lag:
         if not view.has_heartbeat:
             self._counts.pop(peer, None)
             return UNKNOWN
-        versions = (own_version, view.version)
-        counted = self._counts.get(peer)
-        if counted is None or (versions != counted[1] and now >= counted[0] + COUNT_S):
-            counted = self._counts[peer] = (now, versions, self._count(view))
-        return counted[2]
+        versions = _Versions(own=own_version, peer=view.version)
+        count = self._counts.get(peer)
+        if count is None or (versions != count.versions and now >= count.at + COUNT_S):
+            count = _Count(at=now, versions=versions, lag_bytes=self._count(view))
+            self._counts[peer] = count
+        return count.lag_bytes
 
     def _count(self, view: PeerView) -> int:
         groups = self._ctx.groups
@@ -81,40 +120,61 @@ class Lag:
 
     def refresh(self, now: float) -> None:
         """Renew the figure from the latest reports."""
+        has_report = self._read_reports(now)
+        gained_bytes = self.chosen_bytes - self._pass.chosen_bytes
+        if not self.bytes or gained_bytes >= self._pass.lag_bytes:
+            if has_report:
+                self._confirm_pass()
+            self._start_pass(now, gained_bytes)
+        else:
+            left_per_gained = min(self.bytes / max(gained_bytes, 1), 1.0)
+            self.seconds = max(self.seconds, (now - self._pass.at) * left_per_gained)
+        if self.bytes:
+            self.seconds = max(self.seconds, self.bytes / self._own_bytes_per_s)
+        self._check_contact(now)
+
+    def _read_reports(self, now: float) -> bool:
+        """Set the figure to the worst of the recent reports, and return whether there is one."""
         self.bytes = 0
         self.seconds = 0.0
         has_report = False
         gain_per_s = self._gain_per_s(now)
         for view in self._detector.neighbours.values():
             flow = view.flow
-            if flow is not None and flow.lag_bytes != UNKNOWN and now < view.heartbeat_at + REPORT_S:
-                has_report = True
-                has_queue = flow.backlog_ms > 1000 * (QUEUE_S + view.trip_s)
-                bytes_per_s = max(flow.bytes_per_s, 0 if has_queue else gain_per_s, 1)
-                self.bytes = max(self.bytes, flow.lag_bytes)
-                self.seconds = max(self.seconds, flow.lag_bytes / bytes_per_s)
-        began_at, lag_bytes, chosen_bytes = self._pass
-        gained = self.chosen_bytes - chosen_bytes
-        elapsed_s = now - began_at
-        if not self.bytes or gained >= lag_bytes:
-            self._has_passed |= has_report and bool(lag_bytes or not self.bytes)
-            if self._cut_off_at is not None and began_at > self._cut_off_at + 2 * COUNT_S and has_report:
-                self._cut_off_at = None  # earlier counts may be from before the loss of contact
-            is_slow = self.bytes and lag_bytes and elapsed_s >= SLOW_PASS_S
-            self._own_bytes_per_s = gained / elapsed_s if is_slow else inf
-            self._pass = (now, self.bytes, self.chosen_bytes)
+            if flow is None or flow.lag_bytes == UNKNOWN or now >= view.heartbeat_at + REPORT_S:
+                continue
+            has_report = True
+            has_queue = flow.backlog_ms > 1000 * (QUEUE_S + view.trip_s)
+            bytes_per_s: float = max(flow.bytes_per_s, 1)
+            if not has_queue:
+                bytes_per_s = max(bytes_per_s, gain_per_s)
+            self.bytes = max(self.bytes, flow.lag_bytes)
+            self.seconds = max(self.seconds, flow.lag_bytes / bytes_per_s)
+        return has_report
+
+    def _confirm_pass(self) -> None:
+        """Trust the figure, because a pass has ended while a peer was reporting."""
+        if self._pass.lag_bytes or not self.bytes:  # otherwise the lag has only just been reported
+            self._has_passed = True
+        if self._cut_off_at is not None and self._pass.at > self._cut_off_at + 2 * COUNT_S:
+            self._cut_off_at = None  # earlier counts may be from before the loss of contact
+
+    def _start_pass(self, now: float, gained_bytes: int) -> None:
+        """Start the next pass, and keep the rate of the last one if it was slow."""
+        elapsed_s = now - self._pass.at
+        if self.bytes and self._pass.lag_bytes and elapsed_s >= SLOW_PASS_S:
+            self._own_bytes_per_s = gained_bytes / elapsed_s
         else:
-            self.seconds = max(self.seconds, elapsed_s * min(self.bytes / max(gained, 1), 1.0))
-        if self.bytes:
-            self.seconds = max(self.seconds, self.bytes / self._own_bytes_per_s)
-        self._check_contact(now)
+            self._own_bytes_per_s = inf
+        self._pass = _PassStart(at=now, lag_bytes=self.bytes, chosen_bytes=self.chosen_bytes)
 
     def _gain_per_s(self, now: float) -> float:
         """Return the rate at which values have recently been chosen here."""
-        if now >= self._gains[1][0] + GAIN_S:
-            self._gains = (self._gains[1], (now, self.chosen_bytes))
-        since, chosen_bytes = self._gains[0]
-        return (self.chosen_bytes - chosen_bytes) / max(now - since, GAIN_S)
+        if now >= self._newer_sample.at + GAIN_S:
+            self._older_sample = self._newer_sample
+            self._newer_sample = _Sample(at=now, chosen_bytes=self.chosen_bytes)
+        since = self._older_sample
+        return (self.chosen_bytes - since.chosen_bytes) / max(now - since.at, GAIN_S)
 
     def _check_contact(self, now: float) -> None:
         """Doubt the figure while no peer is heard, and afterwards while the node is behind, until a pass has ended."""
