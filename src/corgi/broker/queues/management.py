@@ -28,10 +28,11 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
-from corgi.broker.queues.settlement.leasing import Leasing
+from corgi.broker.queues.settlement.leasing import Leasing, unlock_settled
 from corgi.broker.queues.settlement.purged_leases import purge_leased
 from corgi.broker.queues.timer_purge import purge_timers
 from corgi.broker.service.end_notices import EndNotices
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.settled import Settled
@@ -121,10 +122,19 @@ class Management(Service):
                 consumers.require_examined(message.before)
             with purging(consumers):
                 await self._revocations.revoke(consumers, None)
-                if not message.leased:
+                if message.leased:
+                    await self._end_cancelled_leases(consumers)
+                else:
                     in_flight = consumers.dispatch.in_flight.before(message.before)
                     await purge_leased(self._led, self._notices, consumers, in_flight, message.by)
                 return await self._purge_messages(consumers, message)
+
+    async def _end_cancelled_leases(self, consumers: GroupConsumers) -> None:
+        cancelled = list(filter(consumers.dispatch.settled.has, consumers.timed.leases))
+        unlocked: Future[None] = Future()
+        unlock_settled(self._led, consumers, cancelled, unlocked.finish)
+        await unlocked
+        Leasing.drop(consumers, cancelled)
 
     async def _purge_messages(self, consumers: GroupConsumers, message: q.PurgeQueues) -> q.PurgeQueuesReply:
         """Settle the messages that wait. Those that workers run stay, so that their handlers may still retry them."""

@@ -194,15 +194,15 @@ class GroupConsumers:
         for expired in self.part.shared.when_expired:
             self.part.shared.host.later(partial(expired, self))
 
-    def scan(self) -> bool:
-        """Scan for ready queues if any consumer takes from all of them. Return whether there may be more."""
-        if not (self.pooled or self.shares):
-            return False
-        self.part.following[self] = None
-        more = not self.absent and self.dispatch.scan()
-        if more:
-            self.schedule()
-        return more
+    def scan(self) -> None:
+        """Keep the scan going while a consumer takes from all queues. Each such consumer calls this before it takes.
+
+        It must not skip the call because enough queues are ready: they may be empty, or less urgent than a new one.
+        """
+        if self.pooled or self.shares:
+            self.part.following[self] = None
+            if not self.absent and self.dispatch.scan():
+                self.schedule()
 
     # -- DispatcherHost ------------------------------------------------------------------------------------------------
 

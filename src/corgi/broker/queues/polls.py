@@ -248,8 +248,7 @@ class _Poll:
             return []
         if self._confirmed:
             dispatch.step()
-        if dispatch.ready_count < limit:
-            work.scan()
+        work.scan()
         self._heads = {} if self.request.attempts else self._expired_heads(limit)
         limit -= len(self._heads)
         taken: list[Offset] = []

@@ -228,7 +228,7 @@ class Worker:
         if credit <= 0:
             self._pass_on_wakeup()
             return
-        if self.queue is None and at.dispatch.ready_count < credit:
+        if self.queue is None:
             at.scan()
         was_empty = not self.out
         self._taken = sorted(at.dispatch.delivery.take(self, credit))

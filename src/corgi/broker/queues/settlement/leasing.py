@@ -4,7 +4,8 @@ A protocol decides how a receive is filled and what a stale receipt is answered,
 changes in memory when its write is submitted, so requests for one lease take effect in the order of the log. Its
 message stays in flight until the write that ends the lease is applied.
 
-Invariant: a message is sent only after its lease is in the log.
+Invariants: a message is sent only after its lease is in the log. A lease that ends early also ends in the log, because
+a new leader would restore it.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.retry_table import is_member
 from corgi.state.settled import NOTHING, RANGES_MAX, Try
-from corgi.state.settlement_records import SUSPECT, Leased, Settlement
+from corgi.state.settlement_records import NO_WAIT, SUSPECT, Leased, Settlement
 from corgi.wire.queue_bounds import REASON_MAX
 
 EXPIRIES_AT_ONCE = 500  # for each consumer group and tick
@@ -282,7 +283,12 @@ class Leasing(Service):
                 self._retries.append(write)
                 self._retry_at = self._host.clock.now() + RETRY_MS / 1000
                 self.wake()
-                return
+            elif error or work.part.ended:
+                finish(error)
+            else:
+                unlock_settled(self._led, work, ended, finish)
+
+        def finish(error: int, _text: str = "") -> None:
             if not work.part.ended:
                 dispatch.settled = self._led.settled(work.part, work.name)
                 buried = [] if error else list(filter(dispatch.settled.has, attempts))
@@ -339,6 +345,28 @@ class Leasing(Service):
             self._host.count("share_locks_over", locks)
         self._host.count("queue_leases_expired", len(heads) - locks)
         self.lapse(work, heads, LEASE_EXPIRED)
+
+
+def unlock_settled(led: LedPartitions, work: GroupConsumers, offsets: Iterable[Offset], then: Answer) -> None:
+    """Remove from the log the leases that these messages have kept through a cancellation or a purge.
+
+    Dead letters and purges pass over settled messages, so their own writes do not end such a lease.
+    """
+    settled = led.settled(work.part, work.name)
+    kept = [offset for offset in offsets if offset in settled.tries and settled.has(offset)]
+    if not kept:
+        then(OK, "")
+        return
+
+    def written(error: int, text: str) -> None:
+        if error or work.part.ended:
+            then(error, text)
+        else:
+            unlock_settled(led, work, kept[RANGES_MAX:], then)
+
+    tries = tuple([(offset, NO_WAIT, 0) for offset in kept[:RANGES_MAX]])
+    settlement = Settlement(tries=tries, cause=Cause.TIMED_LEASE, resets=settled.resets)
+    led.write_settlement(work.part, work.name, settlement, written)
 
 
 def _next_attempt(attempts: int) -> int:

@@ -102,8 +102,7 @@ class Acquisition:
             wanted = min(wanted, settings.locks_max - len(work.timed.out) - reading)
         if wanted <= 0 or work.absent:
             return []
-        if dispatch.ready_count < wanted and work.scan():
-            work.part.wake(work.part)
+        work.scan()
         offered = sorted(dispatch.delivery.take(share, wanted))
         if offered and dispatch.delivery.spare:
             work.wake_consumers()

@@ -1,0 +1,63 @@
+"""A timed lease that has ended holds nothing back, also under the next leader."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from steering_support import G, fail_over, offsets_in, topic_with
+
+from corgi import Verdict
+from corgi.client.admin.queues import purge_with_leases
+
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
+
+
+async def next_values(mq, topic):
+    return [one.message.value for one in await mq.leases.receive(topic, wait="10s", **G)]
+
+
+@pytest.mark.parametrize("action", ["ack", "reject"])
+async def test_poll_for_one_job_follows_a_restored_lease(mq, name, virtual_cluster, action):
+    await topic_with(mq, name, ("a", b"first"), priorities=3)
+    [leased] = await mq.leases.receive(name, lease="1h", **G)
+    await fail_over(virtual_cluster, mq, name)
+    assert await mq.leases.settle(name, [Verdict(leased.receipt, action)]) == [None]
+    await mq.publish(name, b"second", key="b")
+    assert await next_values(mq, name) == [b"second"]
+
+
+async def test_poll_for_one_job_sees_a_new_urgent_job(mq, name):
+    await topic_with(mq, name, ("a", b"usual"), ("b", b"usual"), priorities=3)
+    assert await next_values(mq, name) == [b"usual"]
+    await mq.publish(name, b"urgent", key="c", priority=2)
+    await asyncio.sleep(1)
+    assert await next_values(mq, name) == [b"urgent"]
+
+
+@pytest.mark.parametrize("action", ["ack", "retry", "reject"])
+@pytest.mark.parametrize("removal", ["cancel", "purge", "trim"])
+async def test_ended_lease_of_a_removed_job_is_not_restored(mq, name, virtual_cluster, removal, action):
+    await topic_with(mq, name, ("a", b"first"))
+    [leased] = await mq.leases.receive(name, lease="1h", **G)
+    if removal == "cancel":
+        await mq.jobs.cancel(f"{name}/0@0", **G)
+    elif removal == "purge":
+        await mq.queues.purge_all(name, **G)
+    else:
+        await mq.topics.trim(name, before={0: 1})
+    await mq.leases.settle(name, [Verdict(leased.receipt, action)])
+    await fail_over(virtual_cluster, mq, name)
+    await mq.publish(name, b"second", key="a")
+    assert await next_values(mq, name) == [b"second"]
+    assert await offsets_in(mq, name, "running") == [1]
+
+
+async def test_purge_with_leases_ends_the_lease_of_a_cancelled_job(mq, name, virtual_cluster):
+    await topic_with(mq, name, ("a", b"cancelled"), ("a", b"purged"))
+    await mq.leases.receive(name, lease="1h", **G)
+    await mq.jobs.cancel(f"{name}/0@0", **G)
+    await purge_with_leases(mq.queues, name, "g")
+    await fail_over(virtual_cluster, mq, name)
+    await mq.publish(name, b"next", key="a")
+    assert await next_values(mq, name) == [b"next"]
