@@ -60,9 +60,9 @@ def admin_url(address, level):
     return f"corgi://admin:{PASSWORD}@{address}" if level >= 3 else address
 
 
-async def values_by_key(mq, topic):
+async def values_by_key(mq, topic, read="committed"):
     found = defaultdict(list)
-    async for message in mq.replay(topic):
+    async for message in mq.replay(topic, read=read):
         found[(message.key or b"").decode()].append(message.value)
     return dict(found)
 

@@ -97,7 +97,12 @@ async def check_contents(mq, level, *, restored=False):
 
 
 async def all_messages(mq):
-    return {topic.name: await values_by_key(mq, topic.name) for topic in await mq.topics.list()}
+    messages = {}
+    for topic in await mq.topics.list():
+        # A replay of committed messages would wait for the transaction that level 7 leaves open.
+        read = "uncommitted" if topic.name.endswith("-transacted") else "committed"
+        messages[topic.name] = await values_by_key(mq, topic.name, read)
+    return messages
 
 
 def test_every_level_has_a_writer_and_a_check():
