@@ -70,6 +70,15 @@ class VirtualShell(Shell):
         super().__init__(*arguments, **options)
         self._network = network
         self.uplink, self.downlink = Wire(), Wire()
+        self.transports: list[VirtualTransport] = []
+        self._is_dead = False
+
+    def kill(self) -> None:
+        """Close the connections without a word and never dial again, like a process that has died."""
+        self._is_dead = True
+        for transport in self.transports:
+            transport.abort()
+        self.core.close()
 
     async def start(self) -> None:
         self.sibling = None  # no lease keeper, because that is a thread
@@ -77,11 +86,14 @@ class VirtualShell(Shell):
 
     async def _dial(self, address: Address) -> None:
         await asyncio.sleep(DIAL_S)
+        if self._is_dead:
+            return
         connection = Connection(self, address, self._scratch)
         transport = VirtualTransport(self._network, address, connection, self)
         if transport.session is None:
             self._dial_failed(address, CorgiError("unreachable", "Connection refused"))
         else:
+            self.transports = [one for one in self.transports if one.session.open] + [transport]
             connection.connection_made(transport)
 
 

@@ -1,0 +1,1 @@
+"""Models of the manual, which random programs compare with the SDK and the nodes (docs/internals/model.md)."""

@@ -1,0 +1,161 @@
+"""What the manual says that listings, counts and callers show for a state of the model.
+
+A comparison also learns what the manual leaves open, such as IDs and whether an overdue job has expired yet.
+This module imports nothing from Corgi.
+"""
+
+from model.jobs.records import ALL, COROUTINE_KINDS, MAIN, POLLER, RESULT_KINDS, Seen
+from model.states import Mismatch, expect
+
+UNLISTED = "unlisted"
+
+
+def compare(seen, state):
+    """Raise Mismatch unless an observation agrees with a state."""
+    for name, group in seen.groups.items():
+        _compare_listing(state, name, group.jobs)
+        _compare_counts(state, name, group.stats)
+        _check_progress(state, name)
+        _check_cancellations(state, name, seen.notified)
+        if seen.is_thorough:
+            _compare_group_details(state, name, group)
+    _compare_timers(state, seen.timers)
+    _compare_outcomes(state, seen.outcomes)
+    for number, status in seen.statuses.items():
+        _compare_status(state, number, status)
+    if seen.outputs is not None:
+        _compare_outputs(state, seen.outputs)
+    if seen.is_thorough:
+        schedules = sorted((one.name, int(one.value)) for one in seen.schedules)
+        expect("schedules", schedules, sorted((name, one.value) for name, one in state.schedules.items()))
+        expect("settings", seen.settings, state.settings)
+
+
+def listed_states(state, view):
+    """Return the states in which a job may be listed."""
+    if view.holder and view.settled and state.has("cleanup"):  # its message may have been deleted
+        return ["running", UNLISTED]
+    if view.holder:
+        return ["running"]
+    if view.settled:
+        return [UNLISTED]
+    if view.attempts or view.not_before > state.now:
+        return ["retrying"]
+    if view.postponed or view.suspect:
+        return ["ready", "retrying"]
+    return ["ready"]
+
+
+def _compare_listing(state, group, items):
+    listed = {state.identify(Seen.of(item.message), group).number: item for item in items}
+    expect("number of listed jobs", len(items), len(listed), group)
+    for job, view in state.waiting(group):
+        if view.may_end and job.number not in listed:
+            state.settle(job, group, view.may_end)
+        elif view.may_end == "filtered" and not state.has_open_transaction:
+            view.may_end = ""
+            view.examined = True
+    for job, view in state.views(group):
+        item = listed.get(job.number)
+        actual = item.state if item else UNLISTED
+        allowed = listed_states(state, view)
+        if actual not in allowed:
+            raise Mismatch(f"a job is {actual} instead of {allowed[0]}", group, job.number)
+        if item and not view.settled:
+            expect("listed attempts", item.attempts, view.attempts, group, job.number)
+        if view.not_before > state.now:
+            expect("mark of a postponed job", item.postponed, view.postponed, group, job.number)
+
+
+def _compare_counts(state, name, stats):
+    group = state.groups[name]
+    unsettled = len(state.unsettled(name))
+    settled_but_running = sum(view.settled for _, view in state.running(name))
+    if abs(stats.ready + stats.running + stats.retrying - unsettled) > settled_but_running:
+        raise Mismatch("the counts differ from the listing", name, stats, unsettled)
+    if not state.consumers(name) and not settled_but_running:  # nothing is prefetched
+        expect("count of running jobs", stats.running, len(state.running(name)), name)
+    expect("count of delayed jobs", stats.delayed, len(state.timers), name)
+    expect("count of dead letters", stats.dead, len(group.letters), name)
+    expect("pause", stats.paused, ALL in group.paused, name)
+
+
+def _check_progress(state, group):
+    workers = state.consumers(group)
+    holders = [view.holder for _, view in state.running(group)]
+    free = [number for number, worker in workers.items() if holders.count(number) < worker.slots]
+    has_free_worker = any(workers[number].key is None for number in free)
+    for job, _ in state.waiting(group) if free else ():
+        reader = state.reader_of(job, group)
+        has_taker = reader in free if reader else has_free_worker
+        if has_taker and state.is_owed(job, group):
+            raise Mismatch("a job does not start", group, job.number)
+    if state.groups[group].exists and not workers and not state.has_open_transaction and state.excess(group):
+        raise Mismatch("a queue stays above its length limit", group)
+
+
+def _check_cancellations(state, group, notified):
+    for job, view in state.running(group):
+        if view.cancelled and state.holder_kind(view) in COROUTINE_KINDS:
+            raise Mismatch("the handler of a cancelled job continues", group, job.number)
+        if view.holder != POLLER:
+            expect("message.cancelled", (group, job.id) in notified, view.cancelled, group, job.number)
+
+
+def _compare_group_details(state, name, seen):
+    group = state.groups[name]
+    controls = seen.controls
+    expect("paused keys", {key.decode() for key in controls.paused_keys}, group.paused - {ALL}, name)
+    expect("key_concurrency", controls.key_concurrency, group.key_concurrency, name)
+    expect("concurrency", controls.concurrency, group.concurrency, name)
+    expect("key_rate", controls.key_rate, group.key_rate and f"{group.key_rate}/s", name)
+    expect("rate", controls.rate, group.rate and f"{group.rate}/s", name)
+    expect("filter", seen.filter, {"task": [group.filter]} if group.filter else None, name)
+    expect("dead letters", sorted(seen.letters), sorted(state.job(number).value for number in group.letters), name)
+    for key, values in seen.queues.items():
+        expect("peek", values, [job.value for job, _ in state.unsettled(name) if job.key == key], name)
+
+
+def _compare_timers(state, items):
+    expect("delayed jobs", sorted(int(item.message.value) for item in items), sorted(job.value for job in state.timers))
+    for item in items:
+        state.timer(int(item.message.value)).timer_id = item.id
+
+
+def _compare_outcomes(state, outcomes):
+    for number, caller in state.callers.items():
+        actual = outcomes.get(number, "nothing")
+        allowed = caller.endings or ["nothing"]
+        if actual != allowed[0]:
+            raise Mismatch(f"a caller is told {actual} instead of {allowed[0]}", number)
+
+
+def _compare_status(state, number, status):
+    caller = state.callers[number]
+    job = state.job(number)
+    view = job and job.views[MAIN]
+    if view and not view.settled:  # an earlier outcome lasts until a new result replaces it
+        allowed = listed_states(state, view) + caller.endings
+    elif caller.endings[-1:] in (["succeeded"], ["deleted"]):
+        allowed = caller.endings[-1:]
+    else:
+        allowed = caller.endings[::-1] or ["delayed"]
+    if job and job.timer_id and caller.endings and (job.deleted or state.has("cleanup")):
+        allowed = [*allowed, "result_expired"]
+    if status.state not in allowed:
+        raise Mismatch(f"a job's status is {status.state} instead of {allowed[0]}", number, caller.endings)
+    if status.state == "running" and not caller.endings:
+        expect("progress", status.progress, caller.progress, number)
+
+
+def _compare_outputs(state, outputs):
+    """Each exactly-once result, atomic message and callback is stored once."""
+    has_worker = any(worker.kind in RESULT_KINDS for worker in state.workers.values())
+    for number, batch in list(state.batches.items()):
+        if batch.has_ended and number in outputs:
+            state.outputs.append(number)
+            del state.batches[number]
+        elif has_worker and all(state.view(job, MAIN).settled for job in batch.jobs):
+            if not state.has_open_transaction:
+                raise Mismatch("a finished batch gets no callback", number)
+    expect("results and callbacks", sorted(outputs), sorted(state.outputs))

@@ -1,0 +1,286 @@
+"""Steps that start and end workers, leases and attempts."""
+
+import asyncio
+
+import corgi
+from model.jobs.records import ATTEMPTS, KEYS, MAIN, POLLER, RECEIVER_KINDS, RESULT_KINDS, TOPIC, Seen, Worker
+from model.jobs.workers import Consumer, Order
+from model.states import ANY_RESULT, Mismatch, Refusal
+from model.steps import LONG_S, SHORT_S, Step, pick
+
+WORKERS_MAX = 2  # in a consumer group
+LEASE_AFTER_DEATH_S = 3.0
+KINDS = ("run", "run", "pattern", "threads", "exactly_once", "exactly_once", "batches", "reader", *RECEIVER_KINDS)
+VERDICTS = ("ack", "ack", "ack", "retry", "retry", "reject", "postpone")
+FURTHER_VERDICTS = {
+    "run": ("raise",),
+    "threads": ("raise",),
+    "exactly_once": ("raise",),
+    "results": ("raise", "unencodable"),
+    "typed": ("unencodable", "cyclic"),
+    "receiver": ("release",),
+    "reserver": ("release",),
+}
+
+
+class StartWorker(Step):
+    calls = (
+        "Corgi.run", "Corgi.run_batches", "Corgi.queue", "Corgi.receiver", "JobTopic.run", "Receiver.receive",
+        "Received.start",
+    )  # fmt: skip
+    weights = (0.3, 2, 4, 4)
+
+    worker: int
+    kind: str = "run"
+    group: str = MAIN
+    slots: int = 64
+    key: str | None = None
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        group = pick(chance, state.groups)
+        kind = chance.choice((*KINDS, "elsewhere"))
+        if state.has("results") and group == MAIN and chance.random() < 0.5:
+            kind = chance.choice(RESULT_KINDS)
+        if kind == "reader":
+            return cls(next(run.numbers), kind, group, key=chance.choice(KEYS))
+        return cls(next(run.numbers), kind, group, 2 if state.has("few_slots") else 64)
+
+    def applies(self, state):
+        others = [worker for worker in state.workers.values() if worker.group == self.group]
+        if self.group not in state.groups or len(others) >= WORKERS_MAX:
+            return False
+        if self.kind == "reader":
+            return self.key and not state.has("priorities") and all(worker.key != self.key for worker in others)
+        return not self.key and (self.kind not in RESULT_KINDS or state.has("results"))
+
+    async def perform(self, run, state):
+        mq = await run.site.connect()
+        run.report(f"worker {self.worker} is connected", self._join)
+        run.consumers[self.worker] = Consumer(run, self, mq)
+        await asyncio.sleep(0.2)
+
+    def _join(self, state):
+        slots = 1 if self.key else self.slots
+        state.workers[self.worker] = Worker(self.group, self.kind, slots, state.step_began, self.key)
+        state.groups[self.group].exists |= self.kind != "elsewhere"
+
+
+class _WorkerStep(Step):
+    can_overlap = False
+
+    worker: int
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(pick(chance, state.workers))
+
+    def applies(self, state):
+        return self.worker in state.workers
+
+
+class StopWorker(_WorkerStep):
+    calls = ("Corgi.close", "Receiver.drain")
+
+    async def perform(self, run, state):
+        await run.consumers.pop(self.worker).stop()
+
+
+class KillWorker(_WorkerStep):
+    duration_s = 7.0
+
+    async def perform(self, run, state):
+        run.consumers.pop(self.worker).kill()
+        await asyncio.sleep(LEASE_AFTER_DEATH_S + 0.5)
+
+
+class SetPrefetch(_WorkerStep):
+    calls = ("Receiver.set_prefetch",)
+
+    slots: int
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(pick(chance, state.workers), chance.choice((0, 1, 3, 64)))
+
+    def applies(self, state):
+        return super().applies(state) and state.workers[self.worker].kind in RECEIVER_KINDS
+
+    def apply(self, state):
+        state.workers[self.worker].slots = self.slots
+
+    async def perform(self, run, state):
+        run.consumers[self.worker].receiver.set_prefetch(self.slots)
+
+
+class Finish(Step):
+    """End the handler of a job. The worker reports the verdict to the model."""
+
+    calls = ("Delivered.ack", "Delivered.retry", "Delivered.postpone", "Delivered.reject", "Received.release")
+    weights = (8, 14)
+
+    job: int
+    verdict: str = "ack"
+    wait_s: float = 0.0
+    group: str = MAIN
+    children: tuple = ()
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        number, group = running_job(chance, state)
+        if not number:
+            return None
+        kind = state.holder_kind(state.view(number, group))
+        verdict = chance.choice(VERDICTS + FURTHER_VERDICTS.get(kind, ()))
+        if verdict in ("retry", "postpone"):
+            return cls(number, verdict, chance.choice((0.0, 0.0, SHORT_S, LONG_S)), group)
+        count = chance.choice((0, 1, 4)) if (kind, verdict) == ("exactly_once", "ack") else 0
+        key = chance.choice(KEYS)
+        return cls(number, verdict, group=group, children=tuple((next(run.numbers), key) for _ in range(count)))
+
+    def applies(self, state):
+        view = state.view(self.job, self.group)
+        if not view or view.holder in (0, POLLER):
+            return False
+        kind = state.holder_kind(view)
+        if self.children and kind != "exactly_once":
+            return False
+        return self.verdict in VERDICTS + FURTHER_VERDICTS.get(kind, ())
+
+    async def perform(self, run, state):
+        attempt = run.attempts.get((self.group, state.job(self.job).id))
+        if attempt and not attempt.order.done():  # a step that runs at the same time can have ended it
+            attempt.order.set_result(Order(self.verdict, self.wait_s, self.children))
+        await asyncio.sleep(0.05)
+
+
+class Progress(Step):
+    calls = ("Delivered.progress",)
+    can_overlap = False
+
+    job: int
+    percent: int
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(running_job(chance, state)[0], chance.randrange(100))
+
+    def applies(self, state):
+        view = state.view(self.job, MAIN)
+        return self.job in state.callers and view and view.holder and state.holder_kind(view) in RESULT_KINDS
+
+    def apply(self, state):
+        state.callers[self.job].progress = self.percent
+
+    async def perform(self, run, state):
+        run.attempts[MAIN, state.job(self.job).id].message.progress(self.percent)
+
+
+class Poll(Step):
+    calls = ("Leases.receive",)
+    weights = (0, 1, 3, 6)
+
+    group: str = MAIN
+    limit: int = 1
+    lease_s: float = LONG_S
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(pick(chance, state.groups), chance.choice((1, 1, 2, 5)), chance.choice((SHORT_S, LONG_S, LONG_S)))
+
+    def applies(self, state):
+        return self.group in state.groups and bool(state.unsettled(self.group))
+
+    def apply(self, state):
+        """Return True if the poll must get a job."""
+        group = state.groups[self.group]
+        group.exists = True
+        if state.consumers(self.group) or group.rate or group.key_rate:
+            return ANY_RESULT
+        waiting = [job for job, view in state.waiting(self.group) if not view.may_end]
+        return any(state.is_owed(job, self.group) for job in waiting) or ANY_RESULT
+
+    async def perform(self, run, state):
+        wait_s = run.site.patience_s if self.apply(state) is True and run.taken[-1] is self else 0.3
+        options = {"limit": self.limit, "wait": wait_s, "lease": self.lease_s, "attempts": ATTEMPTS}
+        leases = await run.mq.leases.receive(TOPIC, group=self.group, **options)
+        if len(leases) > self.limit:
+            raise Mismatch("a poll exceeds its limit", len(leases))
+        for lease in leases:
+            self._hold(run, lease)
+        return bool(leases)
+
+    def _hold(self, run, lease):
+        def start(state):
+            state.start(seen, self.group, POLLER, lease.attempt, state.step_began + self.lease_s)
+
+        seen = Seen.of(lease.message)
+        run.receipts[self.group, seen.id] = lease.receipt
+        run.report(f"a poll gets {seen.value}, attempt {lease.attempt}", start)
+
+
+class _LeaseStep(Step):
+    job: int
+    group: str = MAIN
+
+    def applies(self, state):
+        view = state.view(self.job, self.group)
+        return view and view.holder == POLLER
+
+    def receipt(self, run, state):
+        return run.receipts[self.group, state.job(self.job).id]
+
+
+class Settle(_LeaseStep):
+    calls = ("Leases.settle",)
+    weights = (4, 10)
+    is_repeatable = True
+
+    verdict: str = "ack"
+    wait_s: float = 0.0
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        verdict = chance.choice(("ack", "ack", "retry", "retry", "reject"))
+        wait_s = chance.choice((0.0, 0.0, SHORT_S, LONG_S)) if verdict == "retry" else 0.0
+        return cls(*running_job(chance, state), verdict, wait_s)
+
+    def apply(self, state):
+        if self.applies(state):
+            state.finish(state.job(self.job), self.group, self.verdict, self.wait_s)
+
+    async def perform(self, run, state):
+        after = self.wait_s if self.verdict == "retry" else None
+        [error] = await run.mq.leases.settle(TOPIC, [corgi.Verdict(self.receipt(run, state), self.verdict, after)])
+        if error:
+            raise error
+
+
+class Extend(_LeaseStep):
+    calls = ("Leases.extend",)
+    is_repeatable = True
+
+    lease_s: float = LONG_S
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(*running_job(chance, state), chance.choice((SHORT_S, LONG_S)))
+
+    def apply(self, state):
+        view = state.view(self.job, self.group)
+        if view.settled or view.holder != POLLER:
+            return Refusal("not-delivered")
+        view.lease_ends = state.step_began + self.lease_s
+        return None
+
+    async def perform(self, run, state):
+        await run.mq.leases.extend(TOPIC, self.receipt(run, state), self.lease_s)
+
+
+STEPS = (StartWorker, StopWorker, KillWorker, SetPrefetch, Finish, Progress, Poll, Settle, Extend)
+
+
+def running_job(chance, state):
+    """Return the number and the consumer group of a random running job. The number is 0 if there is none."""
+    running = [(job.number, group) for group in state.groups for job, _ in state.running(group)]
+    return pick(chance, running) or (0, MAIN)

@@ -1,0 +1,488 @@
+"""Steps that add jobs. A job's value is its number."""
+
+import asyncio
+from contextlib import suppress
+from math import inf
+
+import corgi
+from corgi.base.records import encode_batch
+from corgi.client.publish.transactions import Identity, Part, TwoPhases
+from corgi.client.transport.requests import route_of
+from model.jobs.consuming import running_job
+from model.jobs.records import KEYS, MAIN, OUTPUTS, POLLER, TOPIC, Batch, Caller, Job
+from model.states import Refusal, either
+from model.steps import LONG_S, OFFSETS_MS, SHORT_S, Step, pick
+
+DELAY_S = SHORT_S - 2  # so that a delayed job can run before it expires
+ABANDONED_S = 10.0  # how long a dead submitter may hold up other jobs
+# Verdicts that handlers give at once, from the last to the first.
+PLANS = {
+    "": (),
+    "ack": ("ack",),
+    "reject": ("reject",),
+    "retry": ("retry",),
+    "retry twice": ("retry", "retry"),
+    "postpone": ("postpone",),
+    "keep postponing": ("postpone",) * 12,
+}
+
+
+class _Publishing(Step):
+    publishes = True
+
+    def applies(self, state):
+        return "max_bytes" not in state.settings
+
+
+class Publish(_Publishing):
+    calls = ("Corgi.publish", "Corgi.submit")
+    weights = (6, 10)
+
+    job: int
+    key: str | None = "a"
+    kind: str = "x"
+    priority: int = 0
+    plan: str = ""
+    submit: bool = False
+    expires: bool = False
+    delay_s: float = 0.0
+    named: bool = False  # it has a timer_id, or without a delay a dedup_id
+    replace: bool = False
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        def uses(feature, share):
+            return state.has(feature) and chance.random() < share
+
+        options = {"submit": uses("results", 0.7), "expires": uses("expiry", 0.3), "named": uses("names", 0.35)}
+        if uses("priorities", 0.5):
+            options["priority"] = chance.choice((1, 2))
+        if uses("delays", 0.35):
+            options["delay_s"] = chance.choice((DELAY_S, LONG_S))
+            options["replace"] = options["named"] and chance.random() < 0.5
+        return cls(next(run.numbers), _key(chance, state), chance.choice("xy"), plan=_plan(chance, state), **options)
+
+    @property
+    def name(self):
+        return f"{'submitted' if self.submit else 'published'}-{self.key}"
+
+    def applies(self, state):
+        needs = {"results": self.submit, "priorities": self.priority, "keyless": self.key is None}
+        if self.delay_s and any(schedule.due < inf for schedule in state.schedules.values()):
+            return False  # the model does not know their order
+        return super().applies(state) and all(state.has(feature) for feature in needs if needs[feature])
+
+    def apply(self, state):
+        job = Job(self.job, self.job, self.key, self.kind, self.priority)
+        if self.expires:
+            job.expires = state.step_began + SHORT_S
+        if self.delay_s:
+            job.due = state.step_began + self.delay_s
+        if self.named and self.delay_s:
+            job.timer_name = self.name
+            pending = [timer for timer in state.timers if timer.timer_name == self.name]
+            if pending and not self.replace:
+                return "duplicate"
+            state.cancel_timers(pending)
+        elif self.named:
+            if self.name in state.dedup_ids:
+                return "duplicate"
+            state.dedup_ids[self.name] = self.key
+        if self.submit:
+            state.callers[self.job] = Caller()
+        state.add(job)
+        return "stored"
+
+    async def perform(self, run, state):
+        run.plan([self.job], PLANS[self.plan])
+        options = {"key": self.key, "headers": {"task": self.kind}, "priority": self.priority or None}
+        if self.expires:
+            options["expires"] = SHORT_S
+        if self.delay_s:
+            options["delay"] = self.delay_s
+        if self.named and self.delay_s:
+            options |= {"timer_id": self.name, "replace": self.replace}
+        elif self.named:
+            options |= {"dedup_id": self.name, "dedup_for": "1h"}
+        if self.submit:
+            receipt = await run.mq.submit(TOPIC, str(self.job), **options)
+        else:
+            receipt = await run.mq.publish(TOPIC, str(self.job), **options)
+        if receipt.duplicate:
+            return "duplicate"
+        if self.submit:
+            run.follow(self.job, receipt)
+        return "stored"
+
+
+class FreeDedupId(Step):
+    calls = ("Topics.free_dedup_id",)
+    is_repeatable = True
+
+    name: str
+    key: str | None
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        used = pick(chance, state.dedup_ids.items())
+        return used and cls(*used)
+
+    def apply(self, state):
+        was_used = self.name in state.dedup_ids
+        state.dedup_ids.pop(self.name, None)
+        return was_used
+
+    async def perform(self, run, state):
+        return await run.mq.topics.free_dedup_id(TOPIC, self.name, key=self.key)
+
+
+class PublishToLimitedTopic(Step):
+    """Publish while ``max_bytes`` is less than one job."""
+
+    weights = (2,)
+    duration_s = 8.0
+    can_overlap = False
+
+    job: int
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(next(run.numbers))
+
+    def applies(self, state):
+        return "max_bytes" in state.settings and not state.has_open_transaction
+
+    def apply(self, state):
+        backlogs = [bool(state.unsettled(name)) for name, group in state.groups.items() if group.exists]
+        is_certain = len(backlogs) == len(state.groups)
+        if any(backlogs) or state.timers or (not is_certain and either()):
+            return Refusal("overloaded")
+        state.add(Job(self.job, self.job, "a"))
+        return None
+
+    async def perform(self, run, state):
+        await asyncio.sleep(2.5)  # until the nodes have measured the topic
+        await run.mq.publish(TOPIC, str(self.job), key="a", headers={"task": "x"}, timeout=1)
+
+
+class Request(_Publishing):
+    calls = ("Corgi.request",)
+    weights = (0, 1)
+    can_overlap = False
+
+    job: int
+    key: str = "a"
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(next(run.numbers), chance.choice(KEYS))
+
+    def applies(self, state):
+        has_worker = any(worker.slots and not worker.key for worker in state.consumers(MAIN).values())
+        return super().applies(state) and state.has("results") and has_worker and not state.has_open_transaction
+
+    def apply(self, state):
+        deadline = state.step_began + SHORT_S
+        state.callers[self.job] = Caller(gives_up_at=deadline, is_request=True)
+        state.add(Job(self.job, self.job, self.key, expires=deadline))
+
+    async def perform(self, run, state):
+        reply = run.mq.request(TOPIC, str(self.job), key=self.key, headers={"task": "x"}, timeout=SHORT_S)
+        run.await_outcome(self.job, reply)
+        await asyncio.sleep(1)  # it looks for a worker after half a second
+
+
+class FollowUp(_Publishing):
+    """Publish a job with the headers of a running one."""
+
+    can_overlap = False
+
+    job: int
+    parent: int
+    group: str = MAIN
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(next(run.numbers), *running_job(chance, state))
+
+    def applies(self, state):
+        view = state.view(self.parent, self.group)
+        return super().applies(state) and view and view.holder not in (0, POLLER)
+
+    def apply(self, state):
+        parent = state.job(self.parent)
+        is_request = self.parent in state.callers and state.callers[self.parent].is_request
+        expires = inf if is_request else parent.expires
+        state.add(Job(self.job, self.job, parent.key, parent.kind, parent.priority, expires=expires))
+
+    async def perform(self, run, state):
+        message = run.attempts[self.group, state.job(self.parent).id].message
+        await run.mq.publish(TOPIC, str(self.job), key=message.key, headers=message.headers)
+
+
+class _Several(_Publishing):
+    """Jobs with consecutive numbers, and kinds that alternate. Each letter of ``keys`` is a key, and "-" is none."""
+
+    weights = (0, 0, 1)
+    is_atomic = False
+    sizes = (1, 2, 3)
+
+    first: int
+    keys: str = "a"
+    plan: str = ""
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        size = chance.choice(cls.sizes)
+        mixed = "".join(_key(chance, state) or "-" for _ in range(size))
+        keys = chance.choice((mixed, mixed, mixed[0] * size, "abcdefghijkl"[:size]))
+        numbers = [next(run.numbers) for _ in range(size)]
+        return cls(numbers[0], keys, _plan(chance, state))
+
+    def applies(self, state):
+        return super().applies(state) and (state.has("keyless") or "-" not in self.keys)
+
+    def apply(self, state):
+        for job in self.jobs():
+            state.add(job)
+
+    def jobs(self):
+        keys = [None if key == "-" else key for key in self.keys]
+        return [Job(number, number, key, "xy"[number % 2]) for number, key in enumerate(keys, self.first)]
+
+    def messages(self, run):
+        run.plan([job.number for job in self.jobs()], PLANS[self.plan])
+        return [_message(job) for job in self.jobs()]
+
+
+class PublishMany(_Several):
+    calls = ("Corgi.publish_many",)
+    weights = (0, 1, 2, 3)
+    sizes = (2, 4, 6, 12)
+
+    async def perform(self, run, state):
+        (await run.mq.publish_many(TOPIC, self.messages(run))).raise_first()
+
+
+class PublishNowait(_Several):
+    calls = ("Corgi.publish_nowait", "Corgi.flush")
+
+    async def perform(self, run, state):
+        messages = self.messages(run)
+        receipts = [run.mq.publish_nowait(TOPIC, one.value, key=one.key, headers=one.headers) for one in messages]
+        await run.mq.flush()
+        for receipt in receipts:
+            await receipt
+
+
+class PublishAtomically(_Several):
+    calls = ("Corgi.atomic", "Atomic.publish")
+
+    def apply(self, state):
+        super().apply(state)
+        state.outputs.append(self.first)
+
+    async def perform(self, run, state):
+        async with run.mq.atomic() as transaction:
+            transaction.publish(OUTPUTS, str(self.first), key=self.keys)
+            for message in self.messages(run):
+                transaction.publish(TOPIC, message.value, key=message.key, headers=message.headers)
+
+
+class SubmitBatch(_Several):
+    """The batch and its callback have the negative number of the first job."""
+
+    calls = ("Corgi.submit_batch",)
+    weights = (0, 1, 3)
+
+    def applies(self, state):
+        return super().applies(state) and state.has("results")
+
+    def apply(self, state):
+        numbers = [job.number for job in self.jobs()]
+        state.callers |= {number: Caller() for number in numbers}
+        state.batches[-self.first] = Batch(numbers)
+        super().apply(state)
+
+    async def perform(self, run, state):
+        callback = corgi.Message(topic=OUTPUTS, value=b"%d" % -self.first)
+        batch = run.batches[-self.first] = await run.mq.submit_batch(TOPIC, self.messages(run), then=callback)
+        for number, job_id in enumerate(batch.jobs, self.first):
+            run.follow(number, run.mq.job(job_id))
+
+
+class CancelBatch(Step):
+    """Drop the callback, and leave the jobs."""
+
+    calls = ("JobBatch.cancel",)
+    weights = (0, 0, 1)
+    can_overlap = False
+
+    batch: int
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(pick(chance, state.batches))
+
+    def applies(self, state):
+        return self.batch in state.batches and not state.batches[self.batch].has_ended
+
+    def apply(self, state):
+        del state.batches[self.batch]
+        return True
+
+    async def perform(self, run, state):
+        return await run.batches[self.batch].cancel()
+
+
+class KillSubmitter(_Several):
+    """Kill a process while it submits a batch, which leaves all of its jobs or none."""
+
+    weights = (0, 0, 0, 1)
+    duration_s = ABANDONED_S + 2
+    can_overlap = False
+
+    def applies(self, state):
+        return super().applies(state) and state.has("results")
+
+    def apply(self, state):
+        if either():
+            super().apply(state)
+
+    async def perform(self, run, state):
+        mq = await run.site.connect()
+        submitting = asyncio.ensure_future(mq.submit_batch(TOPIC, self.messages(run)))
+        await asyncio.sleep(OFFSETS_MS[self.first % len(OFFSETS_MS)] / 1000)
+        run.site.kill(mq)
+        submitting.cancel()
+        with suppress(asyncio.CancelledError):
+            await submitting
+        await mq.close()
+        await asyncio.sleep(ABANDONED_S)
+
+
+class Prepare(_Publishing):
+    calls = ("Corgi.prepare",)
+    weights = (0, 0, 1)
+
+    job: int
+    key: str = "a"
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(next(run.numbers), chance.choice(KEYS))
+
+    def apply(self, state):
+        state.prepared[self.job] = Job(self.job, self.job, self.key, stored_at=state.step_began)
+
+    async def perform(self, run, state):
+        options = {"key": self.key, "headers": {"task": "x"}, "producer": "shop", "check_after": "1h"}
+        run.prepared[self.job] = await run.mq.prepare(TOPIC, str(self.job), **options)
+
+
+class Decide(Step):
+    calls = ("Prepared.commit", "Prepared.rollback")
+    weights = (2,)
+    is_repeatable = True
+    publishes = True
+
+    job: int
+    commit: bool = True
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(pick(chance, run.prepared), chance.random() < 0.7)
+
+    def applies(self, state):
+        return self.job in state.prepared
+
+    def apply(self, state):
+        job = state.prepared.pop(self.job)
+        if self.commit:
+            state.add(job)
+
+    async def perform(self, run, state):
+        if self.commit:
+            await run.prepared[self.job].commit()
+        else:
+            await run.prepared[self.job].rollback()
+
+
+class PublishUncommitted(_Publishing):
+    """Add a job to a transaction that stays open, as a Kafka producer's does. The SDK has no public call for that."""
+
+    weights = (0, 0, 0, 1)
+    can_overlap = False
+
+    job: int
+    key: str = "a"
+    kind: str = "x"
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(next(run.numbers), chance.choice(KEYS), chance.choice("xy"))
+
+    def apply(self, state):
+        state.add(Job(self.job, self.job, self.key, self.kind, uncommitted=True))
+
+    async def perform(self, run, state):
+        if not state.has_open_transaction:
+            run.transaction = Identity("stepwise")
+        message = _message(Job(self.job, self.job, self.key, self.kind))
+        batch = encode_batch([(message.key, message.value, message.headers, int(run.site.now() * 1000))])
+        route = await route_of(run.mq._shell, TOPIC)
+        partition = route.keyed[message.key]
+        part = Part(route.topic, partition, route.groups[partition], 1, batch)
+        phases = TwoPhases(run.mq._shell)
+        await phases.begin(run.transaction)
+        await phases.store(run.transaction, [part], (), life_s=900, timeout_s=run.site.patience_s)
+
+
+class EndTransaction(Step):
+    weights = (8,)
+    can_overlap = False
+
+    commit: bool = True
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(chance.random() < 0.5)
+
+    def applies(self, state):
+        return state.has_open_transaction
+
+    def apply(self, state):
+        state.log = [job for job in state.log if self.commit or not job.uncommitted]
+        for job in state.log:
+            job.uncommitted = False
+        state.apply_filters()
+
+    async def perform(self, run, state):
+        phases = TwoPhases(run.mq._shell)
+        if self.commit:
+            await phases.commit(run.transaction, timeout_s=run.site.patience_s)
+        else:
+            await phases.fence(run.transaction)
+
+
+STEPS = (
+    Publish, FreeDedupId, PublishToLimitedTopic, Request, FollowUp, PublishMany, PublishNowait, PublishAtomically,
+    SubmitBatch, CancelBatch, KillSubmitter, Prepare, Decide, PublishUncommitted, EndTransaction,
+)  # fmt: skip
+
+
+def _key(chance, state):
+    if state.has("keyless") and chance.random() < 0.3:
+        return None
+    return chance.choice(KEYS)
+
+
+def _plan(chance, state):
+    if not state.has("quick_handlers"):
+        return ""
+    return chance.choice(("", "", "", "ack", "ack", "ack", *PLANS))
+
+
+def _message(job):
+    key = job.key and job.key.encode()
+    return corgi.Message(key=key, value=b"%d" % job.value, headers=(("task", job.kind.encode()),))

@@ -1,0 +1,116 @@
+"""The records of the job model. Times are Unix times in seconds."""
+
+from math import inf
+from typing import NamedTuple
+
+import msgspec
+
+TOPIC = "jobs"
+OUTPUTS = "outputs"  # exactly-once results and callbacks
+ELSEWHERE = "mail"  # another topic of the same consumer groups
+MAIN = "workers"  # the consumer group that decides outcomes
+OTHER = "audit"
+KEYS = ("a", "b", "c")
+ALL = "*"  # in place of a key
+ATTEMPTS = 3
+POLLER = -1  # the holder of every timed lease
+
+RESULT_KINDS = ("results", "typed")
+COROUTINE_KINDS = ("run", "pattern", "exactly_once", *RESULT_KINDS)  # a cancellation interrupts their handlers
+RECEIVER_KINDS = ("receiver", "reserver")
+
+
+class Seen(NamedTuple):
+    """A message as a client sees it. The value is None if the message was deleted while it was running."""
+
+    id: str
+    value: int | None
+    key: str | None
+    priority: int
+
+    @classmethod
+    def of(cls, message):
+        value = None if message.value is None else int(message.value)
+        key = None if message.key is None else message.key.decode()
+        return cls(f"{TOPIC}/{message.partition}@{message.offset}", value, key, message.priority)
+
+
+class View(msgspec.Struct):
+    """A job as one consumer group sees it."""
+
+    available_at: float = 0.0  # it was not delivered before this time
+    settled: bool = False
+    may_end: str = ""  # an ending that the manual allows now, but does not demand
+    attempts: int = 0  # that have failed
+    postponed: bool = False
+    not_before: float = 0.0
+    holder: int = 0  # the worker that runs it, also after a cancellation or a purge
+    lease_ends: float = inf
+    cancelled: bool = False  # while it has a holder
+    examined: bool = False  # by a filter
+    reopened: bool = False
+    suspect: bool = False  # a worker that may have had it has died
+    overtaken_by: dict[int, int] = {}  # how often each other job has started during this step, while this one could
+
+
+class Job(msgspec.Struct):
+    number: int
+    value: int  # its own number, or that of the job or schedule of which it is a copy
+    key: str | None
+    kind: str = "x"  # its header for filters, and its task name
+    priority: int = 0
+    id: str = ""  # known once a client has seen it
+    timer_id: str = ""
+    timer_name: str = ""
+    due: float = inf
+    expires: float = inf
+    stored_at: float = 0.0
+    uncommitted: bool = False
+    deleted: bool = False
+    views: dict[str, View] = {}
+
+
+class Caller(msgspec.Struct):
+    """The submitter of a job."""
+
+    endings: list[str] = []  # several if an operator has run the job again
+    gives_up_at: float = inf
+    is_request: bool = False
+    progress: int | None = None
+
+
+class Worker(msgspec.Struct):
+    group: str
+    kind: str
+    slots: int
+    since: float
+    key: str | None = None  # of a reader
+
+
+class Delivery(NamedTuple):
+    key: str | None
+    not_before: float
+
+
+class Group(msgspec.Struct):
+    exists: bool = False
+    paused: set[str] = set()
+    filter: str = ""
+    letters: list[int] = []
+    key_concurrency: int = 1
+    concurrency: int | None = None
+    key_rate: int | None = None  # per second
+    rate: int | None = None
+    rates_since: float = 0.0
+    deliveries: list[Delivery] = []  # since then
+
+
+class Batch(msgspec.Struct):
+    jobs: list[int]
+    has_ended: bool = False  # all its jobs were settled at some time
+
+
+class Schedule(msgspec.Struct):
+    value: int
+    key: str
+    due: float

@@ -1,0 +1,362 @@
+"""What the manual promises for a topic with queues. The rule of each call is the ``apply`` of its step.
+
+This module imports nothing from Corgi.
+"""
+
+from math import inf
+
+from model.jobs.records import (
+    ALL,
+    ATTEMPTS,
+    MAIN,
+    OTHER,
+    POLLER,
+    RESULT_KINDS,
+    Batch,
+    Caller,
+    Delivery,
+    Group,
+    Job,
+    Schedule,
+    View,
+    Worker,
+)
+from model.states import Mismatch, State, either, expect
+
+EXPIRY_SLACK_S = 1.5
+OVERTAKES_MAX = 8
+
+
+class JobModel(State, kw_only=True):
+    log: list[Job] = []
+    timers: list[Job] = []
+    prepared: dict[int, Job] = {}
+    schedules: dict[str, Schedule] = {}
+    dedup_ids: dict[str, str | None] = {}  # with their keys
+    groups: dict[str, Group] = {}
+    workers: dict[int, Worker] = {}
+    callers: dict[int, Caller] = {}
+    batches: dict[int, Batch] = {}
+    outputs: list[int] = []
+    settings: dict[str, int] = {}
+
+    def __post_init__(self):
+        for name in (MAIN, OTHER) if self.has("two_groups") else (MAIN,):
+            self.groups.setdefault(name, Group())
+
+    # Queries
+
+    def job(self, number):
+        return next((job for job in self.log if job.number == number and not job.uncommitted), None)
+
+    def timer(self, number):
+        return next((job for job in self.timers if job.number == number), None)
+
+    def view(self, number, group):
+        job = self.job(number)
+        return job and job.views.get(group)
+
+    def views(self, group):
+        return [(job, job.views[group]) for job in self.log if not job.uncommitted]
+
+    def unsettled(self, group):
+        return [(job, view) for job, view in self.views(group) if not view.settled]
+
+    def waiting(self, group):
+        return [(job, view) for job, view in self.unsettled(group) if not view.holder]
+
+    def running(self, group):
+        return [(job, view) for job, view in self.views(group) if view.holder]
+
+    def consumers(self, group):
+        """Return the group's workers on this topic, by number."""
+        return {number: one for number, one in self.workers.items() if one.group == group and one.kind != "elsewhere"}
+
+    def holder_kind(self, view):
+        return "poller" if view.holder == POLLER else self.workers[view.holder].kind
+
+    @property
+    def has_open_transaction(self):
+        return any(job.uncommitted for job in self.log)
+
+    def identify(self, seen, group):
+        """Return the job of a message. Copies have the same value, so a job is known by its ID once it was seen."""
+        jobs = [job for job in self.log if job.id == seen.id]
+        jobs = jobs or [job for job, _ in self.unsettled(group) if job.value == seen.value and not job.id]
+        if not jobs:
+            raise Mismatch("a job appears that is unpublished, repeated or settled", group, seen)
+        job = jobs[0]
+        job.id = seen.id
+        if seen.value is not None:
+            expect("message", seen, (job.id, job.value, job.key, job.priority))
+        return job
+
+    # Publishing and time
+
+    def add(self, job):
+        if job.due < inf:
+            self.timers.append(job)
+            return
+        job.stored_at = job.stored_at or self.step_began
+        job.views = {name: View(available_at=self.step_began) for name in self.groups}
+        self.log.append(job)
+        self.apply_filters()
+
+    def fire(self, timers):
+        for job in sorted(timers, key=lambda timer: timer.due):
+            self.timers.remove(job)
+            job.due = inf
+            self.add(job)
+
+    def cancel_timers(self, timers):
+        for job in list(timers):
+            self.timers.remove(job)
+            self.tell_caller(job.number, "cancelled")
+
+    def deadlines(self):
+        times = [one.due for one in (*self.timers, *self.schedules.values())]
+        times += [caller.gives_up_at for caller in self.callers.values()]
+        times += [job.expires for job in self.timers]
+        for job in self.log:
+            times.append(self.expiry_of(job))
+            for view in job.views.values():
+                times += (view.not_before, view.lease_ends)
+        return times
+
+    def advance(self):
+        self.fire([job for job in self.timers if job.due <= self.now])
+        for schedule in self.schedules.values():
+            if schedule.due <= self.now:
+                schedule.due = inf
+                self.add(Job(schedule.value, schedule.value, schedule.key))
+        for group in self.groups:
+            for job, view in self.running(group):
+                if view.lease_ends <= self.now:
+                    self.finish(job, group, "retry")
+            self._allow_expiry(group)
+        for number, caller in self.callers.items():
+            if caller.gives_up_at <= self.now:
+                caller.gives_up_at = inf
+                caller.endings.append("timeout")
+                self.cancel(self.job(number), MAIN)
+
+    def expiry_of(self, job):
+        return min(job.expires, job.stored_at + self.settings.get("queue_age_ms", inf) / 1000)
+
+    def excess(self, group, *, counting_running=False):
+        """Return the views of the oldest jobs of the queues that are too long."""
+        limit = self.settings.get("queue_messages_max")
+        if limit is None:
+            return []
+        queues = {}
+        for job, view in self.unsettled(group) if counting_running else self.waiting(group):
+            if job.key is not None:
+                queues.setdefault((job.key, job.priority), []).append(view)
+        return [view for views in queues.values() for view in views[:-limit] if not view.holder]
+
+    def _allow_expiry(self, group):
+        """A job expires when it is next in line, unless a worker has prefetched it. The model sees neither."""
+        overdue = [view for job, view in self.waiting(group) if job.deleted or self.expiry_of(job) <= self.now]
+        for view in overdue + self.excess(group):
+            view.may_end = view.may_end or "expired"
+
+    def begin_step(self):
+        super().begin_step()
+        for job in self.log:
+            for view in job.views.values():
+                view.overtaken_by.clear()
+
+    def change_leader(self):
+        for group in self.groups.values():
+            group.rates_since = self.now
+            group.deliveries.clear()
+
+    # Endings
+
+    def apply_filters(self, *, to_backlog=False):
+        """Settle new jobs that do not match. A first filter spares jobs that are in flight or wait for a retry."""
+        for name, group in self.groups.items():
+            may_be_spared = self.has_open_transaction or (to_backlog and self.consumers(name))
+            for job, view in self.views(name) if group.filter else ():
+                is_new = not (view.examined or view.settled or view.holder or view.attempts or view.postponed)
+                if is_new and job.kind != group.filter:
+                    if may_be_spared:
+                        view.may_end = view.may_end or "filtered"
+                        continue
+                    self.remove(job, name, "filtered")
+                view.examined = True
+
+    def remove(self, job, group, ending):
+        """Settle a job for an operator or a filter. Return False if it has ended in another way first."""
+        view = job.views[group]
+        if view.may_end not in ("", ending) and either():
+            self.settle(job, group, view.may_end)
+        if view.settled:
+            return False
+        self.settle(job, group, ending)
+        return True
+
+    def cancel(self, job, group):
+        if not self.remove(job, group, "cancelled"):
+            return False
+        view = job.views[group]
+        view.cancelled = bool(view.holder)
+        return True
+
+    def settle(self, job, group, ending):
+        view = job.views[group]
+        view.settled = True
+        view.may_end = ""
+        view.not_before = 0.0
+        if ending == "expired" and self.has("expiry_letters") and not job.deleted:
+            ending = "dead"
+        if ending == "dead":
+            self.groups[group].letters.append(job.number)
+            self.groups[group].letters.sort()
+        if group == MAIN:
+            self.tell_caller(job.number, ending)
+            for batch in self.batches.values():
+                batch.has_ended = all(self.callers[number].endings for number in batch.jobs)
+
+    def tell_caller(self, number, ending):
+        if caller := self.callers.get(number):
+            caller.endings.append(ending)
+            caller.gives_up_at = inf
+
+    def reopen(self, job, group):
+        job.views[group] = View(available_at=self.step_began, reopened=True, examined=True)
+
+    # Starting
+
+    def obstacle(self, job, name):
+        """Return why a job must not start now, or "" if it may."""
+        view = job.views[name]
+        group = self.groups[name]
+        running = [other for other, _ in self.running(name)]
+        if view.settled or view.holder:
+            return "it is settled" if view.settled else "it is running"
+        if view.not_before > self.now:
+            return "its backoff has not ended"
+        if group.paused & {ALL, job.key}:
+            return "it is paused"
+        if len(running) >= (group.concurrency or inf):
+            return "its consumer group is at its limit"
+        if job.key is None:
+            return ""
+        if sum(other.key == job.key for other in running) >= group.key_concurrency:
+            return "its key is at its limit"
+        if group.key_concurrency == 1 and any(not (one.may_end or one.reopened) for one in self._earlier(job, name)):
+            return "an earlier job of its key is not settled"
+        return ""
+
+    def is_owed(self, job, name):
+        """Return whether a job must start if a consumer has a free slot. This is the check "no stall"."""
+        view = job.views[name]
+        group = self.groups[name]
+        running = [one for _, one in self.running(name)]
+        if self.obstacle(job, name) or self.has_open_transaction:
+            return False
+        if group.concurrency and running:  # prefetched jobs count too, and each partition has a share
+            return False
+        if any(one.suspect for one in running):  # suspects may run one at a time, and the others may wait in slots
+            return False
+        if job.key is None or group.key_concurrency > 1:
+            return True
+        queue = [one for other, one in self.unsettled(name) if other.key == job.key]
+        if view.reopened and any(one.not_before > self.now for one in queue):  # the queue waits for a later job
+            return False
+        return not self._earlier(job, name)
+
+    def reader_of(self, job, group):
+        readers = [number for number, one in self.consumers(group).items() if one.key and one.key == job.key]
+        return max(readers, default=0)
+
+    def start(self, seen, group, holder, attempt, lease_ends=inf):
+        job = self.identify(seen, group)
+        view = job.views[group]
+        if obstacle := self.obstacle(job, group):
+            raise Mismatch(f"a job starts although {obstacle}", group, job.number)
+        expect("attempt", attempt, view.attempts + 1, group, job.number)
+        asked_at = self.step_began if holder == POLLER else self.workers[holder].since
+        delivered_after = max(asked_at, view.available_at, view.not_before)
+        if job.expires + EXPIRY_SLACK_S < delivered_after:
+            raise Mismatch("an expired job is delivered", group, job.number)
+        reader = self.reader_of(job, group)
+        if reader not in (0, holder) and self.workers[reader].since < delivered_after:
+            raise Mismatch("a job bypasses the reader of its queue", group, job.number)
+        self._check_rates(self.groups[group], Delivery(job.key, delivered_after))
+        if view.postponed:
+            self._check_turns(job, group, holder)
+        view.holder = holder
+        view.lease_ends = lease_ends
+        view.may_end = ""
+
+    def _earlier(self, job, group):
+        """Return the views of the unsettled jobs before this one that have its key and its priority."""
+        earlier = []
+        for other, view in self.unsettled(group):
+            if other is job:
+                break
+            if (other.key, other.priority) == (job.key, job.priority):
+                earlier.append(view)
+        return earlier
+
+    def _check_rates(self, group, delivery):
+        """Check that the deliveries since any moment fit into the time since then."""
+        if not (group.rate or group.key_rate) or delivery.not_before <= group.rates_since:
+            return
+        group.deliveries.append(delivery)
+        recent = [one for one in group.deliveries if one.not_before >= delivery.not_before]
+        elapsed_s = self.now - delivery.not_before + 0.1
+        if group.rate and self.partitions == 1 and len(recent) > 1 + elapsed_s * group.rate:
+            raise Mismatch("a consumer group exceeds its rate", len(recent), elapsed_s)
+        of_key = [one for one in recent if one.key and one.key == delivery.key]
+        if group.key_rate and len(of_key) > 1 + elapsed_s * group.key_rate:
+            raise Mismatch("a key exceeds its rate", len(of_key), elapsed_s)
+
+    def _check_turns(self, job, group, holder):
+        """Check that a job which keeps postponing itself lets the others of its priority start."""
+        if list(self.consumers(group)) != [holder] or self.workers[holder].key or self.groups[group].key_rate:
+            return
+        for other, view in self.waiting(group):
+            if self.partitions == 1 and other.priority == job.priority and not view.postponed:
+                if self.is_owed(other, group):
+                    view.overtaken_by[job.number] = view.overtaken_by.get(job.number, 0) + 1
+                if view.overtaken_by.get(job.number, 0) > OVERTAKES_MAX:
+                    raise Mismatch("a postponed job starves another", group, job.number, other.number)
+
+    # Verdicts
+
+    def finish(self, job, group, verdict, wait_s=0.0):
+        """End an attempt. The verdict on a job that was cancelled or purged meanwhile changes nothing."""
+        view = job.views[group]
+        kind = self.holder_kind(view)
+        view.holder = 0
+        view.lease_ends = inf
+        view.cancelled = False
+        view.available_at = self.step_began
+        if view.settled or verdict == "release":
+            return
+        if verdict == "ack":
+            self.settle(job, group, "succeeded" if kind in RESULT_KINDS else "no_result")
+            if kind == "exactly_once":
+                self.outputs.append(job.value)
+        elif verdict == "postpone":
+            view.postponed = True
+            view.not_before = self.step_began + wait_s
+        elif verdict in ("reject", "unencodable", "cyclic") or view.attempts + 1 >= ATTEMPTS:
+            self.settle(job, group, "dead")
+        else:
+            view.attempts += 1
+            view.postponed = False
+            view.not_before = self.step_began + wait_s
+
+    def leave(self, number, *, killed=False):
+        """Remove a worker. Its started jobs use an attempt only if it has died."""
+        group = self.workers[number].group
+        for job, view in self.running(group):
+            if view.holder == number:
+                self.finish(job, group, "retry" if killed else "release")
+        for _, view in self.waiting(group):
+            view.suspect |= killed
+        del self.workers[number]

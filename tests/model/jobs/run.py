@@ -1,0 +1,85 @@
+"""The clients of a program on a topic with queues."""
+
+import asyncio
+from functools import partial
+
+import corgi
+from model.jobs import administration, consuming, publishing, steering, timing
+from model.jobs.comparison import compare
+from model.jobs.observation import observe
+from model.jobs.records import ELSEWHERE, MAIN, OTHER, OUTPUTS, TOPIC
+from model.jobs.rules import JobModel
+from model.runs import Run
+from model.steps import COMMON_STEPS
+
+LIMIT_CHECK_S = 1.2  # the nodes check the length and the age of queues once a second
+
+
+class JobRun(Run):
+    model = JobModel
+    features = (
+        "keyless", "priorities", "results", "cleanup", "expiry", "expiry_letters", "delays", "names", "quick_handlers",
+        "few_slots", "two_groups", "colocated", "small_batches",
+    )  # fmt: skip
+    step_kinds = (
+        *COMMON_STEPS, *publishing.STEPS, *timing.STEPS, *consuming.STEPS, *steering.STEPS, *administration.STEPS,
+    )  # fmt: skip
+    repeated_call_errors = ("job-over", "timer-over", "unknown-schedule", "unknown-group")
+
+    async def set_up(self):
+        self.consumers = {}  # by number, like the next four
+        self.handles = {}
+        self.waiters = {}
+        self.batches = {}
+        self.prepared = {}
+        self.attempts = {}  # by consumer group and job ID
+        self.receipts = {}  # likewise
+        self.plans = {}  # by consumer group and value
+        self.transaction = None
+        await self.create_topic()
+        colocate_with = TOPIC if "colocated" in self.program.features else ""
+        await self.mq.topics.create(OUTPUTS, partitions=self.program.partitions, colocate_with=colocate_with)
+        await self.mq.topics.create(ELSEWHERE, queues=True)
+
+    async def create_topic(self):
+        groups = list(next(iter(self.states)).groups)
+        by_feature = {
+            "keyless": {"keyless": True},
+            "priorities": {"priorities": 3},
+            "results": {"results": "1d", "results_group": MAIN},
+            "cleanup": {"cleanup": "settled", "cleanup_groups": groups},
+            "expiry_letters": {"queue_dead_letters": True},
+            "small_batches": {"max_batch_bytes": 4096},
+        }
+        if "cleanup" not in self.program.features:
+            by_feature["objects"] = {"local_retention_ms": 1_000}
+        settings = {}
+        for feature in sorted(self.program.features):
+            settings |= by_feature.get(feature, {})
+        await self.mq.topics.create(TOPIC, queues=True, partitions=self.program.partitions, **settings)
+
+    async def look(self, *, thorough):
+        state = next(iter(self.states))
+        if state.settings and any(view.may_end for group in state.groups for _, view in state.waiting(group)):
+            await asyncio.sleep(LIMIT_CHECK_S)
+        return partial(compare, await observe(self, state, thorough=thorough))
+
+    def plan(self, jobs, verdicts):
+        """Have handlers give these verdicts at once, without waiting for a step."""
+        self.plans |= {(group, job): list(verdicts) for group in (MAIN, OTHER) for job in jobs}
+
+    def follow(self, job, handle):
+        self.handles[job] = handle
+        self.await_outcome(job, handle.result(None))
+
+    def await_outcome(self, job, result):
+        self.waiters[job] = self.spawn(_outcome(job, result))
+
+
+async def _outcome(job, result):
+    try:
+        return "succeeded" if int(await result) == job else "another job's result"
+    except corgi.JobFailed as failure:
+        return failure.state
+    except corgi.CorgiError as error:
+        return error.code

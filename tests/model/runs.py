@@ -1,0 +1,266 @@
+"""Running a program: each step is applied to the product and the model, which must then come to agree."""
+
+import asyncio
+import itertools
+import logging
+from abc import ABC, abstractmethod
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from random import Random
+
+import corgi
+from model.states import UNKNOWN_OUTCOME, Mismatch, PossibleStates, Refusal, TooManyStates
+from model.steps import Wait, near_deadlines
+from model.virtual_site import VirtualSite
+
+STEPS = 40
+THOROUGH_EVERY = 5
+FIRST_PAUSE_S = 0.15  # workers report their starts every 100 ms
+PAUSE_MAX_S = 2.0
+DRAWS_MAX = 200  # for one step
+# The share of the seeds that have each feature of the cluster.
+SITE_FEATURES = {"three_nodes": 0.15, "small_limits": 0.5, "chunks": 0.3, "objects": 0.15}
+
+
+@dataclass(frozen=True)
+class Program:
+    seed: int = 1
+    features: frozenset = frozenset()
+    partitions: int = 1
+    steps: tuple = ()
+
+
+class Run(ABC):
+    """One execution of a program. A subclass connects one model to the product.
+
+    Attributes:
+        taken: The steps that have begun.
+        failure: The first Mismatch, or None.
+        is_conclusive: False if the program was given up because the manual allows too many outcomes.
+    """
+
+    model = None  # a subclass of State
+    features = ()
+    step_kinds = ()
+    repeated_call_errors = ()  # the refusals of a call whose first attempt has succeeded unnoticed
+
+    def __init__(self, program, make_site=VirtualSite):
+        self.program = program
+        self.site = make_site(program)
+        initial = self.model(features=program.features, partitions=program.partitions)
+        self.states = PossibleStates(initial, self.site.now)
+        self.numbers = itertools.count(1)
+        self.transcript = []
+        self.taken = []
+        self.failure = None
+        self.is_conclusive = True
+        self.is_disturbed = False
+        self._events = 0
+        self._needs_thorough_check = False
+        self._is_over = False
+        self._tasks = []
+
+    @classmethod
+    def check(cls, *steps, seed=1, features=(), partitions=1):
+        """Run these steps, and raise Mismatch if the product does not follow the model."""
+        run = cls.replay(Program(seed, frozenset(features), partitions, steps))
+        if run.failure:
+            run.failure.add_note("\n".join(run.transcript))
+            raise run.failure
+        assert run.is_conclusive
+        assert run.taken == list(steps), "a step does not apply"
+
+    @classmethod
+    def replay(cls, program, make_site=VirtualSite):
+        run = cls(program, make_site)
+        run._execute(program.steps)
+        return run
+
+    @classmethod
+    def explore(cls, seed, avoids, *, length=STEPS, forced=(), without=(), make_site=VirtualSite):
+        """Run the program of a seed, which turns a random half of the features and the kinds of step on.
+
+        ``avoids(step, state)`` rejects steps. ``forced`` and ``without`` name features and kinds of step.
+        """
+
+        def chance_of(name):  # a new feature or step does not change the choice of the others
+            return Random(f"{seed}/{name}")
+
+        shares = SITE_FEATURES | dict.fromkeys(cls.features, 0.5)
+        features = {name for name, share in shares.items() if name in forced or chance_of(name).random() < share}
+        partitions = chance_of("partitions").choice((1, 1, 2, 3))
+        run = cls(Program(seed, frozenset(features - set(without)), partitions), make_site)
+        kinds = [kind for kind in cls.step_kinds if kind.__name__ not in without]
+        run._weights = {kind: chance_of(kind.__name__).choice(kind.weights) for kind in kinds}
+        run._weights |= {kind: 2 * max(kind.weights) for kind in kinds if kind.__name__ in forced}
+        run._execute(run._random_steps(chance_of("steps"), length, avoids))
+        return run
+
+    @property
+    def executed(self):
+        """The program that repeats this run."""
+        return replace(self.program, steps=tuple(self.taken))
+
+    @abstractmethod
+    async def set_up(self):
+        """Create the topics."""
+
+    @abstractmethod
+    async def look(self, *, thorough):
+        """Read the product's state. Return a function that raises Mismatch for a model that differs from it."""
+
+    def can_race(self, first, second):
+        """Return whether the manual promises that two steps take effect one after the other."""
+        return first.is_atomic or second.is_atomic or self.program.partitions == 1
+
+    # For steps and handlers
+
+    def draw_step(self, chance, state, *, overlapping=False):
+        weights = {kind: weight for kind, weight in self._weights.items() if kind.can_overlap or not overlapping}
+        [kind] = chance.choices(list(weights), list(weights.values()))
+        return kind.draw(chance, state, self)
+
+    def report(self, text, event):
+        """Apply something that a client has seen or done to the model."""
+        if self._is_over:
+            return
+        self._say(f"    {text}")
+        self._events += 1
+        try:
+            if self.is_disturbed:
+                self.states.observe(self.model.change_leader)
+            self.states.observe(event)
+        except (Mismatch, TooManyStates) as error:
+            self._end(error)
+
+    def spawn(self, coroutine):
+        """Start a task that lasts at most until the end of the program. An exception in it fails the program."""
+        task = asyncio.ensure_future(coroutine)
+        task.add_done_callback(self._task_ended)
+        self._tasks.append(task)
+        return task
+
+    @contextmanager
+    def disturbed(self):
+        self.is_disturbed = True
+        yield
+        self.states.observe(self.model.change_leader)
+        self.is_disturbed = False
+        self._needs_thorough_check = True
+
+    async def result_of(self, step, state):
+        try:
+            return await step.perform(self, state)
+        except corgi.CorgiError as error:
+            self._say(f"    {type(step).__name__} raises {error.code}: {error.message}")
+            self._needs_thorough_check = True
+            if self.is_disturbed and _is_transient(error):
+                return UNKNOWN_OUTCOME
+            return Refusal(error.code)
+
+    async def agree(self, *, thorough=False):
+        """Wait until the product agrees with the model. Raise the difference if nothing happens for too long."""
+        pause_s = FIRST_PAUSE_S
+        events = None
+        while True:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+            if events != self._events:
+                events = self._events
+                gives_up_at = self.site.now() + self.site.patience_s
+            try:
+                self.states.observe(lambda _: None)
+                compare = await self.look(thorough=thorough or len(self.states) > 1)
+                if events == self._events:
+                    self.states.observe(compare)
+                    return
+            except corgi.CorgiError as error:
+                if not _is_transient(error) or self.site.now() > gives_up_at:
+                    raise Mismatch(f"a read raises {error.code}", error) from error
+            except Mismatch:
+                if self.site.now() > gives_up_at:
+                    raise
+
+    # Execution
+
+    def _execute(self, steps):
+        logging.disable()
+        try:
+            self.site.run(partial(self._main, steps))
+        except Mismatch as mismatch:
+            self.failure = self.failure or mismatch
+        finally:
+            logging.disable(logging.NOTSET)
+
+    async def _main(self, steps):
+        self._began = self.site.now()
+        self._ended = asyncio.Event()
+        self.mq = await self.site.connect()
+        self.spawn(self._take_all(steps))
+        try:
+            await self._ended.wait()
+        finally:
+            self._is_over = True
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self.mq.close()
+
+    async def _take_all(self, steps):
+        await self.set_up()
+        for step in steps:
+            if step.can_run(self):
+                await self._pass_deadlines(step.duration_s)
+            if step.can_run(self):
+                self.taken.append(step)
+                await self._take(step)
+        await self.agree(thorough=True)
+        self._end(None)
+
+    async def _pass_deadlines(self, within_s):
+        """Wait for deadlines that would fall into a step, because the model cannot know their order."""
+        while any(at < state.now + within_s for state in self.states for at in near_deadlines(state)):
+            await self._take(Wait())
+
+    async def _take(self, step):
+        self._say(repr(step))
+        self._needs_thorough_check = len(self.taken) % THOROUGH_EVERY == 0
+        self.states.observe(self.model.begin_step)
+        await step.execute(self, next(iter(self.states)))
+        await self.agree(thorough=self._needs_thorough_check)
+
+    def _random_steps(self, chance, length, avoids):
+        for _ in range(length):
+            state = next(iter(self.states))
+            for _ in range(DRAWS_MAX):
+                step = self.draw_step(chance, state)
+                if step and step.can_run(self) and not avoids(step, state):
+                    yield step
+                    break
+
+    def _task_ended(self, task):
+        if not task.cancelled() and task.exception():
+            self._end(task.exception())
+
+    def _end(self, error):
+        if self._is_over:
+            return
+        self._is_over = True
+        self._ended.set()
+        while isinstance(error, ExceptionGroup):
+            error = error.exceptions[0]
+        if isinstance(error, TooManyStates):
+            self.is_conclusive = False
+        elif isinstance(error, Mismatch):
+            self.failure = error
+        elif error:
+            self.failure = Mismatch(f"a client ends with {getattr(error, 'code', type(error).__name__)}", error)
+            self.failure.__cause__ = error
+
+    def _say(self, text):
+        self.transcript.append(f"{self.site.now() - self._began:8.3f}  {text}")
+
+
+def _is_transient(error):
+    return error.retryable or error.code in ("outcome-unknown", "disk-full")

@@ -1,0 +1,41 @@
+"""The interface of a cluster on which programs run."""
+
+from abc import ABC, abstractmethod
+
+
+class Site(ABC):
+    """A cluster and its clients, for one program."""
+
+    faults = ()  # the kinds that ``strike`` or ``lasting`` accepts
+    patience_s = 12.0  # how long the product may differ from the model while nothing happens
+
+    def __init__(self, program):
+        self.program = program
+
+    def supports(self, step):
+        """Return whether the step can run here. A program skips the others."""
+        return True
+
+    @abstractmethod
+    def run(self, main):
+        """Start the cluster, await ``main()``, and stop the cluster."""
+
+    @abstractmethod
+    def now(self):
+        """Return the Unix time."""
+
+    @abstractmethod
+    async def connect(self):
+        """Return a new client, with the interface of ``corgi.Corgi``."""
+
+    @abstractmethod
+    def kill(self, client):
+        """End a client's connections as the death of its process would."""
+
+    @abstractmethod
+    def block_on(self, coroutine):
+        """Run a coroutine for a thread handler, which returns what this returns."""
+
+    @abstractmethod
+    async def strike(self, kind, node):
+        """Inject a fault, and return when it is over."""

@@ -1,0 +1,188 @@
+"""The base of all steps, and the steps that every model has: waiting, faults and races."""
+
+import asyncio
+from typing import ClassVar
+
+import msgspec
+
+from model.states import ANY_RESULT, UNKNOWN_OUTCOME, Refusal
+
+SHORT_S = 16.0  # a wait that ends during a program
+LONG_S = 36_000.0  # one that never does
+OFFSETS_MS = (0, 0, 1, 2, 3, 5, 8, 15)  # between two things that happen at once
+LASTING_FAULTS = ("lasting full disk",)  # these end only after the step's effects have been compared
+
+
+class Step(msgspec.Struct, frozen=True):
+    """One action of a program. Its ``repr`` is the code that constructs it."""
+
+    calls: ClassVar = ()  # the SDK's methods that it uses
+    weights: ClassVar = (0, 0, 1, 2)  # a seed chooses one of them
+    duration_s: ClassVar = 4.0  # no deadline may be closer than this when it begins
+    can_overlap: ClassVar = True  # with a fault or another step
+    is_atomic: ClassVar = True  # or else it takes effect partition by partition
+    is_repeatable: ClassVar = False  # the manual says to repeat it after an error; its result then tells nothing
+    publishes: ClassVar = False
+
+    def __repr__(self):
+        values = [(field, getattr(self, field.name)) for field in msgspec.structs.fields(self)]
+        arguments = [f"{field.name}={value!r}" for field, value in values if value != field.default]
+        return f"{type(self).__name__}({', '.join(arguments)})"
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        """Return a random step of this kind, or None. It is discarded unless it ``applies``."""
+        return cls()
+
+    def applies(self, state):
+        """Return whether the manual defines the step in this state."""
+        return True
+
+    def apply(self, state):
+        """Change the model, and return the result that the call must have."""
+
+    async def perform(self, run, state):
+        """Make the call, and return its result. ``state`` is the model before the step."""
+
+    def parts(self):
+        return (self,)
+
+    def can_run(self, run):
+        return run.site.supports(self) and all(map(self.applies, run.states))
+
+    async def execute(self, run, state):
+        run.states.begin([self])
+        run.states.end([await run.result_of(self, state)])
+
+
+class Wait(Step):
+    """Let all short delays, backoffs and leases end."""
+
+    weights = (0, 1)
+    duration_s = 0.0
+    can_overlap = False
+
+    def applies(self, state):
+        return bool(near_deadlines(state))
+
+    async def perform(self, run, state):
+        await asyncio.sleep(max(near_deadlines(state), default=0) + 0.5 - run.site.now())
+
+
+class Fault(Step):
+    """An event that must leave no trace. The model has no rule for it."""
+
+    weights = (0, 1, 2, 3)
+    duration_s = 8.0
+    can_overlap = False
+
+    kind: str
+    node: int = 1
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(chance.choice(run.site.faults), chance.randint(1, 3))
+
+    def applies(self, state):
+        return self.kind not in LASTING_FAULTS
+
+    async def execute(self, run, state):
+        with run.disturbed():
+            await run.site.strike(self.kind, self.node)
+
+
+class During(Step):
+    """A fault that strikes while a step is under way."""
+
+    weights = (0, 0, 2, 4)
+    duration_s = 12.0
+    can_overlap = False
+
+    step: Step
+    fault: Fault
+    after_ms: int = 0
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        step = run.draw_step(chance, state, overlapping=True)
+        return step and cls(step, Fault.draw(chance, state, run), chance.choice(OFFSETS_MS))
+
+    def parts(self):
+        return self.step, self.fault
+
+    def can_run(self, run):
+        if self.fault.kind in LASTING_FAULTS and self.step.publishes:
+            return False
+        return run.site.supports(self) and run.site.supports(self.fault) and self.step.can_run(run)
+
+    async def execute(self, run, state):
+        if self.fault.kind in LASTING_FAULTS:
+            async with run.site.lasting(self.fault.kind):
+                await self.step.execute(run, state)
+                await run.agree()
+            return
+        run.states.begin([self.step])
+        with run.disturbed():
+            strike = _after(self.after_ms, run.site.strike, self.fault.kind, self.fault.node)
+            result, _ = await asyncio.gather(run.result_of(self.step, state), strike)
+            if result == UNKNOWN_OUTCOME and self.step.is_repeatable:
+                result = await run.result_of(self.step, state)
+        if self.step.is_repeatable and result != UNKNOWN_OUTCOME:
+            is_expected = not isinstance(result, Refusal) or result.code in run.repeated_call_errors
+            result = ANY_RESULT if is_expected else result
+        run.states.end([result])
+
+
+class Together(Step):
+    """Two calls at once, which must end as one of their two orders would."""
+
+    weights = (0, 0, 3, 6)
+    duration_s = 6.0
+    can_overlap = False
+
+    first: Step
+    second: Step
+    after_ms: int = 0
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        first = run.draw_step(chance, state, overlapping=True)
+        if first and chance.random() < 0.3:
+            second = first.draw(chance, state, run)
+        else:
+            second = run.draw_step(chance, state, overlapping=True)
+        return first and second and cls(first, second, chance.choice(OFFSETS_MS))
+
+    def parts(self):
+        return self.first, self.second
+
+    def can_run(self, run):
+        first, second = self.parts()
+        if not (run.site.supports(self) and first.can_run(run) and second.can_run(run)):
+            return False
+        if not run.can_race(first, second):
+            return False
+        return all(map(second.applies, run.states.after(first))) and all(map(first.applies, run.states.after(second)))
+
+    async def execute(self, run, state):
+        run.states.begin(self.parts())
+        second = _after(self.after_ms, run.result_of, self.second, state)
+        run.states.end(await asyncio.gather(run.result_of(self.first, state), second))
+
+
+COMMON_STEPS = (Wait, Fault, During, Together)
+
+
+def near_deadlines(state):
+    return [at for at in state.deadlines() if state.now < at < state.now + 2 * SHORT_S]
+
+
+def pick(chance, items):
+    """Return a random item, or None if there is none."""
+    items = list(items)
+    return chance.choice(items) if items else None
+
+
+async def _after(delay_ms, call, *arguments):
+    await asyncio.sleep(delay_ms / 1000)
+    return await call(*arguments)

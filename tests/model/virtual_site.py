@@ -1,0 +1,164 @@
+"""Simulated nodes in virtual time, and their faults. The SDK runs with its default options."""
+
+import asyncio
+import sys
+from concurrent.futures import Future
+from contextlib import asynccontextmanager
+from functools import partial
+from random import Random
+
+import pytest
+
+import corgi
+from corgi.client.consume.handlers import threads
+from corgi.sim import limits
+from corgi.sim.deposing import Deposing
+from model.site import Site
+from model.states import Mismatch
+from virtual_cluster import VirtualCluster
+
+# The manual describes what happens beyond these limits, so shrinking them would change the rules.
+VISIBLE_LIMITS = ("OUT_BYTES_MAX", "TRIES_MAX", "READY_QUEUES_MAX")
+CHUNKS = {"chunking_bytes": 4_000, "chunking_batches_min": 2}
+OBJECTS = {"object_bytes": 4_000}
+DOWN_S = 0.3
+FAULT_S = 1.2
+RECOVERY_S = 1.3
+NOISE = "noise"
+
+
+class VirtualSite(Site):
+    faults = (
+        "kill", "kill", "power", "snapshot", "snapshot", "hand over", "isolate", "disconnect", "overload", "full disk",
+        "lasting full disk",
+    )  # fmt: skip
+
+    def run(self, main):
+        has = self.program.features.__contains__
+        options = {"nodes": 3 if has("three_nodes") else 1, "groups": 2}
+        if has("chunks"):
+            options |= CHUNKS
+        if has("objects"):
+            options |= OBJECTS
+        chosen = limits.choose(Random(self.program.seed), has("small_limits"))
+        invisible = {limit: value for limit, value in chosen.items() if limit[1] not in VISIBLE_LIMITS}
+        with limits.shrunk(invisible), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(threads, "ThreadPoolExecutor", _VirtualThreads)
+            self.cluster = VirtualCluster(self.program.seed, **options)
+            self.nodes = self.cluster.nodes
+            self.nodes.log_starts._asked = _EveryTrim()
+            try:
+                with self.cluster.running():
+                    self.cluster.run(main())
+            except pytest.fail.Exception as failure:
+                raise Mismatch("the simulator reports a violation or a hang", failure) from None
+
+    def now(self):
+        return self.cluster.wall()
+
+    async def connect(self):
+        return await corgi.connect(self.cluster.servers)
+
+    def kill(self, client):
+        client._shell.kill()
+
+    def block_on(self, coroutine):
+        return asyncio.ensure_future(coroutine)
+
+    async def strike(self, kind, node):
+        members = self.nodes.members
+        inject = getattr(self, "_" + kind.replace(" ", "_"))
+        await inject(members[(node - 1) % len(members)])
+        await asyncio.sleep(RECOVERY_S)
+
+    @asynccontextmanager
+    async def lasting(self, kind):
+        self._set_disks_full(True)
+        try:
+            yield
+        finally:
+            self._set_disks_full(False)
+
+    async def _kill(self, node, *, power=False):
+        self.cluster.world.after(0, partial(self.nodes.kill, node, power=power))
+        self.cluster.world.after(DOWN_S, self.nodes.start, node)
+        await asyncio.sleep(FAULT_S)
+
+    async def _power(self, _):
+        await asyncio.gather(*[self._kill(node, power=True) for node in self.nodes.members])
+
+    async def _snapshot(self, node):
+        """Restart every node from new snapshots."""
+        for process in self._processes():
+            for group in process.node.groups:
+                process.call(process.node.storage.snapshots.demand, group.id)
+        await asyncio.sleep(FAULT_S)
+        await self._power(node)
+
+    async def _hand_over(self, node):
+        Deposing(self.nodes, self.cluster._connections, Random(node), None).hand_over()
+
+    async def _isolate(self, node):
+        self.cluster.cut_off(node)
+        await asyncio.sleep(FAULT_S)
+        self.cluster.heal()
+
+    async def _disconnect(self, node):
+        self.cluster._connections.cut(node)
+
+    async def _overload(self, _):
+        """Publish a burst to another topic while the disks are slow."""
+        disks = [computer.disk for computer in self.nodes.computers.values()]
+        for disk in disks:
+            disk.bytes_per_s = 200_000
+        async with corgi.connect(self.cluster.servers) as mq:
+            await mq.topics.create(NOISE, partitions=2)
+            values = [Random(number).randbytes(20_000) for number in range(10)]
+            (await mq.publish_many(NOISE, values)).raise_first()
+            await mq.topics.delete(NOISE)
+        for disk in disks:
+            disk.bytes_per_s = float("inf")
+
+    async def _full_disk(self, _):
+        async with self.lasting("lasting full disk"):
+            await asyncio.sleep(FAULT_S)
+
+    def _set_disks_full(self, full):
+        for process in self._processes():
+            process.computer.disk.full = full
+            process.wal._report_full(full)
+
+    def _processes(self):
+        return [self.nodes.process_of(node) for node in self.nodes.up()]
+
+
+class _VirtualThreads:
+    """An executor for handlers that return a task instead of blocking. Like a thread, it cannot be cancelled."""
+
+    def __init__(self, *arguments, **options):
+        pass
+
+    def submit(self, function, *arguments):
+        future = Future()
+        future.set_running_or_notify_cancel()
+        function(*arguments).add_done_callback(partial(self._finish, future))
+        return future
+
+    def shutdown(self, **options):
+        pass
+
+    @staticmethod
+    def _finish(future, task):
+        if task.cancelled():
+            future.set_result(None)
+        elif task.exception():
+            future.set_exception(task.exception())
+        else:
+            future.set_result(task.result())
+
+
+class _EveryTrim(dict):
+    """Tells the simulator that every trim was requested. The model itself notices a message that is deleted wrongly."""
+
+    def get(self, partition, default=None):
+        return sys.maxsize
