@@ -39,11 +39,18 @@ UNFINISHED = frozenset(("delayed", "ready", "running", "retrying"))
 
 
 class Ending(NamedTuple):
-    """How a job has ended according to the history, and when. ``time_ms`` is -1 if that is not known."""
+    """How a job has ended according to the history, and when. ``time_ms`` is -1 if that is not known.
+
+    Attributes:
+        is_recorded: A record states it. Otherwise it follows from the current state, and a record may still arrive.
+        is_certain: False if the job may have ended in another way before the history starts.
+    """
 
     state: State
     text: str = ""
     time_ms: int = -1
+    is_recorded: bool = True
+    is_certain: bool = True
 
 
 def results_topic(name: str, config: Mapping[str, str]) -> str:

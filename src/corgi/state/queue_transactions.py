@@ -24,7 +24,7 @@ from corgi.base.ids import Offset, TopicId
 from corgi.base.offset_ranges import Range, contains, difference
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, settle, united, with_ranges, without_ranges
-from corgi.state.settled_sets import SettledSets
+from corgi.state.settled_sets import SettledSets, Unrecorded
 from corgi.state.settlement_records import SettledKey, Settlement
 
 Partition = tuple[TopicId, int]
@@ -141,6 +141,7 @@ class QueueTransactions:
             settled = sets.find(key)
             if commit and settled is not None and (settled.resets, settled.created_ms) == (resets, created_ms):
                 sets.put(key, settle(settled, Settlement(((offset, offset + 1),)), Offset(offset + 1)))
+                sets.changed.unrecorded.append(Unrecorded(key, (offset, offset + 1), is_acknowledged=True))
 
     def close(self, partitions: Collection[Partition]) -> None:
         """Forget deleted partitions. Their staged acknowledgements end with their transactions."""

@@ -15,7 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.offset_ranges import Range, contains, ranges_of
-from corgi.base.queue_controls import NO_CONTROLS, Controls, changed_controls
+from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
 from corgi.base.settlements import Cause
 from corgi.state.index import PartitionLog
 from corgi.state.retry_table import NO_RETRIES, RetryTable, RunFields, Try, is_member
@@ -35,10 +35,20 @@ class Overtaken(NamedTuple):
     end: Offset
 
 
+class Unrecorded(NamedTuple):
+    """Jobs that have ended without a settlement: by a transaction, or else by their deletion."""
+
+    key: SettledKey
+    offsets: Range
+    is_acknowledged: bool
+
+
 class Changes:
     """What happened to the sets since the queue services last looked. Local to this process, not replicated."""
 
-    __slots__ = ("occupied", "overtaken", "refiltered", "reopened", "reset", "restarted", "sets", "unlocked")
+    __slots__ = (
+        "occupied", "overtaken", "refiltered", "reopened", "reset", "restarted", "sets", "unlocked", "unrecorded",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.sets: dict[SettledKey, None] = {}
@@ -48,6 +58,7 @@ class Changes:
         self.reopened: deque[tuple[SettledKey, tuple[int, ...]]] = deque(maxlen=SETS_MAX)
         self.unlocked: deque[tuple[SettledKey, Settlement]] = deque(maxlen=SETS_MAX)  # settled with ``if_locked``
         self.overtaken: deque[Overtaken] = deque(maxlen=SETS_MAX)
+        self.unrecorded: deque[Unrecorded] = deque(maxlen=SETS_MAX)
         self.refiltered: dict[tuple[TopicId, int], list[str]] = {}
 
     def refilter(self, log: PartitionLog, groups: Iterable[str] = ()) -> None:
@@ -118,6 +129,10 @@ class SettledSets:
             if settled.next_open(first) < log.start:
                 key = SettledKey(group, log.topic, log.partition)
                 self.changed.overtaken.append(Overtaken(key, settled, first, log.start))
+        if log.settings.results_group and log.mirror is None and first < log.start:
+            key = SettledKey(log.settings.results_group, log.topic, log.partition)
+            if self.find(key) is None:
+                self.changed.unrecorded.append(Unrecorded(key, (first, log.start), is_acknowledged=False))
 
     def items(self) -> Iterator[tuple[SettledKey, Settled]]:
         for (topic, partition), sets in self.by_partition.items():
@@ -184,6 +199,8 @@ class SettledSets:
         locks = (
             _deleted_locks(present.tries, settlement, log.start, elapsed_ms) if level >= levels.FENCED_WRITES else []
         )
+        if settlement.controls is not None and level >= levels.UNORDERED_LEASES:
+            present = _with_unordered_end(present, settlement.controls, elapsed_ms)
         if level >= levels.LARGE_RETRY_TABLES:
             present = self._prepare(key, present, settlement, log)
         if raises_floor and present.floor < log.start:  # deleted messages count as settled
@@ -228,7 +245,7 @@ class SettledSets:
             if log.filters:
                 self.changed.refilter(log)
             floor = Offset(min(settlement.reset, log.end))
-            return present._replace(floor=floor, pieces=NOTHING, tries=NO_RETRIES, examined=0)
+            return present._replace(floor=floor, pieces=NOTHING, tries=NO_RETRIES, examined=0, unordered_end=0)
         if present.tries:
             return present._replace(tries=present.tries.without([(0, log.start)]))
         return present
@@ -258,6 +275,14 @@ def _new_set(settlement: Settlement, log: PartitionLog, level: Level, elapsed_ms
     if level < levels.LETTER_DEDUP_IDS:
         return Settled(floor)
     return Settled(floor, created_ms=elapsed_ms)
+
+
+def _with_unordered_end(settled: Settled, change: ControlChange, elapsed_ms: int) -> Settled:
+    """Record where the timed leases end, if this change makes the keys ordered."""
+    if change.key_concurrency != 1 or settled.controls.key_concurrency == 1:
+        return settled
+    ends = [end for _, end, _ in settled.tries.leases(elapsed_ms)]
+    return settled._replace(unordered_end=max(ends, default=0))
 
 
 def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, elapsed_ms: int) -> list[tuple[int, Try]]:

@@ -12,6 +12,7 @@ import msgspec
 
 from corgi.base import legacy_settlements
 from corgi.base.command import Buffer
+from corgi.base.offset_ranges import Ranges
 from corgi.base.records import encode_batch, read_batch
 from corgi.base.trace_records import CommitDetail, FailedAttempt
 from corgi.state.cursors import SETTLEMENT, CheckpointKey, CheckpointRecord, CursorKey
@@ -32,6 +33,12 @@ class TraceNote(msgspec.Struct, frozen=True, array_like=True, gc=False):
     commit: CommitDetail | None = None
 
 
+class DeletionNote(TraceNote, frozen=True, array_like=True, gc=False):
+    """A note of messages that were deleted while the consumer group did not exist. Every note decodes as this type."""
+
+    deleted: Ranges = ()
+
+
 class DetailedCheckpoint(CheckpointRecord, frozen=True, array_like=True, gc=False):
     """A checkpoint with its detail. Every checkpoint decodes as this type."""
 
@@ -50,7 +57,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_key = msgspec.msgpack.Decoder(CheckpointKey).decode
 _decode_checkpoint = msgspec.msgpack.Decoder(DetailedCheckpoint).decode
 _decode_settlement = msgspec.msgpack.Decoder(Settlement).decode
-_decode_note = msgspec.msgpack.Decoder(TraceNote).decode
+_decode_note = msgspec.msgpack.Decoder(DeletionNote).decode
 
 
 def with_detail(record: CheckpointRecord, detail: CommitDetail) -> DetailedCheckpoint:

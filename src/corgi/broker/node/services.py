@@ -59,6 +59,7 @@ from corgi.broker.queues.inspection import Inspection
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.queues.management import Management
+from corgi.broker.queues.outcomes.notes import EndingNotes
 from corgi.broker.queues.outcomes.reports import Readers
 from corgi.broker.queues.outcomes.service import JobOutcomes
 from corgi.broker.queues.polls import Polls
@@ -248,8 +249,8 @@ class Services:
         self.rate_shares = RateShares(node, self.led_partitions, self.queries)
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)
         self.revocations = Revocations(node)
-        self.queues = WorkerSessions(node, self.led_partitions, self.revocations)
         self.leasing = Leasing(node, self.led_partitions, letters)
+        self.queues = WorkerSessions(node, self.led_partitions, self.revocations, self.leasing)
         receipts = Receipts(node, self.leasing)
         self.settling = Settling(
             node,
@@ -367,11 +368,14 @@ class Services:
             Management(node, self.led_partitions, self.revocations, self.end_notices),
             JobLists(node, self.led_partitions),
             cancellations,
-            JobOutcomes(node, self.led_partitions, self.barriers, self.sleeps, readers, cancellations.cancel),
+            JobOutcomes(
+                node, self.led_partitions, self.barriers, self.sleeps, readers, cancellations.cancel, self.revocations
+            ),
+            EndingNotes(node, self.led_partitions),
             BulkCancellations(node, self.led_partitions, self.revocations, self.end_notices, node.values.read),
             NoticeChecks(node, lambda: node.disk_space.restricted),
             Backoffs(node, self.led_partitions),
-            OvertakenGroups(node, self.router, self.led_partitions),
+            OvertakenGroups(node, self.router, self.led_partitions, self.revocations),
             Filtering(node, self.led_partitions, self.sleeps),
             self.limits,
             self.hot_queues,

@@ -39,6 +39,8 @@ class Assembled(NamedTuple):
     producer: Producer | None
     with_results: Container[str] = ()
     job_token: bytes | None = None
+    endings: Sequence[EventInfo] = ()
+    late_starters: Container[str] = ()
 
 
 class _Message(NamedTuple):
@@ -123,7 +125,9 @@ class Assembly:
         events = (*message.events, *timeline.events(self._history_start_ms))
         start_ms = 0 if timeline.complete else self._history_start_ms
         trace = TraceInfo(timeline.offset, timeline.record, events, start_ms)
-        return Assembled(trace, message.producer, timeline.with_results, timeline.job_token)
+        return Assembled(
+            trace, message.producer, timeline.with_results, timeline.job_token, timeline.endings, timeline.late_starters
+        )
 
     def _spend(self, work: int) -> Job[None]:
         self._work += work

@@ -22,7 +22,7 @@ from corgi.base.offset_ranges import Range, Ranges, committed, difference
 from corgi.state.cursors import CheckpointKey
 from corgi.state.index import PartitionLog
 from corgi.state.settlement_records import Settlement, lease_runs
-from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
+from corgi.state.trace_notes import DeletionNote, DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
 
 SEGMENT_POSTINGS = 8_192  # sorting them takes about a millisecond
 POSTINGS_MAX = 3_000_000  # of one node, 8 bytes each; older history is scanned instead
@@ -114,6 +114,8 @@ class Builder:
         body = record.body
         if isinstance(body, Settlement):
             return _settlement_ranges(body)
+        if isinstance(body, DeletionNote) and body.deleted:
+            return body.deleted
         if isinstance(body, TraceNote):
             failed = [(failure.offset, failure.offset + 1) for failure in body.failures]
             return failed if body.commit is None else (*failed, *body.commit.handled)
@@ -152,7 +154,7 @@ class Builder:
 
 
 def _settlement_ranges(settlement: Settlement) -> Iterable[Range] | None:
-    if settlement.reset >= 0:
+    if settlement.reset >= 0 or settlement.start > 0:
         return None
     if (examination := settlement.examination) is not None:
         return ((examination.first, examination.end),) if examination.bitmap else ()

@@ -32,8 +32,11 @@ _STATES: dict[str, State] = {
     "expired": "expired",
     "skipped": "skipped",
     "filtered": "filtered",
-    "passed": "expired",  # the log start has passed it, and retention has not recorded that yet
 }
+# These also pass over jobs that have ended before, so they never replace an ending.
+_SWEEPS = {BROKER_NAMES[cause] for cause in (Cause.RESET, Cause.RETENTION, Cause.NOTHING_TO_DELIVER)}
+# These settle only open jobs, so they are the cause even if the history before them is gone.
+_EXACT = {BROKER_NAMES[cause] for cause in (Cause.RETENTION, Cause.EXPIRY)}
 
 
 class JobHistory:
@@ -74,33 +77,40 @@ class JobHistory:
 
 
 def _ending_of(assembled: Assembled, consumers: str, token: bytes, log: PartitionLog) -> Ending:
-    """Return the first ending since the job was last reopened. A worker may still acknowledge a cancelled job.
+    """Return the job's last ending. It has several if it was reopened, or if its consumer group was deleted.
 
     A handler's error is as private as a result, so it needs the token of the message or of its dead letter.
     """
     trace = assembled.trace
     if assembled.job_token not in (None, token):
         return Ending("deleted")
+    is_complete = not trace.history_start_ms
     ending = None
-    for event in trace.events:
-        if event.group == consumers and event.kind == "reopened":
-            ending = None
-        elif event.group == consumers and ending is None:
-            ending = _ending_after(event, has_result=consumers in assembled.with_results)
+    for event in assembled.endings:
+        is_sweep = event.by in _SWEEPS and event.kind not in ("done", "dead")
+        if event.group == consumers and (ending is None or not is_sweep):
+            ending = _ending_after(event, has_result=consumers in assembled.with_results, is_complete=is_complete)
     if ending is not None and ending.state == "dead" and assembled.job_token is None:
         return ending._replace(text="")
-    if ending is None and trace.offset < log.start and not trace.history_start_ms:
-        return Ending("expired", "retention deleted it before it was acknowledged")
-    return ending or Ending("result_expired")
+    if ending is not None:
+        return ending
+    if is_complete and consumers in assembled.late_starters:
+        return Ending("skipped", "the consumer group started after the message", is_recorded=False)
+    if trace.offset < log.start:
+        text = "retention deleted it before it was acknowledged"
+        return Ending("expired", text, is_recorded=False, is_certain=is_complete)
+    return Ending("result_expired", is_recorded=False)
 
 
-def _ending_after(event: EventInfo, *, has_result: bool) -> Ending | None:
+def _ending_after(event: EventInfo, *, has_result: bool, is_complete: bool) -> Ending | None:
     if event.kind == "done" and has_result:
         return Ending("succeeded", "", event.timestamp)
-    if event.kind == "unknown" and event.by:  # the broker has settled it, and the history before that is gone
-        return Ending("skipped" if event.by == BROKER_NAMES[Cause.RESET] else "expired", "", event.timestamp)
+    if event.kind == "unknown":  # the broker has settled it, and the history before that is gone
+        state: State = "skipped" if event.by == BROKER_NAMES[Cause.RESET] else "expired"
+        return Ending(state, "", event.timestamp, is_certain=event.by in _EXACT)
     if event.kind in _STATES:
-        return Ending(_STATES[event.kind], event.text, event.timestamp)
+        is_certain = is_complete or event.kind != "purged"  # the ranges of a purge span settled jobs
+        return Ending(_STATES[event.kind], event.text, event.timestamp, is_certain=is_certain)
     return None
 
 

@@ -25,7 +25,7 @@ from corgi.base.settlements import BROKER_NAMES, Cause, Verdict, retry_kind, set
 from corgi.base.trace_records import DEAD, DROPPED, CommitDetail, FailedAttempt
 from corgi.broker.trace.outcomes import Outcome
 from corgi.state.settlement_records import Settlement, lease_runs
-from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote
+from corgi.state.trace_notes import DeletionNote, DetailedCheckpoint, HistoryRecord, TraceNote
 from corgi.wire.trace_messages import EventInfo, RecordInfo
 
 EVENTS_MAX = 1_000  # of one message; the oldest are omitted
@@ -69,6 +69,8 @@ class Timeline:
         self.complete = complete
         self.with_results: set[str] = set()  # the consumer groups that have acknowledged it with results
         self.job_token = None if record is None else token_of(record.headers)  # or that of its dead letter
+        self.endings: list[EventInfo] = []  # the recorded events that settled it while it was open
+        self.late_starters: set[str] = set()  # the consumer groups that have asked to start after it
         self._aborted = aborted
         self._groups: dict[str, _Group] = {}
         self._events: deque[tuple[int, EventInfo]] = deque(maxlen=EVENTS_MAX)  # each with the time to sort it by
@@ -94,6 +96,8 @@ class Timeline:
         name = record.key.group
         time = record.timestamp
         offset = self.offset
+        if offset < body.start:
+            self.late_starters.add(name)
         if body.examination is not None and body.examination.leaves_out(offset) and not self._group(name).settled:
             self._settle(EventInfo(time, "filtered", name, "filter", text=_FILTERED))
         by = shown_name(body.cause, body.by)
@@ -126,7 +130,7 @@ class Timeline:
         places = tuple(outcome.places)
         if outcome.letter is not None:
             self.job_token = outcome.letter.job_token
-        if body.once and why is None:
+        if body.once and why is None and body.cause == Cause.CONSUMER:
             self.with_results.add(name)
         if why is not None:
             event = EventInfo(time, "dead", name, by, text=why, places=places)
@@ -184,6 +188,8 @@ class Timeline:
             self._settle(EventInfo(time, "passed", name, body.member, text=PASSED))
 
     def note(self, record: HistoryRecord, body: TraceNote) -> None:
+        if isinstance(body, DeletionNote) and contains(body.deleted, self.offset):
+            self._settled(record, Settlement(cause=Cause.RETENTION), None, _NO_OUTCOME)
         for failure in body.failures:
             if failure.offset == self.offset:
                 # The report may be stored after the commit of the successful retry, so it is sorted by its own time.
@@ -288,6 +294,8 @@ class Timeline:
         self._add(event)
 
     def _settle(self, event: EventInfo) -> None:
+        if not self._group(event.group).settled:
+            self.endings.append(event)
         self._groups[event.group] = _Group(settled=True, last=event)
         if not self._aborted or event.kind in ("dead", "failed"):  # commits pass aborted messages without delivery
             self._add(event)

@@ -2,6 +2,9 @@
 
 Invariant: a job is reported as ended only if it was settled, or was neither a timer nor a message, before its result
 was looked up. Both are in one Paxos group, so a result that is missing then will not appear later.
+
+Invariant: a job that is reported as ended can no longer start (``holders``). Until that is certain, a settled job is
+*in doubt*, and is not reported at all, because an earlier leader may have reported its ending.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from corgi.base.origin_headers import is_named
 from corgi.base.setting_values import UNLIMITED
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.lookup import Lookup
+from corgi.broker.queues.outcomes.holders import Holders
 from corgi.broker.queues.outcomes.watch import TimerVersion, has_ended
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.workers import Worker
@@ -72,14 +76,23 @@ class Inquiry:
     Attributes:
         unfinished: The jobs that have not ended, with what is known about them.
         timers: The pending timers among them.
+        in_doubt: Those among them that are settled or deleted, but whose endings are not final yet.
     """
 
     def __init__(
-        self, host: ServiceHost, readers: Readers, part: Partition, results: PartitionLog, request: AwaitJobs
+        self,
+        host: ServiceHost,
+        readers: Readers,
+        holders: Holders,
+        part: Partition,
+        results: PartitionLog,
+        request: AwaitJobs,
     ) -> None:
         self.unfinished = dict(enumerate(request.jobs))
         self.timers: dict[int, TimerVersion] = {}
+        self.in_doubt: set[int] = set()
         self._host = host
+        self._holders = holders
         self._readers = readers
         self._part = part
         self._group = host.groups[part.group]
@@ -89,15 +102,18 @@ class Inquiry:
         self._ended: dict[int, JobReport] = {}
         self._progress: dict[int, bytes | None] = {}
         self._progress_read_to = -1
+        self._seen_open: set[int] = set()  # these jobs have ended during this request, if at all
 
     @property
     def has_news(self) -> bool:
-        return bool(self._ended or self._progress)
+        return bool(self._ended or self._progress.keys() - self.in_doubt)
 
     @property
     def is_outdated(self) -> bool:
         """Whether a job has been settled, or a timer has ended, during ``refresh``."""
-        return bool(self._settled_jobs()) or any(has_ended(self._group, timer) for timer in self.timers.values())
+        if not self.in_doubt.issuperset(self._settled_jobs()):
+            return True
+        return any(has_ended(self._group, timer) for timer in self.timers.values())
 
     @property
     def follows_progress(self) -> bool:
@@ -105,10 +121,12 @@ class Inquiry:
 
     async def refresh(self) -> None:
         """Bring all jobs up to date."""
+        self.in_doubt.clear()
         if timers := [index for index, job in self.unfinished.items() if job.offset < 0]:
             await self._follow_timers(timers)
         await self._read_messages()
         settled = self._settled_jobs()
+        self._seen_open |= self.unfinished.keys() - settled
         if self._progress_read_to != self._results.end:
             await self._read_progress()
         if settled:
@@ -118,6 +136,8 @@ class Inquiry:
         """Return the reports of all jobs or, for a request that has waited, of those with news."""
         reports = [replace(report, progress=self._progress.get(index)) for index, report in self._ended.items()]
         for index, job in self.unfinished.items():
+            if index in self.in_doubt:
+                continue
             if not self._request.wait_ms or job is not self._request.jobs[index]:
                 reports.append(JobReport(index, self._state_of(job), job, progress=self._progress.get(index)))
         return tuple(reports)
@@ -129,7 +149,13 @@ class Inquiry:
         settled = self._settled()
         start = self._part.log.start
         stored = [(index, job.offset) for index, job in self.unfinished.items() if job.offset >= 0]
-        return [index for index, offset in stored if offset < start or settled.has(offset)]
+        return [index for index, offset in stored if offset < start or settled.has(offset) or self._is_removed(offset)]
+
+    def _is_removed(self, offset: int) -> bool:
+        """Return whether cleanup has removed the message. A reset reopens its offset, but it cannot run again."""
+        source = self._part.source
+        at = Offset(offset)
+        return at < source.log.cleaned.to and source.covered_to(at) > at and not source.hash_at(at)
 
     def _state_of(self, job: JobQuery) -> str:
         if job.offset < 0:
@@ -149,7 +175,8 @@ class Inquiry:
     async def _follow_timers(self, indexes: list[int]) -> None:
         """Find the messages of the timers that have fired, and end the jobs that have none."""
         over = [index for index in indexes if not await self._is_pending(index)]
-        over = await self._take_results(over)  # this saves the search for most old jobs
+        if not self._settled().resets:  # otherwise a job with a result may be open again
+            over = await self._take_results(over)  # this saves the search for most old jobs
         for index in over:
             timer = self.unfinished[index].timer
             if not is_named(timer) and self._group.machine.timers.history.cancelled(timer):
@@ -159,11 +186,17 @@ class Inquiry:
         over = await self._find_messages(over, max(due_ms - CLOCK_STEP_MS, 0))
         over = await self._take_results(over)
         stored = await self._stored_endings(over)
-        for index, (state, text, _) in stored.items():
-            self._end(index, state, error=text)
-        over = [index for index in over if index not in stored]
-        for index in await self._find_messages(over, 0):  # a timer can be fired early
-            self._end(index, "result_expired", error=_NOT_RECORDED)
+        for index, ending in stored.items():
+            if ending.state == "cancelled" and is_named(self.unfinished[index].timer):
+                self._end(index, "cancelled")  # this saves the search for replaced jobs
+        over = [index for index in over if index in self.unfinished]
+        over = await self._find_messages(over, 0)  # a timer can be fired early
+        if over and self._holders.revoke_deleted():
+            self.in_doubt.update(over)
+            return
+        for index in over:
+            ending = stored.get(index, Ending("result_expired", _NOT_RECORDED))
+            self._end(index, ending.state, error=ending.text)
 
     async def _find_messages(self, indexes: list[int], since_ms: int) -> list[int]:
         """Learn the offsets of jobs whose timers have ended, and return those that were not found."""
@@ -249,22 +282,52 @@ class Inquiry:
 
     async def _explain(self, indexes: list[int]) -> None:
         """End settled jobs that have no result, with the cause from the history."""
-        tokens = {self.unfinished[index].offset: self.unfinished[index].token for index in indexes}
-        endings = await self._readers.history.endings(self._group, self._part.log, self._consumers, tokens)
+        if not indexes:
+            return
+        offsets = {index: self.unfinished[index].offset for index in indexes}
+        held = self._holders.held(offsets.values())  # first, because a worker adds to the history as it releases a job
+        known = await self._endings(indexes)
+        still_settled = set(self._settled_jobs())
+        known = {index: ending for index, ending in known.items() if index in still_settled}
+        imposed = [offsets[index] for index, ending in known.items() if self._is_imposed(offsets[index], ending)]
+        startable = self._holders.revoke(imposed)
         retention_ms = self._results.settings.retention_ms
         oldest_ms = 0 if retention_ms == UNLIMITED else self._host.wall_ms() - retention_ms
-        known = {index: endings[self.unfinished[index].offset] for index in indexes}
-        stored = await self._stored_endings([index for index, one in known.items() if _is_incomplete(one)])
-        known |= {index: one for index, one in stored.items() if known[index].state in ("result_expired", one.state)}
-        still_settled = set(self._settled_jobs())
-        for index in filter(still_settled.__contains__, indexes):
-            state, text, time_ms = known[index]
+        for index, ending in known.items():
+            if offsets[index] in (startable if ending.is_recorded else held):
+                self.in_doubt.add(index)
+                continue
+            state = ending.state
+            time_ms = ending.time_ms
             if state == "succeeded" and time_ms >= oldest_ms and self._has_all_results_since(time_ms):
                 state = "no_result"  # an exactly-once consumer has stored other messages with its acknowledgement
             if self._request.values and (state == "succeeded" or 0 <= time_ms < oldest_ms):
                 self._end(index, "result_expired")
             else:
-                self._end(index, state, error=text)
+                self._end(index, state, error=ending.text)
+
+    async def _endings(self, indexes: list[int]) -> dict[int, Ending]:
+        """Return the endings of settled jobs from the history or, where that is not enough, from the results topic."""
+        jobs = {index: self.unfinished[index] for index in indexes}
+        tokens = {job.offset: job.token for job in jobs.values()}
+        endings = await self._readers.history.endings(self._group, self._part.log, self._consumers, tokens)
+        known = {index: endings[job.offset] for index, job in jobs.items()}
+        for index, ending in known.items():
+            if not (ending.is_certain or index in self._seen_open):
+                known[index] = ending._replace(state="result_expired", text="")
+        stored = await self._stored_endings([index for index, one in known.items() if _is_incomplete(one)])
+        for index, ending in stored.items():
+            if known[index].state in ("result_expired", ending.state) or not known[index].is_recorded:
+                known[index] = ending
+        return known
+
+    def _is_imposed(self, offset: int, ending: Ending) -> bool:
+        """Return whether the job may have ended in this way while a worker had prefetched it."""
+        if ending.state == "cancelled":
+            return offset in self._settled().cancelled
+        if ending.state == "expired":
+            return offset < self._part.log.start
+        return ending.is_recorded and ending.state in ("skipped", "result_expired")
 
     def _has_all_results_since(self, time_ms: int) -> bool:
         results = self._results
@@ -293,7 +356,7 @@ class Inquiry:
 
 
 def _is_incomplete(ending: Ending) -> bool:
-    return ending.state == "result_expired" or (ending.state == "dead" and not ending.text)
+    return not ending.is_recorded or ending.state == "result_expired" or (ending.state == "dead" and not ending.text)
 
 
 def _ending_in(record: KeyRecord) -> Ending:

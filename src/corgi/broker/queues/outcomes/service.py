@@ -20,9 +20,11 @@ from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.entries import Entry, NameOf, detail
 from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.outcomes.holders import Holders
 from corgi.broker.queues.outcomes.reports import Inquiry, Readers
 from corgi.broker.queues.outcomes.watch import Watch
 from corgi.broker.queues.partition import Partition
+from corgi.broker.queues.revocations import Revocations
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
 from corgi.broker.service.service import Service
@@ -37,6 +39,7 @@ REQUEST_WEIGHT = 10  # a request counts as this many further jobs
 BARRIER_S = 5.0
 PROGRESS_S = 0.1  # between checks for new progress
 EXPIRY_S = 1.0  # between checks of an expired job that a worker still holds
+DOUBT_PAUSES_S = (0.01, 0.03, 0.1, 0.3, 1.0)  # between checks of the jobs in doubt; a long poll repeats the last one
 _FEATURE = Feature(levels.JOB_RESULTS, "job results", at_leader=True)
 
 Cancel = Callable[[ClientSession, CancelJob], Awaitable[object]]
@@ -74,6 +77,7 @@ class JobOutcomes(Service):
         sleeps: Sleeps,
         readers: Readers,
         cancel: Cancel,
+        revocations: Revocations,
     ) -> None:
         self._host = host
         self._led = led
@@ -81,6 +85,7 @@ class JobOutcomes(Service):
         self._sleeps = sleeps
         self._readers = readers
         self._cancel = cancel
+        self._revocations = revocations
         self._watches: dict[GroupId, dict[Partition, Watch]] = {}
         self._deferred: set[Watch] = set()
         self._awaited = 0
@@ -90,22 +95,42 @@ class JobOutcomes(Service):
     async def await_jobs(self, client: ClientSession, message: AwaitJobs) -> AwaitJobsReply:
         deadline = Deadline(self._host, message.wait_ms / 1000)
         async with self._led.leading(message.topic, message.partition) as part:
-            inquiry = Inquiry(self._host, self._readers, part, await self._results_of(client, part), message)
+            holders = Holders(self._led, self._revocations, part)
+            inquiry = Inquiry(self._host, self._readers, holders, part, await self._results_of(client, part), message)
             self._led.check_own_group(part, part.log.settings.results_group)
             is_known = all(0 <= job.offset < part.log.end for job in message.jobs)
             with self._admitted(len(message.jobs) + REQUEST_WEIGHT):
                 if not (is_known and message.wait_ms):
                     await self._barriers.current(client, part.group, BARRIER_S)
                 await inquiry.refresh()
-                is_over = not message.wait_ms
-                while not (inquiry.has_news or is_over or client.closed):
-                    await self._wait(part, inquiry, deadline)
-                    is_over = deadline.passed
-                    if is_over:  # a deposed leader must not hide an ending for longer
-                        await self._barriers.current(client, part.group, BARRIER_S)
-                    await inquiry.refresh()
+                if message.wait_ms:
+                    await self._await_news(client, part, inquiry, deadline)
+                else:
+                    await self._await_certainty(inquiry)
             self._expire(part, inquiry)
             return AwaitJobsReply(OK, "", inquiry.reports(), self._has_workers(part))
+
+    async def _await_news(self, client: ClientSession, part: Partition, inquiry: Inquiry, deadline: Deadline) -> None:
+        pauses_s = iter(DOUBT_PAUSES_S)
+        is_over = False
+        while not (inquiry.has_news or is_over or client.closed):
+            wait_s = deadline.remaining_s
+            if inquiry.in_doubt:
+                wait_s = min(wait_s, next(pauses_s, DOUBT_PAUSES_S[-1]))
+            await self._wait(part, inquiry, wait_s)
+            is_over = deadline.passed
+            if is_over:  # a deposed leader must not hide an ending for longer
+                await self._barriers.current(client, part.group, BARRIER_S)
+            await inquiry.refresh()
+
+    async def _await_certainty(self, inquiry: Inquiry) -> None:
+        """Wait until no job is in doubt. Raises CorgiError "unsettled", which clients retry."""
+        for pause_s in DOUBT_PAUSES_S:
+            if inquiry.in_doubt:
+                await self._sleeps.sleep(pause_s)
+                await inquiry.refresh()
+        if inquiry.in_doubt:
+            raise CorgiError("unsettled", "a worker that may hold the job has not answered yet")
 
     @handles(CancelSubmittedJob, permission=_may_cancel, feature=_FEATURE, audit=_audit_cancel)
     async def cancel(self, client: ClientSession, message: CancelSubmittedJob) -> CancelSubmittedJobReply:
@@ -144,20 +169,21 @@ class JobOutcomes(Service):
         if (watch := self._watches.get(part.group, {}).get(part)) is not None:
             watch.wake_all()
 
-    async def _wait(self, part: Partition, inquiry: Inquiry, deadline: Deadline) -> None:
+    async def _wait(self, part: Partition, inquiry: Inquiry, wait_s: float) -> None:
         """Wait until a job may have news."""
         if inquiry.is_outdated:
             return
         if part.log.settings.is_frozen:
             raise CorgiError("topic-frozen")
-        wait_s = min(deadline.remaining_s, self._expire(part, inquiry))
+        wait_s = min(wait_s, self._expire(part, inquiry))
         if inquiry.follows_progress:
             wait_s = min(wait_s, PROGRESS_S)
         watches = self._watches.setdefault(part.group, {})
         if part not in watches:
             watches[part] = Watch(self._host.groups[part.group], part.log, part.log.settings.results_group)
         watch = watches[part]
-        offsets = [job.offset for job in inquiry.unfinished.values() if job.offset >= 0]
+        jobs = [job for index, job in inquiry.unfinished.items() if index not in inquiry.in_doubt]
+        offsets = [job.offset for job in jobs if job.offset >= 0]
         try:
             with watch.waiting(offsets, inquiry.timers.values()) as changed:
                 await self._sleeps.at_most(changed, wait_s)
@@ -178,7 +204,8 @@ class JobOutcomes(Service):
             work = self._led.consumers_of(part, part.log.settings.results_group)
             dispatch = work.dispatch
             waiting = [at for at in overdue if dispatch.in_flight.taker_of(at) is None and not dispatch.is_gone(at)]
-            waiting = [at for at in waiting if at not in dispatch.withheld.settling]
+            examined_end = work.examined_end()  # the filter comes first, as it does for a delivery
+            waiting = [at for at in waiting if at < examined_end and at not in dispatch.withheld.settling]
             if waiting and not (work.absent or part.log.settings.is_frozen):
                 work.expire(waiting)
         waits_s = [(job.expires_ms - now_ms) / 1000 if job.expires_ms > now_ms else EXPIRY_S for job in jobs]

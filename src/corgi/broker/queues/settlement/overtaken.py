@@ -3,15 +3,20 @@
 The leader counts them, logs a warning, and settles them in retention's name. That makes traces show them as expired,
 removes them from the retry table, and resumes the queues that were waiting for them. It also ends the
 leases that polls hold on them, which could otherwise block their keys for hours.
+
+The callers of submitted jobs are told that they have expired, so workers must return those that have not started.
 """
 
 from __future__ import annotations
 
 from functools import partial
+from itertools import islice
 
+from corgi.base.offset_ranges import Ranges
 from corgi.base.settlements import Cause
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.settlement.settlements import submit_settlement
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -20,6 +25,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.standby import is_primary_group_in
 from corgi.state.outcomes import Outcome
 from corgi.state.retry_table import is_member
+from corgi.state.settled import RANGES_MAX
 from corgi.state.settled_sets import Overtaken
 from corgi.state.settlement_records import SettledKey, Settlement
 
@@ -27,10 +33,13 @@ WARNING_INTERVAL_S = 60.0  # for one consumer group and topic
 
 
 class OvertakenGroups(Service):
-    def __init__(self, host: ServiceHost, router: PartitionRouter, led: LedPartitions) -> None:
+    def __init__(
+        self, host: ServiceHost, router: PartitionRouter, led: LedPartitions, revocations: Revocations
+    ) -> None:
         self._host = host
         self._router = router
         self._led = led
+        self._revocations = revocations
         self._warned_at: dict[tuple[str, int], float] = {}
 
     def leader_changed(self, group: PaxosGroup) -> None:
@@ -63,7 +72,12 @@ class OvertakenGroups(Service):
         if not declared or key.group in declared:
             self._host.count("queue_messages_lost_to_retention", count)
             self._warn(group, key, f"{count} messages of {topic.name}/{key.partition} before offset {end}")
-        settlement = Settlement(((settled.next_open(first), end),), cause=Cause.RETENTION)
+        ranges: Ranges = ((settled.next_open(first), end),)
+        if key.group == log.settings.results_group:
+            ranges = tuple(islice(settled.open_ranges(first, end), RANGES_MAX))  # the jobs in between did not expire
+            if (work := self._led.find_consumers(key)) is not None:
+                self._revocations.revoke(work, frozenset(work.dispatch.in_flight.before(end)))
+        settlement = Settlement(ranges, cause=Cause.RETENTION)
         had_retries = next(iter(settled.tries), end) < end
         submit_settlement(self._host, group.id, key, settlement, partial(self._settled, key, had_retries))
 
