@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+NO_ATTEMPTS_LEFT = "no attempts are left; the last consumer died or lost its session while it held the message"
 LEASE_EXPIRED = "the consumer did not settle the message before its lease expired"
 
 

@@ -63,6 +63,8 @@ class Settled(NamedTuple):
 
     The group's filter has been applied to the messages before ``examined`` (level 7). A set is ``unstarted`` if a
     filter has created it, and nobody has used it since. Its first consumer still decides where it starts.
+
+    The timed leases that existed when ``key_concurrency`` last returned to 1 are before ``unordered_end`` (level 8).
     """
 
     floor: Offset = Offset(0)
@@ -75,6 +77,7 @@ class Settled(NamedTuple):
     created_ms: int = 0
     examined: int = 0
     unstarted: bool = False
+    unordered_end: int = 0
 
     def has(self, offset: int) -> bool:
         """Return whether this offset is settled."""
@@ -184,7 +187,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     deadlines = len(settlement.tries) + len(settlement.given) + len(settlement.leased)
     if max(len(settlement.done), deadlines, len(settlement.reopened)) > RANGES_MAX:
         raise CorgiError("invalid-argument", f"a settlement can have at most {RANGES_MAX} ranges")
-    floor, pieces, tries, workers, controls, resets, cancelled, created_ms, examined, unstarted = settled
+    floor, pieces, tries, workers = settled[:4]
     if settlement.done or settlement.reopened:
         changed = dict(pieces)
         _add_done(settled, settlement, changed, end)
@@ -198,7 +201,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
         if len(present) > limit:
             raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
         workers = present or NOTHING
-    return Settled(floor, pieces, tries, workers, controls, resets, cancelled, created_ms, examined, unstarted)
+    return Settled(floor, pieces, tries, workers, *settled[4:])
 
 
 def with_ranges(settled: Settled, ranges: Iterable[Range], *, floor: int = 0) -> Settled:

@@ -52,6 +52,9 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
         withdrawn: Whether ``held`` has only messages that have started, as ``WorkEnded.revoked`` demands. Releases
             before 0.5.0 omit it, and their messages cannot be revoked.
         continuing: All jobs that it has acknowledged and still runs.
+        held_unordered: Those of ``held`` that it has received in ``Taken.unordered``.
+        attempts_max: If the worker dies in this attempt of a message, the leader writes the dead letter. With 0, the
+            next consumer decides.
     """
 
     TYPE: ClassVar[int] = 34
@@ -72,6 +75,8 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
     sleeps: bool = False
     withdrawn: bool | None = None
     continuing: tuple[Continuing, ...] = ()
+    held_unordered: tuple[Offset, ...] = ()
+    attempts_max: int = 0
 
     def check(self) -> None:
         check_range("number", self.number, 0, U32)
@@ -83,6 +88,8 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("room", self.room, 0, ROOM_MAX)
         check_range("messages held", len(self.held), 0, ROOM_MAX)
         check_range("continuing jobs", len(self.continuing), 0, ROOM_MAX)
+        check_range("unordered messages held", len(self.held_unordered), 0, ROOM_MAX)
+        check_range("attempts_max", self.attempts_max, 0, U32)
         check_range("messages named", len(self.named), 0, ROOM_MAX)
         for _, key, _ in self.named:
             _check_key(key)

@@ -88,8 +88,8 @@ def test_purge_takes_the_messages_of_a_dead_worker(world):
 
 
 def test_workers_of_other_queues_are_not_disturbed(world):
-    worker = world.attach("w", withdrawn=False)
     world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(concurrency=3)))
+    worker = world.attach("w", withdrawn=False)
     world.publish(b"b")
     assert world.ask(purge(3)).stale == ()
     assert (revocations(worker), world.left()) == ([], [0, 1, 2])

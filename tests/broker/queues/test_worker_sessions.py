@@ -74,9 +74,10 @@ class Host:
         indexes = KeyIndexes(self, delivering)
         self.leading = LedPartitions(self, router, delivering, indexes, QueueFiles(self, indexes, delivering))
         revocations = Revocations(self)
-        self.queues = WorkerSessions(self, self.leading, revocations)
         letters = DeadLetters(self, None, None)  # these tests write none
-        receipts = Receipts(self, Leasing(self, self.leading, letters))
+        leasing = Leasing(self, self.leading, letters)
+        self.queues = WorkerSessions(self, self.leading, revocations, leasing)
+        receipts = Receipts(self, leasing)
         notices = EndNotices(self, lambda *_: None)
         self.settling = Settling(
             self, router, self.leading, receipts, letters, revocations, self.queues.heard, notices, lambda *_: None

@@ -22,6 +22,7 @@ from corgi.base.queue_controls import ControlChange
 from corgi.base.records import decode_batch, encode_batch, restamped
 from corgi.base.settlements import Cause
 from corgi.broker.access import letters
+from corgi.broker.queues.rules import may_work
 from corgi.kafka.errors import Code
 from corgi.kafka.share import AcknowledgedPartition, AcknowledgedTopic, requested_partitions
 from corgi.state.machine import Machine
@@ -103,6 +104,10 @@ def test_a_consumer_causes_a_limited_number_of_letter_topics(monkeypatch: pytest
     world.cluster.run(0.5, 0.05)
     assert sorted(reader.node.meta.topics.by_name) == ["news", f"{DEAD}.0", f"{DEAD}.1"]
     assert reader.code(q.SettleMessages(world.news, 0, "reader.7", (), dead=((Offset(0), "no"),))) == DENIED
+    check = Mock(caller=reader.guard.caller, name_of=lambda _: "news")
+    work = q.Work(1, world.news, 0, "reader.7", "worker", 1, attempts_max=1)
+    assert may_work(check, work, memoryview(b"")).message.attempts_max == 0
+    assert may_work(check, msgspec.structs.replace(work, group="reader.0"), memoryview(b"")) is None
     call = Mock(session=Mock(caller=reader.guard.caller), refusal=lambda *_: Code.NONE)
     call.context.topic_of.return_value = reader.node.meta.topics.by_id[world.news]
     shared = [AcknowledgedTopic(b"id", (AcknowledgedPartition(0, ()),))]

@@ -7,7 +7,7 @@ work before the group has had a worker. A purge or a control then creates its se
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import islice
 
 import msgspec
@@ -18,7 +18,7 @@ from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
 from corgi.base.offset_ranges import difference
 from corgi.base.ports import ClientSession
-from corgi.base.queue_controls import check_change
+from corgi.base.queue_controls import Controls, check_change
 from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import consumes
@@ -86,7 +86,7 @@ class Management(Service):
         audit=rules.audit_control,
     )
     async def control(self, client: ClientSession, message: q.ControlQueues) -> q.ControlQueuesReply:
-        """Reply once the change is in force. After a pause, workers first return what they have not started."""
+        """Reply once the change is in force. For a pause or a limit, workers first return their prefetched jobs."""
         async with self._led.leading(message.topic, message.partition) as part:
             index_of(part)
             topic = self._host.meta.topics.by_id.get(message.topic)
@@ -94,12 +94,26 @@ class Management(Service):
                 raise CorgiError("unsettled", "this node does not know the topic yet")
             change = msgspec.structs.replace(message.change, partitions=topic.partitions)
             check_change(change)
+            before = self._led.settled(part, message.group).controls
             settlement = Settlement(by=message.by, controls=change)
             await self._led.write(part, message.group, settlement)
             consumers = part.works.get(message.group)
-            if consumers is not None and message.change.paused:
+            if change.limits and self._led.settled(part, message.group).workers:
+                await self._apply_limits(self._led.consumers_of(part, message.group), before)
+            elif consumers is not None and change.paused:
                 await self._revocations.revoke(consumers, None)
             return q.ControlQueuesReply(OK)
+
+    async def _apply_limits(self, consumers: GroupConsumers, before: Controls) -> None:
+        """Revoke the prefetched jobs, even if no limit differs: an earlier leader may have died after the write.
+
+        A new rate begins once they are back. Otherwise their refunds would cancel the charges for new deliveries.
+        """
+        consumers.reconfigured = True
+        after = consumers.dispatch.settled.controls
+        has_new_rate = (after.rate, after.key_rate) != (before.rate, before.key_rate)
+        with purging(consumers) if has_new_rate else nullcontext():
+            await self._revocations.revoke(consumers, None)
 
     # -- purging ------------------------------------------------------------------------------------------------------
 

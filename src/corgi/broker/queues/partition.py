@@ -85,11 +85,12 @@ class GroupConsumers:
         idle: Consumers that found nothing to take.
         timed: The taker of the messages that have a timed lease.
         awaits_filter: A purge or a cancellation was refused until the filter has been applied.
+        reconfigured: Its limits were set under this leader.
     """
 
     __slots__ = (
         "absent", "awaits_filter", "confirmed", "confirming", "dispatch", "idle", "leaving", "name", "part", "pooled",
-        "scope", "sessions", "shares", "timed", "workers",
+        "reconfigured", "scope", "sessions", "shares", "timed", "workers",
     )  # fmt: skip
 
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
@@ -106,11 +107,14 @@ class GroupConsumers:
         self.sessions: Counter[str] = Counter()
         self.pooled = 0
         self.awaits_filter = False
+        self.reconfigured = False
         self.shares: dict[str, Any] = {}
         self.idle: OrderedDict[Consumer, None] = OrderedDict()  # a plain dict is slow to pop from the front
         self.timed = TimedLeases(settled.tries, self.elapsed_ms(), self.steady_ms())
         if self.timed.leases:
-            self.dispatch.handover.keep(self.timed, sorted(self.timed.leases))
+            leased = sorted(self.timed.leases)
+            unordered = [offset for offset in leased if offset < settled.unordered_end]
+            self.dispatch.handover.keep(self.timed, leased, unordered)
             part.leasing[self] = None
 
     def sessions_left(self, sessions: Iterable[str], error: int, _text: str) -> None:

@@ -82,9 +82,9 @@ class Revocations(Service):
         self.wake()
 
     def inherited(self, worker: Worker) -> None:
-        """Repeat a pause for a worker that is new to this leader. The previous one may have died before it did."""
+        """Repeat a pause or a change of limits for a worker that is new to this leader, and may have missed it."""
         controls = worker.at.dispatch.settled.controls
-        if worker.attachment.revocable and (controls.paused or controls.paused_keys):
+        if worker.attachment.revocable and (controls.paused or controls.paused_keys or worker.at.reconfigured):
             _notify(worker)
 
     def next_deadline(self) -> float | None:

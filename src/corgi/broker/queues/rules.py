@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from corgi.auth.access import Operation
 from corgi.base.dead_letters import dead_topic
 from corgi.base.offset_ranges import ranges_of
@@ -11,6 +13,17 @@ from corgi.broker.access.entries import Entry, NameOf, detail
 from corgi.broker.access.permissions import consumes
 from corgi.wire import queue_messages as q
 from corgi.wire import steering_messages as s
+
+
+def may_work(check: Check, message: q.Work, payload: memoryview) -> Narrowed | None:
+    """A worker that may not cause its dead-letter topic to be created leaves its last attempts to the next consumer."""
+    consumes(check, message, payload)
+    if message.attempts_max and check.caller.queue is None:
+        name = dead_topic(check.name_of(message.topic), message.group)
+        check.authority.letters.learn(name, message.group)
+        if not check.caller.permits_letter_topic(q.Work.__name__, name):
+            return Narrowed(replace(message, attempts_max=0))
+    return None
 
 
 def may_settle(check: Check, message: q.SettleMessages, payload: memoryview) -> Narrowed | None:

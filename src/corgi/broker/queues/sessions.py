@@ -20,16 +20,19 @@ from typing import Any, Protocol, cast
 
 from corgi.base.command import CommandKind
 from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
+from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
-from corgi.base.settlements import Verdict
+from corgi.base.settlements import NO_ATTEMPTS_LEFT, Verdict
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import consumes, logged_in
+from corgi.broker.access.permissions import logged_in
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.queues.cancellation_marks import is_marked
 from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers, Tenure
 from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, REQUEST_WEIGHT, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
+from corgi.broker.queues.rules import may_work
+from corgi.broker.queues.settlement.leasing import PATIENCE_S, Leasing
 from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
@@ -58,10 +61,11 @@ class Attached(Protocol):
 class WorkerSessions(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations, leasing: Leasing) -> None:
         self._host = host
         self._led = led
         self._revocations = revocations
+        self._leasing = leasing
         self._workers: dict[ClientSession, dict[int, Worker]] = {}
         self._heard: dict[ClientSession, float] = {}
         self._expiry_check_at: dict[ClientSession, float] = {}  # none of the client's workers times out before then
@@ -76,7 +80,7 @@ class WorkerSessions(Service):
 
     # -- attaching ----------------------------------------------------------------------------------------------------
 
-    @handles(q.Work, permission=consumes, messaging=True)
+    @handles(q.Work, permission=may_work, messaging=True)
     def work(self, client: ClientSession, correlation: int, message: q.Work) -> None:
         """Attach a worker, and reply once it may receive messages."""
         self.heard(client)
@@ -107,7 +111,7 @@ class WorkerSessions(Service):
         delegated = message.held if message.delegated else ()
         attachment = Attachment(
             client, message.number, message.room, message.session_ms, session, message.unordered, delegated,
-            message.sleeps, message.withdrawn is not None, message.delegated,
+            message.sleeps, message.withdrawn is not None, message.delegated, message.attempts_max,
         )  # fmt: skip
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)
@@ -200,7 +204,7 @@ class WorkerSessions(Service):
             worker = work.workers[message.worker, queue] = Worker(work, message.worker, queue, attachment)
             work.sessions[attachment.session] += 1
             work.pooled += queue is None
-            work.dispatch.handover.keep(worker, message.held)
+            work.dispatch.handover.keep(worker, message.held, message.held_unordered)
             if message.held and not message.withdrawn:
                 self._revocations.inherited(worker)
             return worker
@@ -219,7 +223,7 @@ class WorkerSessions(Service):
             work.dispatch.throttle.refund(sorted(unstarted))
         work.dispatch.returns.give_back(worker, held, locked=False)
         if attachment.session in work.absent:  # its first request may have been delayed, and it has more by now
-            work.dispatch.handover.keep(worker, message.held)
+            work.dispatch.handover.keep(worker, message.held, message.held_unordered)
         self._revocations.attached(worker, withdrawn=bool(message.withdrawn))
         return worker
 
@@ -291,6 +295,9 @@ class WorkerSessions(Service):
         if work.part.retrying and any((work.name, offset) in work.part.retrying for offset in worker.out):
             self._lost[worker] = self._host.clock.now() + CHECK_S  # its own report is being written, with a backoff
             return
+        if attempts := worker.last_attempts():
+            self._bury(worker, attempts)
+            return
         tries = work.dispatch.settled.tries
         started = worker.started.keys() & worker.out.keys()
         work.dispatch.returns.suspect(worker)
@@ -317,6 +324,17 @@ class WorkerSessions(Service):
             self._led.write_settlement(work.part, work.name, settlement, noted)
         else:
             noted()
+
+    def _bury(self, worker: Worker, attempts: Mapping[Offset, int]) -> None:
+        """Dead-letter a dead worker's last attempts, and then expire it. If that fails, the next consumer does it."""
+
+        def ended(_error: int, _text: str) -> None:
+            worker.attachment = worker.attachment._replace(attempts_max=0)
+            if not worker.at.part.ended:
+                self._expire(worker)
+
+        reasons = dict.fromkeys(attempts, NO_ATTEMPTS_LEFT)
+        self._leasing.bury(worker.at, attempts, reasons, holder=worker.name, then=ended, patience_s=PATIENCE_S)
 
     def _remove(self, worker: Worker) -> None:
         """Give a worker's messages to others, and remove its session from the log if it was the last one in it."""

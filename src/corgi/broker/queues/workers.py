@@ -9,11 +9,13 @@ from corgi.base.errors import BY_CODE, NOT_LEADER
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
+from corgi.base.settlements import Verdict
 from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
 from corgi.broker.queues.dispatch.queue_state import Flight
 from corgi.broker.queues.dispatch.timed_leases import holder_number
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.storage.reading import pick
+from corgi.broker.queues.transitions import State, is_exhausted, transition
 from corgi.broker.service.scopes import scoped
 from corgi.delivery.limits import FRAME_BATCHES, QUANTUM_BYTES
 from corgi.delivery.turns import Turn
@@ -43,6 +45,7 @@ class Attachment(NamedTuple):
     sleeps: bool = False  # it does not renew its lease while it holds nothing
     revocable: bool = False  # it returns its prefetched messages on request
     lends: bool = False  # other connections settle its messages
+    attempts_max: int = 0  # see ``Work``
 
 
 class Worker:
@@ -124,6 +127,17 @@ class Worker:
             self.started.setdefault(offset, started_ms)
         if len(self.started) > (ROOM_MAX if self.at.dispatch.blocked else 2 * len(self.out)):  # reports are not in out
             self.started = {offset: ms for offset, ms in self.started.items() if offset in self.out}
+
+    def last_attempts(self) -> dict[Offset, int]:
+        """Return the unsettled messages that it has started for the last time, with the number of that attempt."""
+        dispatch = self.at.dispatch
+        found = {}
+        for offset in sorted(self.started.keys() & self.out.keys()):
+            tried = dispatch.settled.tries.get(offset)
+            attempt = transition(State.STARTED, Verdict.LAPSE, tried.attempts if tried else 0).attempts
+            if is_exhausted(attempt, self.attachment.attempts_max) and not dispatch.is_gone(offset):
+                found[offset] = attempt
+        return found
 
     def note_continuing(self, jobs: Sequence[Continuing]) -> None:
         """Replace the jobs that it runs after their acknowledgement."""

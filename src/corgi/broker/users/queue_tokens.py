@@ -34,6 +34,7 @@ def narrow(check: Check, token: TokenRecord, message: Message) -> Message:
     if isinstance(message, q.Work) and message.queue == token.key:
         # It may neither choose where the whole group starts, nor hold messages, nor join another client's session.
         session = f"{token.id.hex()}:{(message.session or message.worker)[-_SESSION_CHARACTERS:]}"
+        message = replace(message, attempts_max=0)  # it cannot cause dead letters
         return replace(message, room=min(message.room, FOUND_MAX), held=(), start=Offset(-1), session=session)
     if isinstance(message, q.FindQueues) and message.queue == token.key:
         return message

@@ -75,6 +75,7 @@ class WorkerSpec(NamedTuple):
     start: Offset = Offset(-1)  # of a consumer group that is new in this partition
     delegated: bool = False  # other connections settle its messages
     sleeps: bool = False  # it may sleep while ``Listener.held`` is empty
+    attempts_max: int = 0  # see ``Work``
 
     @property
     def where(self) -> Where:
@@ -86,6 +87,10 @@ class Listener(Protocol):
 
     def held(self) -> Sequence[Offset]:
         """Return the offsets of the in-flight messages. Any thread may call this."""
+        ...
+
+    def held_unordered(self) -> Sequence[Offset]:
+        """Return those that have a key, but were delivered without order. Any thread may call this."""
         ...
 
     def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
@@ -466,6 +471,7 @@ class QueueWorkers:
             tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
             unordered=True, delegated=spec.delegated, named=_names(work) if work.unnamed else (), sleeps=spec.sleeps,
             withdrawn=work.revoked, continuing=work.continuations.report(self._clock.now()),
+            held_unordered=tuple(work.listener.held_unordered()), attempts_max=spec.attempts_max,
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:

@@ -81,6 +81,9 @@ class Watch:
     def held(self) -> Sequence[Offset]:
         return self._place.held()
 
+    def held_unordered(self) -> Sequence[Offset]:
+        return self._place.held_unordered()
+
     def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
         return self._place.queue_of(offset)
 

@@ -63,6 +63,18 @@ async def test_suspects_in_the_inbox_survive_the_crashes_of_a_poison_message(mq,
     assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"0"]
 
 
+@pytest.mark.parametrize(("deliver_exhausted", "dead"), [(False, 1), (True, 0)])
+async def test_a_crash_in_the_last_attempt_needs_no_other_consumer(mq, name, deliver_exhausted, dead):
+    await fill(mq, name, 3)
+    for _ in range(2):
+        dying = await corgi.connect(mq.servers)
+        await dying.receiver(name, group="g", attempts=2, deliver_exhausted=deliver_exhausted).receive()
+        await crash(dying)
+    await asyncio.sleep(5)
+    stats = await mq.queues.stats(name, group="g")
+    assert (stats.dead, stats.ready + stats.retrying) == (dead, 3 - dead)
+
+
 async def test_drain_revokes_reserved_messages_and_keeps_started_ones(mq, name):
     await fill(mq, name, 6)
     revoked = []

@@ -346,6 +346,9 @@ class Consumer:
     def held(self) -> tuple[Offset, ...]:
         return self.in_hand
 
+    def held_unordered(self) -> tuple[Offset, ...]:
+        return ()
+
     def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
         return bytes(offset), 1
 

@@ -26,7 +26,7 @@ class Delivery:
     """Decides whether and how much a taker may take. ``Turns`` then selects the messages.
 
     Attributes:
-        purging: The number of purges that are being written. Nothing is delivered meanwhile.
+        purging: The number of purges and changes of a rate in progress. Nothing is delivered meanwhile.
     """
 
     def __init__(

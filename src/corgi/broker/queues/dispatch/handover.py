@@ -4,17 +4,20 @@ If two takers report the same queue, one has lost it, but there is no telling wh
 both have released it. A message that was purged or deleted while in flight still occupies its queue. If the index has
 forgotten it, the report lasts until the taker names the queue or releases the message.
 
+A message that was delivered under ``key_concurrency`` stays a single, even if that has returned to 1 since. Its key
+waits for all such messages, and the end of one lease does not end the others.
+
 Invariant: nothing is delivered until the queue of every report is known.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from corgi.base.ids import Offset
 from corgi.broker.queues.dispatch.backlog import Backlog
 from corgi.broker.queues.dispatch.leases import LeaseReport, Leases
-from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, PARKED, Taker
+from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, PARKED, Taker, single_name
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.broker.service.scopes import Scope, scoped
 
@@ -22,7 +25,7 @@ from corgi.broker.service.scopes import Scope, scoped
 class Handover:
     """Turns what takers report after a failover into leases. ``reports`` has those whose queue is still unknown."""
 
-    __slots__ = ("_backlog", "_leases", "_queues", "reports", "scope")
+    __slots__ = ("_backlog", "_leases", "_queues", "_unordered", "reports", "scope")
 
     def __init__(self, backlog: Backlog, leases: Leases, queues: ReadyQueues, scope: Scope) -> None:
         self.scope = scope
@@ -30,6 +33,7 @@ class Handover:
         self._backlog = backlog
         self._leases = leases
         self._queues = queues
+        self._unordered: set[Offset] = set()  # the reported messages that were delivered as singles
 
     @property
     def awaits_index(self) -> bool:
@@ -41,8 +45,9 @@ class Handover:
         return tuple([offset for holder, offset in self.reports if holder is taker and self._is_deleted(offset)])
 
     @scoped()
-    def keep(self, taker: Taker, offsets: Iterable[Offset]) -> None:
-        """Record that a taker still has these messages."""
+    def keep(self, taker: Taker, offsets: Collection[Offset], unordered: Iterable[Offset] = ()) -> None:
+        """Record that a taker still has these messages. It has received the ``unordered`` ones as singles."""
+        self._unordered.update(set(unordered).intersection(offsets))
         reported = {report.offset for report in self.reports if report.taker is taker}
         self.reports += [
             LeaseReport(taker, offset) for offset in offsets if offset not in taker.out and offset not in reported
@@ -75,6 +80,8 @@ class Handover:
                 self.reports.append(LeaseReport(taker, offset))
             elif not backlog.is_unordered(taker.queue):
                 self._occupy(taker, offset, taker.queue)
+        if not self.reports:
+            self._unordered.clear()
         if reports and not self.reports:
             readers = [queue.reader for queue in self._queues.unpacked.values() if queue.reader is not None]
             self._leases.woken.update(dict.fromkeys(readers))
@@ -85,6 +92,10 @@ class Handover:
     def _occupy(self, taker: Taker, offset: Offset, name: int | None) -> None:
         if not name:
             return
+        if offset in self._unordered:
+            name = single_name(offset)
+        if (flight := self._queues.in_flight(offset)) is not None:  # a rival may have received it under another limit
+            name = flight.name
         queue = self._queues.load_or_create(name)
         if queue.worker is not None and queue.worker is not taker:
             self._leases.rivals.setdefault(name, []).append(LeaseReport(taker, offset))

@@ -55,7 +55,7 @@ class Leases:
 
     def lease(self, queue: Queue, taker: Taker, offsets: Sequence[Offset]) -> None:
         if offsets:
-            if self._counts_keys:
+            if self._counts_keys or queue.single:
                 self._occupy_key(queue)
             queue.worker = taker
             queue.out += offsets

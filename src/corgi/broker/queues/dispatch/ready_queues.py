@@ -59,6 +59,7 @@ class ReadyQueues:
         self.unpacked: dict[int, Queue] = {}
         self._stirred: dict[int, None] = {}  # queues that may be ready again; see ``_stir``
         self._parked: dict[int, dict[int, None]] = {}  # for each key, its queues that wait for a slot or a resume
+        self._lines: list[Queue] = []  # they are unordered, but still have messages in flight that left in order
         self._forget_packed()
 
     def _forget_packed(self) -> None:
@@ -254,6 +255,8 @@ class ReadyQueues:
 
     def refresh(self) -> None:
         """Bring ``ready_count`` up to date."""
+        if self._lines:
+            self._dissolve_lines()
         while self._stirred:
             stirred, self._stirred = self._stirred, {}
             for queue in map(self.load_or_create, stirred):
@@ -296,6 +299,24 @@ class ReadyQueues:
             queue.until_ms, queue.cleared = 0, NO_OFFSET
         self._parked = {}
         self.rescan(self._backlog.settled.floor)
+        self._lines = []
+        if self._backlog.keys_unordered:
+            self._lines = [queue for queue in self.unpacked.values() if queue.out and not queue.single]
+
+    def _dissolve_lines(self) -> None:
+        """Make the last message in flight of each line a single, so that its queue can take turns beside it.
+
+        A longer line stays, because its taker expects the failure of one message to return the later ones.
+        """
+        for queue in self._lines:
+            if len(queue.out) == 1 and queue.worker is not None and queue.name not in self._leases.rivals:
+                [offset] = queue.out
+                self._leases.release(queue, offset)
+                single = self.load_or_create(single_name(offset))
+                single.parent = queue.name
+                self._leases.lease(single, queue.worker, [offset])
+                self.rest(queue)
+        self._lines = [queue for queue in self._lines if queue.out]
 
     # -- readers -------------------------------------------------------------------------------------------------------
 

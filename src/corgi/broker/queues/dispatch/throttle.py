@@ -4,7 +4,7 @@ A limit of the group bounds what one ``take`` returns. A limit of a key is check
 its limit leaves the rounds until its time comes, one of its messages is settled, or it is resumed, so it hides no
 others. In a topic with priorities a key has one queue per priority, and its limits count them together.
 
-Invariant: limits never take back a message that is in flight.
+Invariant: limits never take back a message that is in flight. After a change, ``revocations`` asks the workers.
 """
 
 from __future__ import annotations

@@ -187,6 +187,10 @@ class HeldMessages(ABC):
                 message.state = REPORTED
         return [Offset(message.offset) for message in messages]
 
+    def held_unordered(self) -> Sequence[Offset]:
+        messages = list(self.open.values())
+        return [Offset(one.offset) for one in messages if one.line is None and one.key is not None]
+
     def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
         message = self.open.get(offset)
         if message is None or isinstance(message.lane, int):

@@ -198,6 +198,9 @@ class _Twin:
     def held(self) -> Sequence[Offset]:
         return self._held
 
+    def held_unordered(self) -> Sequence[Offset]:
+        return self.listener.held_unordered()
+
     def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
         return self.listener.queue_of(offset)
 

@@ -105,7 +105,7 @@ class Lender:
         specs = [
             WorkerSpec(
                 route.topic, number, route.groups[number], terms.group, name, credit, terms.key, session_ms,
-                delegated=True,
+                delegated=True, attempts_max=terms.attempts,
             )
             for number in numbers
         ]  # fmt: skip

@@ -19,6 +19,7 @@ from typing import Any, Literal, TypeVar
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.settlements import NO_ATTEMPTS_LEFT
 from corgi.base.trace_records import FailedAttempt
 from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.consume.failures import FailureHandler
@@ -43,7 +44,6 @@ CLOSE_S = 5.0
 STOP_S = 1.0  # for the leaders' replies; without them they return the messages a few seconds later
 T = TypeVar("T")
 COMMIT_RETRY_S = 0.1
-NO_ATTEMPTS_LEFT = "no attempts are left; the last consumer died or lost its session while it held the message"
 
 _attempt_of = attrgetter("attempt")
 
@@ -377,9 +377,10 @@ class QueueSource:
     def _attach(
         self, route: TopicRoute, number: int, credit: int, queue: bytes | None = None, start: int = -1
     ) -> QueuePartition:
+        attempts_max = 0 if self._deliver_exhausted else self._failures.policy.attempts
         spec = WorkerSpec(
             route.topic, number, int(route.groups[number]), self._group, self._worker, credit, queue, self._session_ms,
-            Offset(start), sleeps=True,
+            Offset(start), sleeps=True, attempts_max=attempts_max,
         )  # fmt: skip
         self.partitions.append(QueuePartition(self._shell, route.name, spec, self, self._settler))
         return self.partitions[-1]
