@@ -8,6 +8,8 @@ set -u
 folder=$(mkdir -p "$1" && cd "$1" && pwd) || exit 1
 sources=$(cd "$(dirname "$0")/../tests/kafka/clients" && pwd) || exit 1
 failed=0
+# Maven ends before the optimizing compiler of the JVM pays off.
+export MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}"
 
 # stale LANGUAGE: succeeds if its build is missing or older than a source file.
 stale() {
@@ -49,8 +51,9 @@ make_elasticmq() {
     libraries elasticmq
 }
 
+# Inlining, debug information and garbage collection take much of the compiler's time.
 make_go() {
-    (cd "$sources/go" && go build -o "$folder/go/client" .)
+    (cd "$sources/go" && GOGC=400 go build -gcflags='all=-l -dwarf=false' -ldflags=-w -o "$folder/go/client" .)
 }
 
 # offer LANGUAGE TOOL...: build it if it is stale and its tools are installed.
