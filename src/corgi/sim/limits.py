@@ -27,7 +27,6 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.queues.dispatch.dispatcher": {"RUN_MAX": (1, 3)},
     "broker.queues.dispatch.scanner": {
         "KNOWN_MAX": (1, 3),
-        "SKIP_MAX": (2, 10),
         "SCAN_STEP": (3, 20),
         "READY_MIN": (2, 8),
     },

@@ -159,7 +159,7 @@ def test_bulk_steps_equal_the_general_rules(seed: int, monkeypatch: pytest.Monke
     monkeypatch.setattr(Turns, "_all_new", lambda *_: False)
     monkeypatch.setattr(Leases, "release_all", release_each)
     monkeypatch.setattr(ReadyQueues, "rest_all", lambda self, queues: list(map(self.rest, queues)))
-    # A node that may pack queues admits each on its own. These are too few to be packed.
+    # These queues are too few to be packed.
     assert deliveries(seed, packing=True) == in_bulk
     assert sum(map(len, in_bulk)) > 50
 
@@ -238,20 +238,6 @@ def test_deep_backlog_needs_few_lookups(monkeypatch: pytest.MonkeyPatch) -> None
         partition.acknowledge(taken)
     assert partition.dispatch.settled.floor == 3_000
     assert len(lookups) <= 3_000 // 25
-
-
-def test_scan_of_one_queue_hashes_few_names() -> None:
-    hashed = []
-
-    class Name(int):
-        def __hash__(self) -> int:
-            hashed.append(self)
-            return int.__hash__(self)
-
-    partition = Partition()
-    partition.dispatch.scanner._admit(list(range(1_000)), [Name(KEYLESS)] * 1_000, complete=True)
-    assert partition.queues.ready_count == 1
-    assert len(hashed) < 10
 
 
 def test_many_new_keys_do_not_shorten_the_turn_of_a_busy_key() -> None:

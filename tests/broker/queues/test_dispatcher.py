@@ -290,7 +290,7 @@ def reopen_one(partition: Partition, chance: random.Random) -> None:
 @pytest.mark.parametrize("seed", range(cases(60)))
 def test_delivery_follows_queue_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(seed)
-    for name in ("KNOWN_MAX", "SKIP_MAX", "SCAN_STEP", "STEP_QUEUES", "UNPACKED_MIN", "READY_MIN"):
+    for name in ("KNOWN_MAX", "CATCH_UP_STEPS", "SCAN_STEP", "STEP_QUEUES", "UNPACKED_MIN", "READY_MIN"):
         if chance.random() < 0.6:
             small = chance.randrange(1, 5)
             for module in (ready_queues, scanner, turns):

@@ -417,9 +417,8 @@ class LedPartitions(Service):
             if left := tuple([session for session in gone if session not in work.sessions]):  # the others have returned
                 work.leaving.update(left)
                 self.write_settlement(work.part, work.name, Settlement(left=left), partial(work.sessions_left, left))
-        if dispatch.scanner.skipped and not dispatch.handover.unnamed(
-            work.timed
-        ):  # settling would end a lease on a deleted message
+        # Settling would end a lease on a deleted message.
+        if dispatch.scanner.skipped and not dispatch.handover.unnamed(work.timed):
             ranges = _joined(dispatch.scanner.skipped[:RANGES_MAX])
             del dispatch.scanner.skipped[:RANGES_MAX]
 

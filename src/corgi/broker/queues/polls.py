@@ -300,10 +300,7 @@ class _Poll:
 
     def _wait(self) -> None:
         work, dispatch = self.at, self.at.dispatch
-        caught_up = dispatch.scanned_to >= dispatch.scanner.readable_end and not (
-            dispatch.ready_count or dispatch.blocked
-        )
-        if self.overdue or (self._confirmed and caught_up) or not (self.request.limit or work.dispatch.blocked):
+        if self.overdue or (self._confirmed and dispatch.is_caught_up) or not (self.request.limit or dispatch.blocked):
             self.end(OK)
             return
         work.idle[self] = None

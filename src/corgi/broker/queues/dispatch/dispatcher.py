@@ -61,7 +61,7 @@ class Dispatcher:
         self.throttle = Throttle(backlog, leases, queues, host)
         turns = Turns(backlog, leases, queues, self.scanner, self.withheld, self.throttle, host)
         self.returns = Returns(backlog, leases, queues, self.scanner, self.handover, self.withheld, host, RUN_MAX)
-        self.rechecks = Rechecks(backlog, queues, self.scanner, self.withheld, host.scope)
+        self.rechecks = Rechecks(backlog, queues, self.withheld, host)
         self.expired = Expired(backlog, leases, queues, self.withheld, self.throttle, self.returns, self.rechecks)
         self.delivery = Delivery(
             backlog,
@@ -113,6 +113,11 @@ class Dispatcher:
         return self._queues.scanned_to
 
     @property
+    def is_caught_up(self) -> bool:
+        """Whether every readable message has been scanned, and none is ready or awaits a report."""
+        return self.scanned_to >= self.scanner.readable_end and not (self.ready_count or self.blocked)
+
+    @property
     def is_drained(self) -> bool:
         """Whether every message has been scanned, no queue is ready, and no limit or report could change that."""
         queues = self._queues
@@ -136,7 +141,7 @@ class Dispatcher:
         """Continue the work that earlier calls have left, and resume the queues whose backoff is over."""
         if self.handover.reports:
             self.handover.resolve()
-        self.scanner.check_shards()
+        self.rechecks.check_shards()
         if self._queues.timers:
             self._queues.advance(self._host.steady_ms())
 

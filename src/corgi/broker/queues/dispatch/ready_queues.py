@@ -11,7 +11,7 @@ Invariant: a single that is ready is listed in ``due`` under its parent, and nev
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
 
 from corgi.base.ids import Offset
@@ -179,6 +179,14 @@ class ReadyQueues:
                     self.pack(queue)
             else:
                 self.unplaced.append(queue.name)
+
+    def add_new(self, queues: Sequence[Queue]) -> None:
+        """Add queues that the scan has just created, and marked as ready, to the next round."""
+        self.rounds.add_new([queue.name for queue in queues])
+        for queue in reversed(queues):
+            if not self.packs():
+                break
+            self.pack(queue)
 
     def _make_due(self, single: Queue) -> None:
         """Have a single delivered in its parent's turn, so that retries get no more turns than their key has."""

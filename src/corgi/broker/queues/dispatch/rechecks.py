@@ -5,31 +5,41 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from corgi.base.ids import Offset
-from corgi.broker.queues.dispatch.backlog import Backlog
-from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
-from corgi.broker.queues.dispatch.scanner import Scanner
+from corgi.broker.key_index.census import unsettled
+from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
+from corgi.broker.queues.dispatch.queue_state import SHARDS
+from corgi.broker.queues.dispatch.ready_queues import STEP_QUEUES, ReadyQueues
 from corgi.broker.queues.dispatch.withheld import Withheld
-from corgi.broker.service.scopes import Scope, scoped
+from corgi.broker.service.scopes import scoped
 
 
 class Rechecks:
     """Brings the queues up to date with the settled set, which the caller has already replaced."""
 
-    __slots__ = ("_backlog", "_queues", "_scanner", "_withheld", "scope")
+    __slots__ = ("_backlog", "_host", "_queues", "_shard", "_unchecked_shards", "_withheld", "scope")
 
-    def __init__(
-        self, backlog: Backlog, queues: ReadyQueues, scanner: Scanner, withheld: Withheld, scope: Scope
-    ) -> None:
-        self.scope = scope
+    def __init__(self, backlog: Backlog, queues: ReadyQueues, withheld: Withheld, host: DispatcherHost) -> None:
+        self.scope = host.scope
         self._backlog = backlog
         self._queues = queues
-        self._scanner = scanner
         self._withheld = withheld
+        self._host = host
+        self._shard = 0  # of the packed queues: the one that was checked last
+        self._unchecked_shards = 0
 
     @scoped()
     def reopen(self, offsets: Collection[int]) -> None:
         """Deliver these messages again. They were settled, or believed to be."""
-        self._scanner.reopen(offsets)
+        queues = self._queues
+        if any(self._backlog.source.covered_to(offset) < queues.scanned_to for offset in offsets):
+            queues.rescan(Offset(min(offsets)))
+            return
+        for offset in offsets:
+            if offset >= self._backlog.source.log.start and (name := self._backlog.name_at(offset)):
+                queue = queues.load_or_create(name)
+                queues.rewind(queue, Offset(offset))
+                queues.rest(queue)
+        self._host.schedule()
 
     @scoped()
     def end_backoffs(self, offsets: Iterable[Offset]) -> None:
@@ -43,7 +53,30 @@ class Rechecks:
     def resume_waiting(self) -> None:
         """Resume the queues that wait for a message which has been settled or deleted since."""
         self._withheld.forget_gone()
-        self._scanner.recheck()
+        queues = self._queues
+        if len(queues.timers) > 2 * queues.packed.waiting + len(queues.unpacked) + STEP_QUEUES:
+            queues.rescan(self._backlog.settled.floor)  # most timers are stale
+        for name in [name for name, queue in queues.unpacked.items() if queue.until_ms]:
+            queues.resume_if_settled(name)
+        self._unchecked_shards = SHARDS
+        self.check_shards()
+
+    def check_shards(self) -> None:
+        """Continue ``resume_waiting`` with the next packed queues."""
+        budget, packed = STEP_QUEUES, self._queues.packed
+        while self._unchecked_shards and packed.waiting and budget > 0:
+            self._unchecked_shards -= 1
+            self._shard = (self._shard + 1) % SHARDS
+            waiting = packed.waiting_in(self._shard)
+            still_open = set(unsettled(self._backlog.settled, [head for head, _ in waiting]))
+            for head, name in waiting:
+                if head not in still_open or head < self._backlog.source.log.start:
+                    self._queues.resume_if_settled(name)
+            budget -= len(waiting)
+        if not packed.waiting:
+            self._unchecked_shards = 0
+        elif self._unchecked_shards:
+            self._host.schedule()
 
     @scoped()
     def purged(self) -> None:
