@@ -76,7 +76,7 @@ class OvertakenGroups(Service):
         if key.group == log.settings.results_group:
             ranges = tuple(islice(settled.open_ranges(first, end), RANGES_MAX))  # the jobs in between did not expire
             if (work := self._led.find_consumers(key)) is not None:
-                self._revocations.revoke(work, frozenset(work.dispatch.in_flight.before(end)))
+                _ = self._revocations.revoke(work, frozenset(work.dispatch.in_flight.before(end)))
         settlement = Settlement(ranges, cause=Cause.RETENTION)
         had_retries = next(iter(settled.tries), end) < end
         submit_settlement(self._host, group.id, key, settlement, partial(self._settled, key, had_retries))
