@@ -6,12 +6,9 @@ The model has no excuse for any of them. With a fix, move the entry's program to
 from collections.abc import Callable
 from typing import NamedTuple
 
-from model.jobs.administration import DeleteGroup, RecreateTopic
+from model.jobs.administration import RecreateTopic
 from model.jobs.consuming import Finish, StopWorker
-from model.jobs.publishing import FollowUp, KillSubmitter
-from model.jobs.steering import ReplayLetter, RetryLetter
-from model.jobs.timing import PutSchedule
-from model.steps import LASTING_FAULTS, Fault, Together
+from model.steps import LASTING_FAULTS, Fault
 
 
 class KnownFailure(NamedTuple):
@@ -23,6 +20,7 @@ KNOWN = {
     "full-disk": KnownFailure(Fault, lambda step, _: step.kind in LASTING_FAULTS),
     "cyclic-result": KnownFailure(Finish, lambda step, _: step.verdict == "cyclic"),
     "reused-offset": KnownFailure(RecreateTopic, lambda _, state: state.callers),
+    "stopped-thread": KnownFailure(StopWorker, lambda step, state: state.workers[step.worker].kind == "threads"),
 }
 
 

@@ -22,6 +22,7 @@ class Step(msgspec.Struct, frozen=True):
     can_overlap: ClassVar = True  # with a fault or another step
     is_atomic: ClassVar = True  # or else it takes effect partition by partition
     is_repeatable: ClassVar = False  # the manual says to repeat it after an error; its result then tells nothing
+    counts: ClassVar = False  # its result is the number of messages that it has removed
     publishes: ClassVar = False
 
     def __repr__(self):
@@ -167,7 +168,8 @@ class Together(Step):
     async def execute(self, run, state):
         run.states.begin(self.parts())
         second = _after(self.after_ms, run.result_of, self.second, state)
-        run.states.end(await asyncio.gather(run.result_of(self.first, state), second))
+        results = await asyncio.gather(run.result_of(self.first, state), second)
+        run.states.end(list(map(_without_count, self.parts(), results)))
 
 
 COMMON_STEPS = (Wait, Fault, During, Together)
@@ -181,6 +183,11 @@ def pick(chance, items):
     """Return a random item, or None if there is none."""
     items = list(items)
     return chance.choice(items) if items else None
+
+
+def _without_count(step, result):
+    """Two calls that remove the same job at once may both count it."""
+    return ANY_RESULT if step.counts and not isinstance(result, Refusal) else result
 
 
 async def _after(delay_ms, call, *arguments):

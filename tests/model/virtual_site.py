@@ -19,6 +19,7 @@ from virtual_cluster import VirtualCluster
 
 # The manual describes what happens beyond these limits, so shrinking them would change the rules.
 VISIBLE_LIMITS = ("OUT_BYTES_MAX", "TRIES_MAX", "READY_QUEUES_MAX")
+FURTHER_LIMITS = {("client.consume.handlers.batch_callbacks", "CONCURRENCY"): 1}
 CHUNKS = {"chunking_bytes": 4_000, "chunking_batches_min": 2}
 OBJECTS = {"object_bytes": 4_000}
 DOWN_S = 0.3
@@ -42,6 +43,8 @@ class VirtualSite(Site):
             options |= OBJECTS
         chosen = limits.choose(Random(self.program.seed), has("small_limits"))
         invisible = {limit: value for limit, value in chosen.items() if limit[1] not in VISIBLE_LIMITS}
+        if has("small_limits"):
+            invisible |= FURTHER_LIMITS
         with limits.shrunk(invisible), pytest.MonkeyPatch.context() as patch:
             patch.setattr(threads, "ThreadPoolExecutor", _VirtualThreads)
             self.cluster = VirtualCluster(self.program.seed, **options)

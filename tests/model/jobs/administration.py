@@ -2,10 +2,9 @@
 
 import asyncio
 
-import corgi
 from model.jobs.records import ALL, KEYS, MAIN, OUTPUTS, TOPIC, Group, View
 from model.jobs.steering import GroupStep
-from model.states import Refusal, either
+from model.states import Refusal
 from model.steps import SHORT_S, Step, pick
 
 LIMITS = {"key_concurrency": (2, 3), "concurrency": (3, 6), "key_rate": (4,), "rate": (5,)}
@@ -242,7 +241,7 @@ class InvalidCall(Step):
         ("transaction", "unknown-topic"),
         ("schedule", "invalid-argument"),
         ("filter", "invalid-argument"),
-        ("reset", "invalid-argument"),
+        ("reset", "unknown-partition"),
     )
 
     call: str

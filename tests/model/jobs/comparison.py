@@ -134,12 +134,18 @@ def _compare_status(state, number, status):
     caller = state.callers[number]
     job = state.job(number)
     view = job and job.views[MAIN]
-    if view and not view.settled:  # an earlier outcome lasts until a new result replaces it
-        allowed = listed_states(state, view) + caller.endings
-    elif caller.endings[-1:] in (["succeeded"], ["deleted"]):
-        allowed = caller.endings[-1:]
+    if job is None:
+        allowed = caller.endings[-1:] or ["delayed"]
+    elif not view.settled:
+        allowed = listed_states(state, view)
+    elif "succeeded" in caller.endings:
+        allowed = ["succeeded"]
+    elif caller.endings[-1] == "skipped" or job.deleted:  # a reopened job then keeps its previous ending
+        allowed = caller.endings[::-1]
     else:
-        allowed = caller.endings[::-1] or ["delayed"]
+        allowed = caller.endings[-1:]
+    if job and job.timer_id:  # the manual's exceptions for a delayed job that is run again
+        allowed += [ending for ending in caller.endings if ending in ("succeeded", "cancelled")]
     if job and job.timer_id and caller.endings and (job.deleted or state.has("cleanup")):
         allowed = [*allowed, "result_expired"]
     if status.state not in allowed:

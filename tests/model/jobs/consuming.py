@@ -145,6 +145,8 @@ class Finish(Step):
         kind = state.holder_kind(view)
         if self.children and kind != "exactly_once":
             return False
+        if self.verdict in ("unencodable", "cyclic") and self.job not in state.callers:
+            return False  # only a submitted job has a result
         return self.verdict in VERDICTS + FURTHER_VERDICTS.get(kind, ())
 
     async def perform(self, run, state):

@@ -162,7 +162,12 @@ class PublishToLimitedTopic(Step):
 
     async def perform(self, run, state):
         await asyncio.sleep(2.5)  # until the nodes have measured the topic
-        await run.mq.publish(TOPIC, str(self.job), key="a", headers={"task": "x"}, timeout=1)
+        mq = await run.site.connect()
+        try:
+            await mq.publish(TOPIC, str(self.job), key="a", headers={"task": "x"}, timeout=1)
+        finally:
+            run.site.kill(mq)  # or it would send the message again later, as its error says
+            await _close_killed(mq)
 
 
 class Request(_Publishing):
@@ -311,6 +316,27 @@ class SubmitBatch(_Several):
             run.follow(number, run.mq.job(job_id))
 
 
+class SubmitManyBatches(_Publishing):
+    """Submit a crowd of batches, each with one job of the same key."""
+
+    weights = (0, 0, 0, 0, 0, 1)
+    can_overlap = False
+    count = 36
+
+    first: int
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(min(next(run.numbers) for _ in range(cls.count)))
+
+    def applies(self, state):
+        return SubmitBatch(self.first).applies(state) and len(state.callers) < self.count
+
+    async def execute(self, run, state):
+        for number in range(self.first, self.first + self.count):
+            await SubmitBatch(number, "z").execute(run, state)
+
+
 class CancelBatch(Step):
     """Drop the callback, and leave the jobs."""
 
@@ -355,9 +381,8 @@ class KillSubmitter(_Several):
         await asyncio.sleep(OFFSETS_MS[self.first % len(OFFSETS_MS)] / 1000)
         run.site.kill(mq)
         submitting.cancel()
-        with suppress(asyncio.CancelledError):
-            await submitting
-        await mq.close()
+        await asyncio.gather(submitting, return_exceptions=True)
+        await _close_killed(mq)
         await asyncio.sleep(ABANDONED_S)
 
 
@@ -467,8 +492,13 @@ class EndTransaction(Step):
 
 STEPS = (
     Publish, FreeDedupId, PublishToLimitedTopic, Request, FollowUp, PublishMany, PublishNowait, PublishAtomically,
-    SubmitBatch, CancelBatch, KillSubmitter, Prepare, Decide, PublishUncommitted, EndTransaction,
+    SubmitBatch, SubmitManyBatches, CancelBatch, KillSubmitter, Prepare, Decide, PublishUncommitted, EndTransaction,
 )  # fmt: skip
+
+
+async def _close_killed(mq):
+    with suppress(corgi.CorgiError):
+        await mq.close()
 
 
 def _key(chance, state):

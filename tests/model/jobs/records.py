@@ -69,6 +69,10 @@ class Job(msgspec.Struct):
     deleted: bool = False
     views: dict[str, View] = {}
 
+    @property
+    def partition(self):
+        return self.id.partition("@")[0]
+
 
 class Caller(msgspec.Struct):
     """The submitter of a job."""

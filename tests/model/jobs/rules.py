@@ -3,7 +3,7 @@
 This module imports nothing from Corgi.
 """
 
-from math import inf
+from math import ceil, inf
 
 from model.jobs.records import (
     ALL,
@@ -181,7 +181,8 @@ class JobModel(State, kw_only=True):
                 is_new = not (view.examined or view.settled or view.holder or view.attempts or view.postponed)
                 if is_new and job.kind != group.filter:
                     if may_be_spared:
-                        view.may_end = view.may_end or "filtered"
+                        if not view.may_end or either():
+                            view.may_end = "filtered"
                         continue
                     self.remove(job, name, "filtered")
                 view.examined = True
@@ -224,7 +225,9 @@ class JobModel(State, kw_only=True):
             caller.gives_up_at = inf
 
     def reopen(self, job, group):
-        job.views[group] = View(available_at=self.step_began, reopened=True, examined=True)
+        """Deliver a job again, whatever the present filter is. A later first filter applies to it."""
+        examined = job.views[group].examined or bool(self.groups[group].filter)
+        job.views[group] = View(available_at=self.step_began, reopened=True, examined=examined)
 
     # Starting
 
@@ -239,7 +242,8 @@ class JobModel(State, kw_only=True):
             return "its backoff has not ended"
         if group.paused & {ALL, job.key}:
             return "it is paused"
-        if len(running) >= (group.concurrency or inf):
+        neighbours = [other for other in running if other.partition == job.partition]
+        if group.concurrency and len(neighbours) >= ceil(group.concurrency / self.partitions):
             return "its consumer group is at its limit"
         if job.key is None:
             return ""

@@ -1,7 +1,7 @@
 """Steps with which an operator cancels, expedites, purges and repeats jobs."""
 
 from model.jobs.records import KEYS, MAIN, POLLER, TOPIC, Job
-from model.states import ANY_RESULT, Refusal, either
+from model.states import Refusal, either
 from model.steps import Step, pick
 
 
@@ -84,6 +84,7 @@ class CancelAll(GroupStep):
     """Cancel the waiting and the delayed tasks of one name."""
 
     calls = ("Jobs.cancel_all",)
+    counts = True
     weights = (0, 0, 1)
 
     def apply(self, state):
@@ -132,6 +133,7 @@ class RunAllNow(GroupStep):
 
 class Purge(GroupStep):
     calls = ("Queues.purge",)
+    counts = True
 
     key: str = "a"
 
@@ -148,6 +150,7 @@ class Purge(GroupStep):
 
 class PurgeAll(GroupStep):
     calls = ("Queues.purge_all",)
+    counts = True
     weights = (0, 0, 1)
 
     delayed: bool = False

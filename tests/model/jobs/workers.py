@@ -118,7 +118,7 @@ class Consumer:
     async def _read(self):
         async def pull(queue):
             async for message in queue:
-                self._hold(message)
+                self._finish(message, await self._begin(message))
 
         async with self.mq.queue(TOPIC, self._step.key, group=self._step.group, attempts=ATTEMPTS) as queue:
             await self._until_stopped(pull(queue))
