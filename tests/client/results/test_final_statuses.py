@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+import corgi
 from corgi.broker.queues import revocations
 from corgi.broker.trace.assembly import Assembly
 from corgi.client.consume.leases.queue_source import QueueSource
@@ -96,6 +97,17 @@ async def test_ending_waits_for_the_worker(virtual_cluster, monkeypatch, delay, 
             await asyncio.sleep(1)
             assert not status.done()
         assert (await caller).state == await status == state
+
+
+async def test_two_callers_wait_for_the_worker(virtual_cluster, monkeypatch):
+    mq = await connected(virtual_cluster)
+    other = await corgi.connect(mq.servers)
+    async with prefetched_job(mq) as job:
+        with monkeypatch.context() as patch:
+            patch.setattr(revocations, "_notify", lambda worker: None)
+            await trim(mq)
+            callers = [await waiting_for_failure(one) for one in (job, other.job(job.id))]
+        assert [(await caller).state for caller in callers] == ["expired", "expired"]
 
 
 @pytest.mark.virtual_cluster(nodes=3)

@@ -34,6 +34,7 @@ class Watch:
         self._group = group
         self._log = log
         self._consumers = consumers
+        self._requests: dict[Future[None], None] = {}  # one whose jobs are all in doubt has no offset and no timer
         self._offsets: Waiters[int] = {}
         self._timers: Waiters[TimerVersion] = {}
         self._settled: object = None
@@ -42,14 +43,18 @@ class Watch:
         self._paused_until = 0.0
 
     def __bool__(self) -> bool:
-        return bool(self._offsets or self._timers)
+        return bool(self._requests)
 
     @contextmanager
     def waiting(self, offsets: Iterable[int], timers: Iterable[TimerVersion]) -> Iterator[Future[None]]:
         """Watch unsettled offsets and pending timers, for the duration of the block."""
         changed: Future[None] = Future()
-        with _registered(self._offsets, offsets, changed), _registered(self._timers, timers, changed):
-            yield changed
+        self._requests[changed] = None
+        try:
+            with _registered(self._offsets, offsets, changed), _registered(self._timers, timers, changed):
+                yield changed
+        finally:
+            del self._requests[changed]
 
     def check(self, now: float) -> None:
         """Wake the requests whose jobs have changed. They continue at once, and may wait again."""
@@ -57,7 +62,7 @@ class Watch:
             changed.resolve(None)
 
     def wake_all(self) -> None:
-        for changed in [one for waiters in (*self._offsets.values(), *self._timers.values()) for one in waiters]:
+        for changed in list(self._requests):
             changed.resolve(None)
 
     def _newly_settled(self) -> list[Future[None]]:
