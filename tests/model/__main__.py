@@ -10,7 +10,9 @@ from functools import partial
 
 from model import known_failures, shrinking
 from model.jobs.run import JobRun
+from model.real.sites import SITES
 from model.runs import STEPS
+from model.virtual_site import VirtualSite
 
 MODELS = {"jobs": JobRun}
 
@@ -20,6 +22,9 @@ def main():
     gc.freeze()
     gc.set_threshold(100_000)
     avoids = partial(known_failures.is_triggered, allowed=options.known)
+    site = SITES.get(options.site, VirtualSite)
+    site.patience_s = options.patience
+    choices = {"length": options.steps, "forced": options.forced, "without": options.without, "make_site": site}
     ends_at = time.monotonic() + 60 * options.minutes
     failures = Counter()
     totals = Counter()
@@ -28,7 +33,7 @@ def main():
         if time.monotonic() > ends_at or (failures and options.first):
             break
         model = MODELS[options.model]
-        run = model.explore(seed, avoids, length=options.steps, forced=options.forced, without=options.without)
+        run = model.explore(seed, avoids, **choices)
         totals.update(programs=1, steps=len(run.taken), inconclusive=int(not run.is_conclusive))
         if run.failure:
             failures[run.failure.rule] += 1
@@ -43,6 +48,8 @@ def _parse_arguments():
     parser = argparse.ArgumentParser(prog="make model ARGS=", description=__doc__)
     add = parser.add_argument
     add("--model", choices=MODELS, default="jobs")
+    add("--site", choices=SITES, help="run the job model on real processes, through this interface")
+    add("--patience", type=float, default=VirtualSite.patience_s, help="the seconds for which a difference may last")
     add("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed (default: a random one)")
     add("--seeds", type=int, default=10**6, help="the number of programs")
     add("--minutes", type=float, default=10, help="start no program after this time (default: 10)")

@@ -46,8 +46,8 @@ class Run(ABC):
     repeated_call_errors = ()  # the refusals of a call whose first attempt has succeeded unnoticed
 
     def __init__(self, program, make_site=VirtualSite):
-        self.program = program
         self.site = make_site(program)
+        self.program = program = self.site.program  # with the features that the site has
         initial = self.model(features=program.features, partitions=program.partitions)
         self.states = PossibleStates(initial, self.site.now)
         self.numbers = itertools.count(1)
@@ -62,14 +62,15 @@ class Run(ABC):
         self._tasks = []
 
     @classmethod
-    def check(cls, *steps, seed=1, features=(), partitions=1):
+    def check(cls, *steps, seed=1, features=(), partitions=1, make_site=VirtualSite):
         """Run these steps, and raise Mismatch if the product does not follow the model."""
-        run = cls.replay(Program(seed, frozenset(features), partitions, steps))
+        run = cls.replay(Program(seed, frozenset(features), partitions, steps), make_site)
         if run.failure:
             run.failure.add_note("\n".join(run.transcript))
             raise run.failure
         assert run.is_conclusive
         assert run.taken == list(steps), "a step does not apply"
+        return run
 
     @classmethod
     def replay(cls, program, make_site=VirtualSite):
@@ -78,10 +79,11 @@ class Run(ABC):
         return run
 
     @classmethod
-    def explore(cls, seed, avoids, *, length=STEPS, forced=(), without=(), make_site=VirtualSite):
+    def explore(cls, seed, avoids, *, length=STEPS, forced=(), without=(), opening=(), make_site=VirtualSite):
         """Run the program of a seed, which turns a random half of the features and the kinds of step on.
 
         ``avoids(step, state)`` rejects steps. ``forced`` and ``without`` name features and kinds of step.
+        The steps of ``opening`` come first.
         """
 
         def chance_of(name):  # a new feature or step does not change the choice of the others
@@ -94,7 +96,7 @@ class Run(ABC):
         kinds = [kind for kind in cls.step_kinds if kind.__name__ not in without]
         run._weights = {kind: chance_of(kind.__name__).choice(kind.weights) for kind in kinds}
         run._weights |= {kind: 2 * max(kind.weights) for kind in kinds if kind.__name__ in forced}
-        run._execute(run._random_steps(chance_of("steps"), length, avoids))
+        run._execute(itertools.chain(opening, run._random_steps(chance_of("steps"), length, avoids)))
         return run
 
     @property

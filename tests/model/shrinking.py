@@ -27,6 +27,9 @@ def as_test(run):
         arguments.append(f"features={sorted(program.features)}")
     if program.partitions > 1:
         arguments.append(f"partitions={program.partitions}")
+    if run.site.name:
+        imports = sorted([*imports, "from model.real.sites import SITES"])
+        arguments.append(f"make_site=SITES[{run.site.name!r}]")
     name = re.sub(r"\W+", "_", run.failure.rule.lower()).strip("_")
     call = [f"    {type(run).__name__}.check(", *[f"        {argument}," for argument in arguments], "    )"]
     return "\n".join([*imports, "", "", f"def test_{name}():", *call, ""])
@@ -76,7 +79,7 @@ class _Shrinker:
         if not self._replays_left or program == self._best.executed:
             return False
         self._replays_left -= 1
-        run = self._best.replay(program)
+        run = self._best.replay(program, type(self._best.site))
         if not run.failure or run.failure.rule != self._best.failure.rule:
             return False
         self._best = run

@@ -1,11 +1,14 @@
 """The interface of a cluster on which programs run."""
 
 from abc import ABC, abstractmethod
+from types import MappingProxyType
 
 
 class Site(ABC):
     """A cluster and its clients, for one program."""
 
+    name = ""  # in ``real.sites.SITES``
+    worker_options = MappingProxyType({})
     faults = ()  # the kinds that ``strike`` or ``lasting`` accepts
     patience_s = 12.0  # how long the product may differ from the model while nothing happens
 
@@ -14,6 +17,10 @@ class Site(ABC):
 
     def supports(self, step):
         """Return whether the step can run here. A program skips the others."""
+        return True
+
+    def allows(self, step, state):
+        """Return whether a step that is supported, and applies, can run here in this state."""
         return True
 
     @abstractmethod

@@ -1,6 +1,7 @@
 """The base of all steps, and the steps that every model has: waiting, faults and races."""
 
 import asyncio
+from contextlib import nullcontext
 from typing import ClassVar
 
 import msgspec
@@ -10,6 +11,7 @@ from model.states import ANY_RESULT, UNKNOWN_OUTCOME, Refusal
 SHORT_S = 16.0  # a wait that ends during a program
 LONG_S = 36_000.0  # one that never does
 OFFSETS_MS = (0, 0, 1, 2, 3, 5, 8, 15)  # between two things that happen at once
+MOVES = ("backup and restore", "planned promotion")  # faults after which the clients use another cluster
 LASTING_FAULTS = ("lasting full disk",)  # these end only after the step's effects have been compared
 
 
@@ -49,7 +51,7 @@ class Step(msgspec.Struct, frozen=True):
         return (self,)
 
     def can_run(self, run):
-        return run.site.supports(self) and all(map(self.applies, run.states))
+        return run.site.supports(self) and all(self.applies(one) and run.site.allows(self, one) for one in run.states)
 
     async def execute(self, run, state):
         run.states.begin([self])
@@ -89,7 +91,8 @@ class Fault(Step):
 
     async def execute(self, run, state):
         with run.disturbed():
-            await run.site.strike(self.kind, self.node)
+            async with run.disconnected() if self.kind in MOVES else nullcontext():
+                await run.site.strike(self.kind, self.node)
 
 
 class During(Step):
@@ -159,7 +162,7 @@ class Together(Step):
 
     def can_run(self, run):
         first, second = self.parts()
-        if not (run.site.supports(self) and first.can_run(run) and second.can_run(run)):
+        if not (super().can_run(run) and first.can_run(run) and second.can_run(run)):
             return False
         if not run.can_race(first, second):
             return False

@@ -5,10 +5,10 @@ from typing import NamedTuple
 
 import msgspec
 
-TOPIC = "jobs"
+TOPIC = "jobs.fifo"  # with this name and that of MAIN, it can be an SQS queue
 OUTPUTS = "outputs"  # exactly-once results and callbacks
 ELSEWHERE = "mail"  # another topic of the same consumer groups
-MAIN = "workers"  # the consumer group that decides outcomes
+MAIN = "sqs"  # the consumer group that decides outcomes
 OTHER = "audit"
 KEYS = ("a", "b", "c")
 ALL = "*"  # in place of a key
@@ -98,6 +98,7 @@ class Delivery(NamedTuple):
 
 class Group(msgspec.Struct):
     exists: bool = False
+    is_in_all_partitions: bool = False  # a poll or a call for one key creates it only in some
     paused: set[str] = set()
     filter: str = ""
     letters: list[int] = []

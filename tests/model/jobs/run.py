@@ -1,6 +1,7 @@
 """The clients of a program on a topic with queues."""
 
 import asyncio
+from contextlib import asynccontextmanager
 from functools import partial
 
 import corgi
@@ -63,6 +64,17 @@ class JobRun(Run):
         if state.settings and any(view.may_end for group in state.groups for _, view in state.waiting(group)):
             await asyncio.sleep(LIMIT_CHECK_S)
         return partial(compare, await observe(self, state, thorough=thorough))
+
+    @asynccontextmanager
+    async def disconnected(self):
+        """Close the client, and follow the submitted jobs with a new one afterwards."""
+        waiting = [job for job, waiter in self.waiters.items() if waiter.cancel()]
+        await self.mq.close()
+        yield
+        self.mq = await self.site.connect()
+        self.handles = {job: self.mq.job(handle.id) for job, handle in self.handles.items()}
+        for job in waiting:
+            self.follow(job, self.handles[job])
 
     def plan(self, jobs, verdicts):
         """Have handlers give these verdicts at once, without waiting for a step."""

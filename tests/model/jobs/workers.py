@@ -84,6 +84,7 @@ class Consumer:
         mq, step = self.mq, self._step
         options = {"group": step.group, "attempts": ATTEMPTS, "concurrency": step.slots}
         options |= {"stop": self._stop, "rebalance_timeout": "500ms", "backoff": "10ms"}
+        options |= self._run.site.worker_options
         match step.kind:
             case "batches":
                 await mq.run_batches(self._handle_list, TOPIC, batch=3, **options)
@@ -104,6 +105,7 @@ class Consumer:
         step = self._step
         reserve = step.kind == "reserver"
         options = {"group": step.group, "attempts": ATTEMPTS, "prefetch": step.slots, "reserve": reserve}
+        options |= self._run.site.worker_options
 
         async def pull():
             while True:

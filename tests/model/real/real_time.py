@@ -1,0 +1,57 @@
+"""The steps whose outcome does not depend on the machine's speed. A new kind of step runs only once it is listed."""
+
+from model.jobs import administration, consuming, publishing, steering, timing
+from model.steps import LONG_S, MOVES, During, Fault, Together
+
+# The others wait for a deadline, or assume that something has happened after a sleep.
+KINDS = (
+    Fault, During, Together,
+    publishing.Publish, publishing.FreeDedupId, publishing.FollowUp, publishing.PublishMany, publishing.PublishNowait,
+    publishing.PublishAtomically, publishing.SubmitBatch, publishing.Prepare, publishing.Decide,
+    consuming.StartWorker, consuming.StopWorker, consuming.Finish, consuming.Progress, consuming.Poll, consuming.Settle,
+    consuming.Extend,
+    administration.Pause, administration.Resume, administration.Configure, administration.SetFilter,
+    administration.Reset, administration.Trim, administration.InvalidCall,
+    *timing.STEPS, *steering.STEPS,
+)  # fmt: skip
+DURATIONS = ("delay_s", "wait_s", "lease_s")
+
+
+def is_timeless(step):
+    match step:
+        case publishing.Publish(expires=True) | timing.PutSchedule(soon=True):
+            return False
+        case consuming.StartWorker(kind="reader"):  # nothing shows when it has taken over its queue
+            return False
+        case During(step=consuming.Poll()):  # a response that is lost leaves a lease behind
+            return False
+        case During():
+            return step.fault.kind not in MOVES
+    return type(step) in KINDS and all(getattr(step, name, 0) in (0, LONG_S) for name in DURATIONS)
+
+
+def is_predictable(step, state):
+    """Return False if a delivery could still be on its way to a worker when a later call forbids it."""
+    match step:
+        case Together() | administration.SetFilter() | administration.Configure(limit="concurrency"):
+            return not state.workers
+        case consuming.StartWorker():  # under this limit, the model does not wait for jobs to start
+            return not any(group.concurrency for group in state.groups.values())
+    return True
+
+
+def survives_move(kind, state):
+    """Return whether the manual promises that a restored cluster or a promoted standby shows the same."""
+    if state.workers or any(map(state.running, state.groups)):  # clients restart, and running jobs run again
+        return False
+    if state.prepared or state.batches:  # their handles belong to the old client
+        return False
+    if kind == "backup and restore":
+        return True
+    for name, group in state.groups.items():
+        for job, view in state.waiting(name):
+            if group.filter not in ("", job.kind):  # "the present filter applies to all jobs that wait"
+                return False
+            if view.postponed and view.attempts:  # it then counts as failing
+                return False
+    return all(set(caller.endings) <= {"succeeded"} for caller in state.callers.values())  # the history is not copied
