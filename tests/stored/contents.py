@@ -620,12 +620,35 @@ async def _consume_one(mq, topic):
             return message.value
 
 
+# Level 8: timed leases that are unordered or a last attempt, and a job that was deleted before its group existed
+
+
 async def write_level_8(mq, prefix):
-    """Write the records of level 8, which has none yet."""
+    flagged, trimmed, names = f"{prefix}-flagged", f"{prefix}-trimmed", f"{prefix}-job-names"
+    await mq.topics.create(flagged, partitions=1, queues=True)
+    await mq.queues.configure(flagged, group=GROUP, key_concurrency=2)
+    await mq.topics.create(names, partitions=1)
+    for attempts in (2, 1):
+        await mq.publish(flagged, b"job", key="key")
+        [leased] = await mq.leases.receive(flagged, group=GROUP, lease="12h", attempts=attempts)
+        await mq.publish(names, leased.receipt)
+    await mq.queues.configure(flagged, group=GROUP, key_concurrency=1)
+    await mq.topics.create(trimmed, partitions=1, queues=True, results="3600d", results_group=GROUP)
+    job = await mq.submit(trimmed, b"job", key="key")
+    await mq.topics.trim(trimmed, before={0: 1})
+    await mq.publish(names, job.id)
 
 
 async def check_level_8(mq, prefix):
-    """Check and use what ``write_level_8`` stored."""
+    flagged = f"{prefix}-flagged"
+    receipt, _, job_id = [message.value.decode() async for message in mq.replay(f"{prefix}-job-names")]
+    assert (await mq.queues.stats(flagged, group=GROUP)).running == 2
+    [error] = await mq.leases.settle(flagged, [corgi.Verdict(receipt, "retry", 0)])
+    assert error is None or error.code == "not-delivered"  # a restored cluster refuses the receipt
+    assert await mq.leases.receive(flagged, group=GROUP, wait="1s") == []
+    await mq.queues.resume(f"{prefix}-trimmed", group=GROUP)
+    await mq.groups.reset(GROUP, f"{prefix}-trimmed", to="latest")
+    assert (await mq.job(job_id).status()).state == "expired"
 
 
 WRITERS = {

@@ -114,7 +114,7 @@ NOTICE_LABELS = Level(7)  # a topic's label can request the end notices of a que
 SHARE_ROSTERS = Level(7)  # `__groups` records which members a share group has
 
 # Level 8, release 0.8.0
-UNORDERED_LEASES = Level(8)  # a settled set records which timed leases are from before its keys became ordered
+LEASE_FLAGS = Level(8)  # a timed lease records whether it is a last attempt, and whether it is unordered
 DELETION_NOTES = Level(8)  # a trace note can record the deletion of jobs whose consumer group does not exist
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.

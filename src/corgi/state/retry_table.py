@@ -21,18 +21,24 @@ PAGE_ENTRIES = 512  # a page is split when it holds twice as many runs
 HOLDER_NODE_BITS = 16  # the low bits of a holder name the node that granted a share lock, and are otherwise 0
 _FIELD_MAX = 2**63 - 1
 
+# The flags of a timed lease
+LAST_ATTEMPT = 1  # if it lapses, its message becomes a dead letter
+UNORDERED = 2  # it is independent of its key's other leases, even if ``key_concurrency`` has returned to 1
+
 
 class Try(NamedTuple):
     """A message has failed ``attempts`` times and may be redelivered at ``not_before_ms``, in elapsed time.
 
     With a ``holder``, it is leased to that consumer until then, and its attempt has been counted in advance.
     ``postponement`` identifies the postponement that followed its last attempt, or is 0 (level 6).
+    Only a lease has ``flags`` (level 8).
     """
 
     not_before_ms: int
     attempts: int
     holder: int = 0
     postponement: int = 0
+    flags: int = 0
 
     @property
     def postponed(self) -> bool:
@@ -70,6 +76,7 @@ class _Page(NamedTuple):
     attempts: array[int]
     holders: dict[int, int]  # by first offset, for the runs that have one
     postponements: dict[int, int]  # likewise
+    flags: dict[int, int]  # likewise
 
     @property
     def columns(self) -> tuple[array[int], array[int], array[int], array[int]]:
@@ -77,12 +84,20 @@ class _Page(NamedTuple):
 
     def at(self, row: int) -> Try:
         first = self.firsts[row]
-        return Try(self.times[row], self.attempts[row], self.holders.get(first, 0), self.postponements.get(first, 0))
+        return Try(
+            self.times[row],
+            self.attempts[row],
+            self.holders.get(first, 0),
+            self.postponements.get(first, 0),
+            self.flags.get(first, 0),
+        )
 
     def runs(self) -> Iterator[RunFields]:
         holders = map(self.holders.get, self.firsts, repeat(0))
         postponements = map(self.postponements.get, self.firsts, repeat(0))
-        return zip(self.firsts, self.ends, map(Try, self.times, self.attempts, holders, postponements), strict=True)
+        flags = map(self.flags.get, self.firsts, repeat(0))
+        tries = map(Try, self.times, self.attempts, holders, postponements, flags)
+        return zip(self.firsts, self.ends, tries, strict=True)
 
     def count_postponed(self, low: int, high: int, first: int, end: int) -> int:
         """Count the postponed messages from ``first`` to before ``end``, which overlap the rows ``low`` to ``high``."""
@@ -97,28 +112,32 @@ class _Page(NamedTuple):
             self.attempts[:],
             self.holders.copy(),
             self.postponements.copy(),
+            self.flags.copy(),
         )
 
     def part(self, start: int, stop: int | None) -> _Page:
         firsts, ends, times, attempts = [column[start:stop] for column in self.columns]
         holders = {first: holder for first, holder in self.holders.items() if firsts[0] <= first <= firsts[-1]}
         postponements = {first: id_ for first, id_ in self.postponements.items() if firsts[0] <= first <= firsts[-1]}
-        return _Page(firsts, ends, times, attempts, holders, postponements)
+        flags = {first: bits for first, bits in self.flags.items() if first in holders}
+        return _Page(firsts, ends, times, attempts, holders, postponements, flags)
 
     def joined(self, other: _Page) -> _Page:
         firsts, ends, times, attempts = [left + right for left, right in zip(self.columns, other.columns, strict=True)]
-        return _Page(
-            firsts, ends, times, attempts, self.holders | other.holders, self.postponements | other.postponements
-        )
+        holders = self.holders | other.holders
+        postponements = self.postponements | other.postponements
+        return _Page(firsts, ends, times, attempts, holders, postponements, self.flags | other.flags)
 
     def insert(self, row: int, first: int, end: int, tried: Try) -> None:
-        not_before_ms, attempts, holder, postponement = tried
+        not_before_ms, attempts, holder, postponement, flags = tried
         self.firsts.insert(row, first)
         self.ends.insert(row, end)
         self.times.insert(row, min(not_before_ms, _FIELD_MAX))
         self.attempts.insert(row, min(attempts, _FIELD_MAX))
         if holder:
             self.holders[first] = holder
+            if flags:
+                self.flags[first] = flags
         if postponement:
             self.postponements[first] = postponement
 
@@ -134,6 +153,7 @@ class _Page(NamedTuple):
         if self.holders:
             for offset in firsts[low:high]:
                 self.holders.pop(offset, None)
+                self.flags.pop(offset, None)
         if self.postponements:
             for offset in firsts[low:high]:
                 self.postponements.pop(offset, None)
@@ -228,8 +248,10 @@ class RetryTable(Mapping[int, Try]):
     def rows(self) -> Iterator[tuple[int, Any]]:
         """Iterate over the entries as they are stored. Later fields are left out unless they are used."""
         for offset, tried in self.entries():
-            if tried.postponement:
+            if tried.flags:
                 yield offset, tried
+            elif tried.postponement:
+                yield offset, tried[:4]
             else:
                 yield offset, tried[: 3 if tried.holder else 2]
 
@@ -245,6 +267,10 @@ class RetryTable(Mapping[int, Try]):
         """Yield ``leases`` message by message."""
         for first, end, lease in self.leases(now_ms):
             yield from zip(range(first, end), repeat(lease))
+
+    def has_last_attempts(self) -> bool:
+        """Return whether any lease, expired or not, is its message's last attempt."""
+        return any(flags & LAST_ATTEMPT for page in self._pages for flags in page.flags.values())
 
     def waits_after(self, now_ms: int) -> bool:
         """Return whether any backoff or lease ends after this time."""
@@ -301,7 +327,7 @@ class _Draft:
         if pages and first < pages[-1].ends[-1]:
             self.remove(first, end)
         if not pages:
-            pages.append(_Page(array("q"), array("q"), array("q"), array("q"), {}, {}))
+            pages.append(_Page(array("q"), array("q"), array("q"), array("q"), {}, {}, {}))
             firsts.append(first)
         number = max(bisect_right(firsts, first) - 1, 0)
         page = self._writable(number)

@@ -63,8 +63,6 @@ class Settled(NamedTuple):
 
     The group's filter has been applied to the messages before ``examined`` (level 7). A set is ``unstarted`` if a
     filter has created it, and nobody has used it since. Its first consumer still decides where it starts.
-
-    The timed leases that existed when ``key_concurrency`` last returned to 1 are before ``unordered_end`` (level 8).
     """
 
     floor: Offset = Offset(0)
@@ -77,7 +75,6 @@ class Settled(NamedTuple):
     created_ms: int = 0
     examined: int = 0
     unstarted: bool = False
-    unordered_end: int = 0
 
     def has(self, offset: int) -> bool:
         """Return whether this offset is settled."""
@@ -187,7 +184,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     deadlines = len(settlement.tries) + len(settlement.given) + len(settlement.leased)
     if max(len(settlement.done), deadlines, len(settlement.reopened)) > RANGES_MAX:
         raise CorgiError("invalid-argument", f"a settlement can have at most {RANGES_MAX} ranges")
-    floor, pieces, tries, workers = settled[:4]
+    floor, pieces, tries, workers, controls, resets, cancelled, created_ms, examined, unstarted = settled
     if settlement.done or settlement.reopened:
         changed = dict(pieces)
         _add_done(settled, settlement, changed, end)
@@ -201,7 +198,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
         if len(present) > limit:
             raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
         workers = present or NOTHING
-    return Settled(floor, pieces, tries, workers, *settled[4:])
+    return Settled(floor, pieces, tries, workers, controls, resets, cancelled, created_ms, examined, unstarted)
 
 
 def with_ranges(settled: Settled, ranges: Iterable[Range], *, floor: int = 0) -> Settled:
@@ -321,7 +318,7 @@ def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level:
     runs = _open_runs(settled, [(at, at + 1, when, count) for at, when, count in settlement.tries], 0, end)
     if (settlement.verdicts or table.postponed) and level >= levels.SETTLEMENT_FIELDS:
         runs = _with_postponements(runs, table, settlement)
-    runs += _open_runs(settled, lease_runs(settlement), holder, end)
+    runs += _open_runs(settled, lease_runs(settlement), holder, end, dict(settlement.lease_flags))
     unused = [
         (first, stop)
         for first, stop, tried in runs
@@ -357,12 +354,14 @@ def _is_postponed(tried: Try, level: Level) -> bool:
     return level >= levels.STEERED_JOBS and tried.not_before_ms > NO_WAIT and not tried.holder
 
 
-def _open_runs(settled: Settled, entries: Sequence[Leased], holder: int, end: Offset) -> list[RunFields]:
+def _open_runs(
+    settled: Settled, entries: Sequence[Leased], holder: int, end: Offset, flags: Mapping[int, int] = NOTHING
+) -> list[RunFields]:
     """Return the parts of these entries that are unsettled and before ``end``."""
     runs: list[RunFields] = []
     open_from = settled.open_from() if entries else 0
     for first, stop, when, attempts in entries:
-        tried = Try(when, attempts, holder)
+        tried = Try(when, attempts, holder, flags=flags.get(first, 0))
         if open_from <= first < stop <= end or (first + 1 == stop <= end and not settled.has(first)):
             runs.append((first, stop, tried))
         else:

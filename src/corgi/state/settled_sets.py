@@ -15,7 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.offset_ranges import Range, contains, ranges_of
-from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
+from corgi.base.queue_controls import NO_CONTROLS, Controls, changed_controls
 from corgi.base.settlements import Cause
 from corgi.state.index import PartitionLog
 from corgi.state.retry_table import NO_RETRIES, RetryTable, RunFields, Try, is_member
@@ -54,7 +54,7 @@ class Changes:
         self.sets: dict[SettledKey, None] = {}
         self.reset: dict[SettledKey, None] = {}  # reset or deleted
         self.restarted: dict[tuple[TopicId, int], None] = {}  # partitions that were frozen, or deliver jobs again
-        self.occupied: dict[SettledKey, None] = {}  # not deleted, because they have workers
+        self.occupied: dict[SettledKey, None] = {}  # the leader must time their sessions or leases
         self.reopened: deque[tuple[SettledKey, tuple[int, ...]]] = deque(maxlen=SETS_MAX)
         self.unlocked: deque[tuple[SettledKey, Settlement]] = deque(maxlen=SETS_MAX)  # settled with ``if_locked``
         self.overtaken: deque[Overtaken] = deque(maxlen=SETS_MAX)
@@ -199,8 +199,6 @@ class SettledSets:
         locks = (
             _deleted_locks(present.tries, settlement, log.start, elapsed_ms) if level >= levels.FENCED_WRITES else []
         )
-        if settlement.controls is not None and level >= levels.UNORDERED_LEASES:
-            present = _with_unordered_end(present, settlement.controls, elapsed_ms)
         if level >= levels.LARGE_RETRY_TABLES:
             present = self._prepare(key, present, settlement, log)
         if raises_floor and present.floor < log.start:  # deleted messages count as settled
@@ -212,6 +210,8 @@ class SettledSets:
             after = after._replace(tries=_with_cancelled_leases(present.tries, after, settlement, elapsed_ms))
         if (present.cancelled or settlement.cancelled) and level >= levels.SETTLEMENT_FIELDS:
             after = _with_cancelled_sessions(after, settlement)
+        if settlement.lease_flags:
+            self.changed.occupied[key] = None
         if settlement.reopened:
             self.changed.reopened.append((key, settlement.reopened))
         return after._replace(tries=after.tries.updated(locks)) if locks else after
@@ -245,7 +245,7 @@ class SettledSets:
             if log.filters:
                 self.changed.refilter(log)
             floor = Offset(min(settlement.reset, log.end))
-            return present._replace(floor=floor, pieces=NOTHING, tries=NO_RETRIES, examined=0, unordered_end=0)
+            return present._replace(floor=floor, pieces=NOTHING, tries=NO_RETRIES, examined=0)
         if present.tries:
             return present._replace(tries=present.tries.without([(0, log.start)]))
         return present
@@ -275,14 +275,6 @@ def _new_set(settlement: Settlement, log: PartitionLog, level: Level, elapsed_ms
     if level < levels.LETTER_DEDUP_IDS:
         return Settled(floor)
     return Settled(floor, created_ms=elapsed_ms)
-
-
-def _with_unordered_end(settled: Settled, change: ControlChange, elapsed_ms: int) -> Settled:
-    """Record where the timed leases end, if this change makes the keys ordered."""
-    if change.key_concurrency != 1 or settled.controls.key_concurrency == 1:
-        return settled
-    ends = [end for _, end, _ in settled.tries.leases(elapsed_ms)]
-    return settled._replace(unordered_end=max(ends, default=0))
 
 
 def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, elapsed_ms: int) -> list[tuple[int, Try]]:
@@ -334,10 +326,11 @@ def _with_cancelled_sessions(settled: Settled, settlement: Settlement) -> Settle
 def _renewed_after_cancellation(after: Settled, settlement: Settlement) -> list[RunFields]:
     """Return the leases in a settlement whose messages are settled, but still in the retry table."""
     open_from = after.open_from()
+    flags = dict(settlement.lease_flags)
     renewed: list[RunFields] = []
     for first, end, until_ms, attempt in settlement.leased:
         if first < open_from:
-            lease = Try(until_ms, attempt, settlement.holder)
+            lease = Try(until_ms, attempt, settlement.holder, flags=flags.get(first, 0))
             stale = [run for run in after.tries.runs_in(first, end) if run.tried != lease]
             renewed += [(start, stop, lease) for start, stop, _ in stale if after.has(start)]
     return renewed

@@ -27,6 +27,8 @@ NO_WAIT = 1  # that of any other message that may be delivered at once
 LEVEL_4_FIELDS = 15  # of a settlement; the later ones are written only if they are used
 LEVEL_5_FIELDS = 17
 LEVEL_6_FIELDS = 25
+LEVEL_7_FIELDS = 26
+LEVEL_8_FIELDS = 27
 EXAMINED_MAX = 16_384  # offsets in one examination
 
 Leased = tuple[int, int, int, int]  # the first offset of a run, its end, the deadline and the number of the attempt
@@ -92,6 +94,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         tracebacks: The tracebacks of the failed attempts in ``tries``, for lists of jobs (level 6).
         postponements: (offset, ``Try.postponement``) of the entries in ``tries`` with the verdict POSTPONE (level 6).
         examination: What the group's filter leaves out. Only ``resets`` may accompany it (level 7).
+        lease_flags: (first offset, ``Try.flags``) of the runs in ``leased`` that have any (level 8).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -120,6 +123,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tracebacks: RetryTracebacks = ()
     postponements: tuple[tuple[Natural, Natural], ...] = ()
     examination: Examination | None = None
+    lease_flags: tuple[tuple[Natural, Natural], ...] = ()
 
     @property
     def has_deadlines(self) -> bool:
@@ -139,13 +143,15 @@ def encode_settlement(
     if settlement is not None:
         stored = legacy_settlements.encode_record(settlement)
         fields = msgspec.structs.astuple(stored)
-        if stored.examination is None:
-            fields = fields[: _field_count(stored, level)]
-        value = _encode(fields)
+        value = _encode(fields[: _field_count(stored, level)])
     return encode_batch([(name, value, (), timestamp_ms)])
 
 
 def _field_count(stored: Settlement, level: Level) -> int:
+    if stored.lease_flags and level >= levels.LEASE_FLAGS:
+        return LEVEL_8_FIELDS
+    if stored.examination is not None:
+        return LEVEL_7_FIELDS
     if (stored.exact_by is not None or stored.tracebacks) and level >= levels.SETTLEMENT_FIELDS:
         return LEVEL_6_FIELDS
     return LEVEL_5_FIELDS if stored.shift_ms or stored.leased else LEVEL_4_FIELDS
@@ -179,8 +185,10 @@ def as_applied(value: bytes, level: Level) -> Settlement:
     stored = read_settlement(value)
     if stored is None:
         raise CorgiError("invalid-argument", "the settlement cannot be decoded")
-    if not (stored.shift_ms or stored.leased):
+    if not (stored.shift_ms or stored.leased or stored.lease_flags):
         return stored
+    if level < levels.LEASE_FLAGS:
+        stored = msgspec.structs.replace(stored, lease_flags=())
     if level < levels.LEASED_RUNS:
         stored = msgspec.structs.replace(stored, leased=())
     return _shifted(stored, stored.shift_ms) if level >= levels.ELAPSED_TIME else stored

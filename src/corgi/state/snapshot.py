@@ -46,7 +46,6 @@ from corgi.state.snapshot_sections import (
     SettledSection,
     SettledSectionOfLevel6,
     SettledSectionOfLevel7,
-    SettledSectionOfLevel8,
     StateSection,
     StoredProducer,
     StoredProducerWithHoles,
@@ -237,9 +236,6 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
             key, settled.floor, (), examined=settled.examined, unstarted=settled.unstarted
         )
         yield SectionKind.SETTLED, [_encode(filtered)]
-    if settled.unordered_end:
-        unordered = SettledSectionOfLevel8(key, settled.floor, (), unordered_end=settled.unordered_end)
-        yield SectionKind.SETTLED, [_encode(unordered)]
     cancelled = iter(settled.cancelled.items())
     while leases := list(islice(cancelled, PIECE)):
         yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel6(key, settled.floor, (), cancelled=leases))]

@@ -38,7 +38,7 @@ from corgi.state.snapshot_sections import (
     LogTimeSection,
     PromotedPartitionSection,
     SectionKind,
-    SettledSectionOfLevel8,
+    SettledSectionOfLevel7,
     StateSection,
     StoredProducerWithHoles,
     TransactionsSection,
@@ -144,7 +144,7 @@ class Restorer:
     def _take_coordinators(self, terms: list[CoordinatorTerm]) -> None:
         self.state.cursors.coordinators.record(terms)
 
-    def _take_settled(self, section: SettledSectionOfLevel8) -> None:
+    def _take_settled(self, section: SettledSectionOfLevel7) -> None:
         present = self.state.settled.find(section.key) or Settled(Offset(section.floor), resets=section.resets)
         pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
         pieces.update({number: decode_piece(bits) for number, bits in section.pieces})
@@ -156,12 +156,8 @@ class Restorer:
         cancelled = {**present.cancelled, **dict(section.cancelled)} if section.cancelled else present.cancelled
         created_ms = present.created_ms or section.created_ms
         settled = Settled(present.floor, pieces, tries, workers, controls, present.resets, cancelled, created_ms)
-        settled = settled._replace(
-            examined=present.examined or section.examined,
-            unstarted=present.unstarted or section.unstarted,
-            unordered_end=present.unordered_end or section.unordered_end,
-        )
-        self.state.settled.put(section.key, settled)
+        examined, unstarted = present.examined or section.examined, present.unstarted or section.unstarted
+        self.state.settled.put(section.key, settled._replace(examined=examined, unstarted=unstarted))
 
     def _take_timers(self, section: TimerSection) -> None:
         section.restore(self.state.timers)
@@ -265,7 +261,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.TIMERS: (TimerSection, Restorer._take_timers),
     SectionKind.DEDUP_IDS: (DedupSection, Restorer._take_dedup_ids),
     SectionKind.SCHEDULES: (list[Schedule], Restorer._take_schedules),
-    SectionKind.SETTLED: (SettledSectionOfLevel8, Restorer._take_settled),
+    SectionKind.SETTLED: (SettledSectionOfLevel7, Restorer._take_settled),
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
     SectionKind.TRANSACTIONS: (TransactionsSection, Restorer._take_transactions),

@@ -112,3 +112,43 @@ async def test_lowered_key_concurrency_holds_for_timed_leases_after_a_failover(m
     assert await mq.leases.receive(name, wait="5s", **G) == []
     await mq.leases.settle(name, [Verdict(second.receipt, "ack")])
     assert [one.message.offset for one in await mq.leases.receive(name, wait="5s", **G)] == [0]
+
+
+async def test_lease_extended_after_the_lowering_holds_its_key_after_a_failover(mq, name, virtual_cluster):
+    await topic_with(mq, name, *JOBS)
+    await mq.queues.configure(name, key_concurrency=2, **G)
+    async with mq.receiver(name, **G) as receiver:
+        [first], [second] = [await receiver.receive(1) for _ in range(2)]
+        await mq.queues.configure(name, key_concurrency=1, **G)
+        for one in (first, second):
+            await mq.leases.extend(name, one.receipt, "1h")
+    await fail_over(virtual_cluster, mq, name)
+    await mq.leases.settle(name, [Verdict(first.receipt, "retry", 0)])
+    assert await mq.leases.receive(name, wait="5s", **G) == []
+
+
+async def test_leases_after_the_lowering_stay_ordered_after_a_failover(mq, name, virtual_cluster):
+    await topic_with(mq, name, *JOBS[:2], ("b", b"job"))
+    await mq.queues.configure(name, key_concurrency=2, **G)
+    await mq.leases.receive(name, key="b", lease="1h", **G)
+    await mq.queues.configure(name, key_concurrency=1, **G)
+    first, _ = await mq.leases.receive(name, key="a", limit=2, lease="1h", **G)
+    await fail_over(virtual_cluster, mq, name)
+    await mq.leases.settle(name, [Verdict(first.receipt, "retry", 0)])
+    assert [one.message.offset for one in await mq.leases.receive(name, wait="5s", **G)] == [0]
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+async def test_raised_and_lowered_key_concurrency_holds(mq, name, virtual_cluster, fails_over):
+    await topic_with(mq, name, *JOBS)
+    async with workers(mq, name, concurrency=4) as handlers:
+        await mq.queues.configure(name, key_concurrency=2, **G)
+        await asyncio.sleep(1)
+        await mq.queues.configure(name, key_concurrency=1, **G)
+        if fails_over:
+            await fail_over(virtual_cluster, mq, name)
+        await asyncio.sleep(5)
+        await handlers.end(0)
+        assert handlers.running == [1]
+        await handlers.end(1)
+        assert handlers.running == [2]

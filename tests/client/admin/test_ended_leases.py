@@ -61,3 +61,25 @@ async def test_purge_with_leases_ends_the_lease_of_a_cancelled_job(mq, name, vir
     await fail_over(virtual_cluster, mq, name)
     await mq.publish(name, b"next", key="a")
     assert await next_values(mq, name) == [b"next"]
+
+
+@pytest.mark.parametrize(("attempts", "dead"), [(1, 1), (2, 0)])
+@pytest.mark.parametrize("lease", ["100ms", "10s"])
+async def test_restored_lease_keeps_its_attempt_limit(mq, name, virtual_cluster, lease, attempts, dead):
+    await topic_with(mq, name, ("a", b"job"))
+    [leased] = await mq.leases.receive(name, attempts=attempts, **G)
+    await mq.leases.extend(name, leased.receipt, lease)
+    await fail_over(virtual_cluster, mq, name)
+    await asyncio.sleep(20)
+    assert (await mq.queues.stats(name, **G)).dead == dead
+
+
+async def test_last_attempt_that_expires_during_an_outage_is_dead(mq, name, virtual_cluster):
+    await topic_with(mq, name, ("a", b"job"))
+    await mq.leases.receive(name, attempts=1, lease="5s", **G)
+    for node in virtual_cluster.nodes.up():
+        virtual_cluster.nodes.kill(node)
+    await asyncio.sleep(10)
+    virtual_cluster.nodes.start_all()
+    await asyncio.sleep(20)
+    assert (await mq.queues.stats(name, **G)).dead == 1

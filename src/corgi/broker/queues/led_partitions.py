@@ -335,7 +335,7 @@ class LedPartitions(Service):
         for refiltered in self.when_refiltered if changed.refiltered else ():
             refiltered(group)
         while changed.occupied:
-            self._await_sessions(group, changed.occupied.popitem()[0])
+            self._start_timeouts(group, changed.occupied.popitem()[0])
         if unkeyed := self._unkeyed.get(group.id):
             for part, end in list(unkeyed.items()):
                 if not part.log.open:
@@ -365,8 +365,8 @@ class LedPartitions(Service):
         changed.reopened.clear()
         changed.unlocked.clear()
 
-    def _await_sessions(self, group: PaxosGroup, key: SettledKey) -> None:
-        """Start the timeouts of a consumer group's sessions, which may have died with an earlier leader."""
+    def _start_timeouts(self, group: PaxosGroup, key: SettledKey) -> None:
+        """Start the timeouts of a consumer group's sessions and leases, which may be from an earlier leader."""
 
         def start(part: Partition) -> None:
             self.consumers_of(part, key.group)
@@ -378,6 +378,9 @@ class LedPartitions(Service):
         for part in [part for part in self.partitions.values() if part.group == group.id]:
             if not group.replica.leading or part.ballot != group.replica.ballot:
                 self._end(part, NOT_LEADER, "another node leads the partition")
+        for key, settled in group.machine.settled.items() if group.replica.leading else ():
+            if settled.tries.has_last_attempts():  # their dead letters must not wait for a consumer
+                self._host.later(partial(self._start_timeouts, group, key))
 
     def stopping(self) -> None:
         for part in list(self.partitions.values()):

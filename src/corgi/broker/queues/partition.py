@@ -35,6 +35,7 @@ from corgi.delivery.turns import Job, Turn
 from corgi.delivery.values import Values
 from corgi.state.index import PartitionLog
 from corgi.state.reclaim import decided_end
+from corgi.state.retry_table import UNORDERED
 from corgi.state.settled import Settled
 
 DISPATCHER = "dispatcher"  # the name of a partition's scope
@@ -113,7 +114,7 @@ class GroupConsumers:
         self.timed = TimedLeases(settled.tries, self.elapsed_ms(), self.steady_ms())
         if self.timed.leases:
             leased = sorted(self.timed.leases)
-            unordered = [offset for offset in leased if offset < settled.unordered_end]
+            unordered = [offset for offset in leased if settled.tries[offset].flags & UNORDERED]
             self.dispatch.handover.keep(self.timed, leased, unordered)
             part.leasing[self] = None
 

@@ -21,14 +21,14 @@ from corgi.base.ports import ClientSession
 from corgi.base.settlements import LEASE_EXPIRED
 from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, Flight, Queue
 from corgi.broker.service.tasks import NoClient
-from corgi.state.retry_table import HOLDER_NODE_BITS, RetryTable, is_member
+from corgi.state.retry_table import HOLDER_NODE_BITS, LAST_ATTEMPT, RetryTable, is_member
 
 STALE_MAX = 100  # entries of the heap, beyond two for each lease
 
 
 @dataclass(eq=False, slots=True)
 class TimedLease:
-    """Messages that have the same holder, attempt and deadline. The log records only those three.
+    """Messages that have the same holder, attempt and deadline. The log records those three, and ``Try.flags``.
 
     Attributes:
         holder: See ``holder_number`` and ``member_number``.
@@ -99,12 +99,14 @@ class TimedLeases:
         self._deadlines: list[_Deadline] = []  # a heap; entries may be stale
         self._serial = count()
         # A holder's expired leases are restored with its others. They may precede those in a queue, and a repeated
-        # poll must not return the later messages without them.
+        # poll must not return the later messages without them. An expired last attempt still needs its dead letter.
         holders = {logged.holder for _, _, logged in tries.leases(elapsed_ms)}
-        for first, end, logged in tries.leases(0) if holders else ():
-            if logged.holder in holders:
+        for first, end, logged in tries.leases(0):
+            attempts_max = logged.attempts if logged.flags & LAST_ATTEMPT else 0
+            if logged.holder in holders or attempts_max:
                 until_ms = logged.not_before_ms - elapsed_ms + steady_ms
-                self.put(list(map(Offset, range(first, end))), TimedLease(logged.holder, logged.attempts, until_ms))
+                lease = TimedLease(logged.holder, logged.attempts, until_ms, attempts_max)
+                self.put(list(map(Offset, range(first, end))), lease)
 
     def put(self, offsets: Collection[Offset], lease: TimedLease) -> None:
         """Give these messages a new lease, which replaces any that they have."""

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, OK, UNSETTLED
 from corgi.base.ids import Offset
-from corgi.base.offset_ranges import ranges_of
+from corgi.base.offset_ranges import difference, ranges_of
 from corgi.base.retry_tracebacks import group_tracebacks
 from corgi.base.settlements import LEASE_EXPIRED, Cause, Verdict
 from corgi.broker.queues.dispatch.queue_state import Taker
@@ -29,7 +29,7 @@ from corgi.broker.queues.transitions import Fate, State, is_exhausted, transitio
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.retry_table import is_member
+from corgi.state.retry_table import LAST_ATTEMPT, UNORDERED, is_member
 from corgi.state.settled import NOTHING, RANGES_MAX, Try
 from corgi.state.settlement_records import NO_WAIT, SUSPECT, Leased, Settlement
 from corgi.wire.queue_bounds import REASON_MAX
@@ -51,11 +51,12 @@ class Terms(NamedTuple):
 
 
 class Grant(NamedTuple):
-    """Leases that are in memory, and their ``runs`` for the log. The messages in ``renewed`` had one before."""
+    """Leases that are in memory, and their ``runs`` and ``flags`` for the log. Those in ``renewed`` existed before."""
 
     runs: tuple[Leased, ...] = ()
     leases: tuple[TimedLease, ...] = ()
     renewed: frozenset[Offset] = frozenset()
+    flags: tuple[tuple[int, int], ...] = ()
 
 
 class Ending(NamedTuple):
@@ -116,14 +117,18 @@ class Leasing(Service):
         holder, duration_ms, attempts_max, reason, member = terms
         until_ms, logged_ms = now_ms + duration_ms, work.elapsed_ms() + duration_ms
         runs: list[Leased] = []
+        flags: list[tuple[int, int]] = []
         leases = []
         for (attempt, client, started_ms), some in by_attempt.items():
             if some:
                 leases.append(TimedLease(holder, attempt, until_ms, attempts_max, reason, member, client, started_ms))
                 timed.put(some, leases[-1])
-                runs += [(first, end, logged_ms, attempt) for first, end in ranges_of(some)]
+                for first, end, bits in _flagged_ranges(work, some, leases[-1]):
+                    runs.append((first, end, logged_ms, attempt))
+                    if bits:
+                        flags.append((first, bits))
         work.part.leasing[work] = None
-        return Grant(tuple(sorted(runs)), tuple(leases), frozenset(renewed))
+        return Grant(tuple(sorted(runs)), tuple(leases), frozenset(renewed), tuple(flags))
 
     def write(self, work: GroupConsumers, grant: Grant, holder: int, then: Answer) -> None:
         """Write leases that are settled with receipts."""
@@ -133,7 +138,9 @@ class Leasing(Service):
                 self.cancel(work, grant, locked=False)
             then(error, text)
 
-        settlement = Settlement(leased=grant.runs[:RANGES_MAX], cause=Cause.TIMED_LEASE, holder=holder)
+        settlement = Settlement(
+            leased=grant.runs[:RANGES_MAX], cause=Cause.TIMED_LEASE, holder=holder, lease_flags=grant.flags
+        )
         self._led.write_settlement(work.part, work.name, settlement, written)
 
     @staticmethod
@@ -367,6 +374,14 @@ def unlock_settled(led: LedPartitions, work: GroupConsumers, offsets: Iterable[O
     tries = tuple([(offset, NO_WAIT, 0) for offset in kept[:RANGES_MAX]])
     settlement = Settlement(tries=tries, cause=Cause.TIMED_LEASE, resets=settled.resets)
     led.write_settlement(work.part, work.name, settlement, written)
+
+
+def _flagged_ranges(work: GroupConsumers, offsets: Sequence[Offset], lease: TimedLease) -> list[tuple[int, int, int]]:
+    """Divide the messages of a lease into ranges, each with the ``Try.flags`` that a new leader needs."""
+    flags = LAST_ATTEMPT if is_exhausted(lease.attempt, lease.attempts_max) else 0
+    unordered = ranges_of(work.dispatch.in_flight.unordered_keys_of(offsets))
+    ranges = [(first, end, flags) for first, end in difference(ranges_of(offsets), unordered)]
+    return ranges + [(first, end, flags | UNORDERED) for first, end in unordered]
 
 
 def _next_attempt(attempts: int) -> int:

@@ -128,8 +128,10 @@ class Receipts:
         grants = [self._leasing.grant(work, some, Terms(holder, ms, attempts_max)) for ms, some in by_duration.items()]
         runs = sorted([run for grant in grants for run in grant.runs])
         leases = [lease for grant in grants for lease in grant.leases]
+        flags = [entry for grant in grants for entry in grant.flags]
+        renewed = frozenset(durations.keys() - new)
         work.wake_consumers()
-        self._leasing.write(work, Grant(tuple(runs), tuple(leases), frozenset(durations.keys() - new)), holder, then)
+        self._leasing.write(work, Grant(tuple(runs), tuple(leases), renewed, tuple(flags)), holder, then)
 
 
 def lacks_history(message: SettleMessages) -> bool:

@@ -381,6 +381,7 @@ class Shares(Service):
                 ranges_of(part.accepted),
                 tuple(sorted(part.released)),
                 leased=tuple(sorted(delivery.runs + renewal.runs)),
+                lease_flags=delivery.flags + renewal.flags,
                 by=share.session.by,
                 holder=share.holder if logs_holders(self._host, work.part.group) else 0,
             )
