@@ -96,7 +96,9 @@ class PossibleStates:
             for state, _ in self._outcomes(branch.state, event, now, mismatches):
                 kept[_Branch(state, branch.results)] = None
         if not kept:
-            raise mismatches[-1]
+            mismatch = mismatches[-1]
+            mismatch.args = ("; or ".join(dict.fromkeys(map(str, reversed(mismatches)))),)
+            raise mismatch
         self._branches = list(kept)
 
     def begin(self, calls):

@@ -21,7 +21,7 @@ class Pause(GroupStep):
         return cls(chance.choice((ALL, *KEYS)), group=pick(chance, state.groups))
 
     def apply(self, state):
-        state.groups[self.group].exists = True
+        state.create_group(self.group, in_all_partitions=self.key == ALL)
         state.groups[self.group].paused.add(self.key)
 
     async def perform(self, run, state):
@@ -66,7 +66,7 @@ class Configure(GroupStep):
 
     def apply(self, state):
         group = state.groups[self.group]
-        group.exists = True
+        state.create_group(self.group)
         setattr(group, self.limit, self.value or getattr(Group(), self.limit))
         group.rates_since = state.step_began
         group.deliveries.clear()

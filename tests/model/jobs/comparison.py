@@ -90,7 +90,8 @@ def _check_progress(state, group):
         has_taker = reader in free if reader else has_free_worker
         if has_taker and state.is_owed(job, group):
             raise Mismatch("a job does not start", group, job.number)
-    if state.groups[group].exists and not workers and not state.has_open_transaction and state.excess(group):
+    is_limited = state.groups[group].is_in_all_partitions and not state.has_open_transaction
+    if is_limited and not workers and state.excess(group):
         raise Mismatch("a queue stays above its length limit", group)
 
 
@@ -157,11 +158,11 @@ def _compare_status(state, number, status):
 def _compare_outputs(state, outputs):
     """Each exactly-once result, atomic message and callback is stored once."""
     has_worker = any(worker.kind in RESULT_KINDS for worker in state.workers.values())
+    is_due = has_worker and not state.has_open_transaction
     for number, batch in list(state.batches.items()):
         if batch.has_ended and number in outputs:
             state.outputs.append(number)
             del state.batches[number]
-        elif has_worker and all(state.view(job, MAIN).settled for job in batch.jobs):
-            if not state.has_open_transaction:
-                raise Mismatch("a finished batch gets no callback", number)
+        elif is_due and all(state.view(job, MAIN).settled for job in batch.jobs):
+            raise Mismatch("a finished batch gets no callback", number)
     expect("results and callbacks", sorted(outputs), sorted(state.outputs))

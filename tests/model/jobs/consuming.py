@@ -63,7 +63,8 @@ class StartWorker(Step):
     def _join(self, state):
         slots = 1 if self.key else self.slots
         state.workers[self.worker] = Worker(self.group, self.kind, slots, state.step_began, self.key)
-        state.groups[self.group].exists |= self.kind != "elsewhere"
+        if self.kind != "elsewhere":
+            state.create_group(self.group, in_all_partitions=not self.key)
 
 
 class _WorkerStep(Step):
@@ -196,7 +197,7 @@ class Poll(Step):
     def apply(self, state):
         """Return True if the poll must get a job."""
         group = state.groups[self.group]
-        group.exists = True
+        state.create_group(self.group, in_all_partitions=False)
         if state.consumers(self.group) or group.rate or group.key_rate:
             return ANY_RESULT
         waiting = [job for job, view in state.waiting(self.group) if not view.may_end]

@@ -153,7 +153,7 @@ class PublishToLimitedTopic(Step):
         return "max_bytes" in state.settings and not state.has_open_transaction
 
     def apply(self, state):
-        backlogs = [bool(state.unsettled(name)) for name, group in state.groups.items() if group.exists]
+        backlogs = [bool(state.unsettled(name)) for name, group in state.groups.items() if group.is_in_all_partitions]
         is_certain = len(backlogs) == len(state.groups)
         if any(backlogs) or state.timers or (not is_certain and either()):
             return Refusal("overloaded")

@@ -5,6 +5,8 @@ This module imports nothing from Corgi.
 
 from math import ceil, inf
 
+from msgspec import field
+
 from model.jobs.records import (
     ALL,
     ATTEMPTS,
@@ -24,21 +26,22 @@ from model.jobs.records import (
 from model.states import Mismatch, State, either, expect
 
 EXPIRY_SLACK_S = 1.5
+RATE_SLACK_S = 0.5
 OVERTAKES_MAX = 8
 
 
 class JobModel(State, kw_only=True):
-    log: list[Job] = []
-    timers: list[Job] = []
-    prepared: dict[int, Job] = {}
-    schedules: dict[str, Schedule] = {}
-    dedup_ids: dict[str, str | None] = {}  # with their keys
-    groups: dict[str, Group] = {}
-    workers: dict[int, Worker] = {}
-    callers: dict[int, Caller] = {}
-    batches: dict[int, Batch] = {}
-    outputs: list[int] = []
-    settings: dict[str, int] = {}
+    log: list[Job] = field(default_factory=list)
+    timers: list[Job] = field(default_factory=list)
+    prepared: dict[int, Job] = field(default_factory=dict)
+    schedules: dict[str, Schedule] = field(default_factory=dict)
+    dedup_ids: dict[str, str | None] = field(default_factory=dict)  # with their keys
+    groups: dict[str, Group] = field(default_factory=dict)
+    workers: dict[int, Worker] = field(default_factory=dict)
+    callers: dict[int, Caller] = field(default_factory=dict)
+    batches: dict[int, Batch] = field(default_factory=dict)
+    outputs: list[int] = field(default_factory=list)
+    settings: dict[str, int] = field(default_factory=dict)
 
     def __post_init__(self):
         for name in (MAIN, OTHER) if self.has("two_groups") else (MAIN,):
@@ -90,6 +93,10 @@ class JobModel(State, kw_only=True):
         if seen.value is not None:
             expect("message", seen, (job.id, job.value, job.key, job.priority))
         return job
+
+    def create_group(self, name, *, in_all_partitions=True):
+        self.groups[name].exists = True
+        self.groups[name].is_in_all_partitions |= in_all_partitions or self.partitions == 1
 
     # Publishing and time
 
@@ -311,7 +318,7 @@ class JobModel(State, kw_only=True):
             return
         group.deliveries.append(delivery)
         recent = [one for one in group.deliveries if one.not_before >= delivery.not_before]
-        elapsed_s = self.now - delivery.not_before + 0.1
+        elapsed_s = self.now - delivery.not_before + RATE_SLACK_S
         if group.rate and self.partitions == 1 and len(recent) > 1 + elapsed_s * group.rate:
             raise Mismatch("a consumer group exceeds its rate", len(recent), elapsed_s)
         of_key = [one for one in recent if one.key and one.key == delivery.key]

@@ -1,6 +1,6 @@
 """Steps with which an operator cancels, expedites, purges and repeats jobs."""
 
-from model.jobs.records import KEYS, MAIN, POLLER, TOPIC, Job
+from model.jobs.records import KEYS, MAIN, POLLER, TOPIC, Job, View
 from model.states import Refusal, either
 from model.steps import Step, pick
 
@@ -242,6 +242,7 @@ class RetryLetter(_LetterStep):
         if state.has("cleanup"):  # it is published again
             state.log.remove(job)
             job = Job(job.number, job.value, job.key, job.kind, job.priority, stored_at=state.step_began)
+            job.views[self.group] = View()
             state.log.append(job)
         if job.deleted:
             return 0
@@ -270,8 +271,14 @@ class ReplayLetter(_LetterStep):
 
     def apply(self, state):
         job = state.job(self.job)
-        state.add(Job(self.copy, job.value, job.key, job.kind, job.priority))
-        return super().apply(state)
+        copy = Job(self.copy, job.value, job.key, job.kind, job.priority)
+        resolved = super().apply(state)
+        if self.group == MAIN and self.job in state.callers:  # its caller follows the copy
+            job.number, copy.number = copy.number, job.number
+            for group in state.groups.values():
+                group.letters = [job.number if number == self.job else number for number in group.letters]
+        state.add(copy)
+        return resolved
 
     def call(self, letters, select):
         return letters.replay(select)

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from corgi.base.ids import Offset
+from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.dispatch.backlog import Backlog
 from corgi.broker.queues.dispatch.leases import LeaseReport, Leases
 from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, PARKED, Taker, single_name
@@ -60,7 +61,7 @@ class Handover:
         named = {offset: names[offset] for offset in self.unnamed(taker) if offset in names}
         self.reports = [report for report in self.reports if report.taker is not taker or report.offset not in named]
         for offset, name in named.items():
-            self._occupy(taker, offset, None if name is None or self._backlog.is_unordered(name) else name)
+            self._occupy_deleted(taker, offset, name)
 
     def resolve(self) -> None:
         """Lease the reported messages whose queue the index can name by now."""
@@ -71,23 +72,40 @@ class Handover:
         for taker, offset in reports:
             if not 0 <= offset < source.log.end:
                 continue
-            if source.covered_to(offset) <= offset and not backlog.is_gone(offset):
+            if self._is_unindexed(offset):
                 source.wanted = min(source.wanted, offset)
                 self.reports.append(LeaseReport(taker, offset))
             elif (name := backlog.name_at(offset)) or not self._is_deleted(offset):
                 self._occupy(taker, offset, name)
             elif taker.queue is None:
                 self.reports.append(LeaseReport(taker, offset))
-            elif not backlog.is_unordered(taker.queue):
-                self._occupy(taker, offset, taker.queue)
+            else:
+                self._occupy_deleted(taker, offset, taker.queue)
         if not self.reports:
             self._unordered.clear()
         if reports and not self.reports:
             readers = [queue.reader for queue in self._queues.unpacked.values() if queue.reader is not None]
             self._leases.woken.update(dict.fromkeys(readers))
 
+    def _is_unindexed(self, offset: Offset) -> bool:
+        """Return whether the index has yet to read this message. A settled one can still be running."""
+        source = self._backlog.source
+        return source.log.start <= offset and source.covered_to(offset) <= offset
+
     def _is_deleted(self, offset: Offset) -> bool:
+        if self._is_unindexed(offset):
+            return False
         return self._backlog.is_gone(offset) or self._backlog.is_removed(offset)
+
+    def _occupy_deleted(self, taker: Taker, offset: Offset, name: int | None) -> None:
+        """Lease a message of this queue that the index has forgotten. As a single, it still counts for its key."""
+        if name is None or is_keyless(name):
+            return
+        if self._backlog.keys_unordered or offset in self._unordered:
+            single = self._queues.load_or_create(single_name(offset))
+            single.parent = name
+            name = single.name
+        self._occupy(taker, offset, name)
 
     def _occupy(self, taker: Taker, offset: Offset, name: int | None) -> None:
         if not name:

@@ -249,7 +249,7 @@ class Limits(Service):
             chosen += yield from self._surplus(work, name, (first, end), length_max, budget - len(chosen))
         checks.busy = False
         checks.at = self._host.clock.now() + waiting / COUNTED_PER_S
-        checks.counted = None if chosen else (end, length_max)
+        checks.counted = None if too_long else (end, length_max)  # messages in flight can return to their queue
         if keep and chosen:
             checks.letters.extend(sorted(chosen))
             self._check_soon()

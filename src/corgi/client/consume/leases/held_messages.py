@@ -193,9 +193,9 @@ class HeldMessages(ABC):
 
     def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
         message = self.open.get(offset)
-        if message is None or isinstance(message.lane, int):
+        if message is None:
             return None, 0
-        return message.lane, priority_of(message.headers)
+        return message.key, priority_of(message.headers)
 
     def attached(self) -> None:
         for message in self.open.values():
