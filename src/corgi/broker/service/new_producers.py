@@ -2,12 +2,16 @@
 
 The log times of the Paxos groups bound those earlier ids (see ``producer_ids``). So their leaders are queried once,
 before the first id. After that, the last issued id is enough.
+
+They do not bound an id that has stored nothing yet, and a restarted node may adopt an earlier date than it had. So its
+ids begin CLOCK_SKEW_MS_MAX after the date of its start.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -28,11 +32,12 @@ LOG_TIME = QueryKind(6, type(None), int, _log_time)
 class NewProducers:
     """Issues producer ids once the log times are known."""
 
-    __slots__ = ("_host", "_ids", "_learning", "_log_time_ms", "_queries")
+    __slots__ = ("_host", "_ids", "_learning", "_log_time_ms", "_queries", "_started_at")
 
     def __init__(self, host: ServiceHost, queries: Queries) -> None:
         self._host = host
         self._queries = queries
+        self._started_at = host.clock.now()
         self._ids = ProducerIds(host.options.node, host.options.boot)
         self._log_time_ms: int | None = None  # the highest of all groups, read after startup
         self._learning: SharedOperations[None, None] = SharedOperations(host.driver)
@@ -53,4 +58,7 @@ class NewProducers:
 
     def next(self) -> int | None:
         """Return an id, or None if this millisecond's ids are used up; retry in the next."""
-        return self._ids.next(self._host.wall_ms(), (self._log_time_ms or 0,))
+        wall_ms = self._host.wall_ms()
+        uptime_ms = round(1000 * (self._host.clock.now() - self._started_at))
+        self._ids.skip_to(wall_ms - uptime_ms + CLOCK_SKEW_MS_MAX)
+        return self._ids.next(wall_ms, (self._log_time_ms or 0,))

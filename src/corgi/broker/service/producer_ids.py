@@ -40,6 +40,10 @@ class ProducerIds:
         self._last_ms = 0
         self._counter = 0
 
+    def skip_to(self, time_ms: int) -> None:
+        """Issue no id with an earlier time."""
+        self._last_ms = max(self._last_ms, time_ms)
+
     def next(self, wall_ms: int, log_times_ms: Iterable[int]) -> int | None:
         """Return an id, or None if this millisecond's ids are used up; retry in the next."""
         now_ms = max(wall_ms, EPOCH_MS + 1)

@@ -1,0 +1,31 @@
+"""Producer ids across restarts."""
+
+from types import SimpleNamespace
+
+from corgi.base.limits import CLOCK_SKEW_MS_MAX
+from corgi.broker.service.new_producers import NewProducers
+
+DATE_MS = 1_700_000_000_000
+LIFE_MS = 2 * CLOCK_SKEW_MS_MAX
+
+
+def ids_of_one_life(start_ms):
+    """Issue an id every 100 ms, while nothing is stored."""
+    uptime_ms = 0
+    host = SimpleNamespace(
+        options=SimpleNamespace(node=1, boot=start_ms),
+        driver=None,
+        clock=SimpleNamespace(now=lambda: uptime_ms / 1000),
+        wall_ms=lambda: start_ms + uptime_ms,
+    )
+    producers = NewProducers(host, None)
+    ids = []
+    while uptime_ms < LIFE_MS:
+        ids.append(producers.next())
+        uptime_ms += 100
+    return ids
+
+
+def test_ids_grow_when_a_restarted_node_adopts_an_earlier_date():
+    ids = ids_of_one_life(DATE_MS) + ids_of_one_life(DATE_MS + LIFE_MS - CLOCK_SKEW_MS_MAX)
+    assert ids == sorted(set(ids))
