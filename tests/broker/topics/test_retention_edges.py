@@ -135,3 +135,12 @@ def test_untimed_messages_in_a_chunk_age_one_by_one(level: levels.Level, last: i
     one.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST))
     one.merge()
     assert (one.start_after(4), one.start_after(5)) == (2, 5)
+
+
+def test_cached_directory_does_not_keep_its_partition_alive() -> None:
+    one = Partition()
+    one.publish(OLD, NOW, NOW)
+    one.merge()
+    assert one.start_after(3) == 1
+    [key] = one.retention._boundaries._cache
+    assert one.log not in key

@@ -16,7 +16,7 @@ from corgi.base.batch import HEADER_BYTES
 from corgi.base.chunks import Directory
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Offset, Slot
+from corgi.base.ids import Offset, Slot, TopicId
 from corgi.base.limits import MIB
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.delivery.ports import ReadValue
@@ -28,7 +28,7 @@ READ_TIMEOUT_S = 60.0  # a damaged value has to be fetched from a peer
 EMPTY_BATCHES_MAX = 256  # consecutive batches without records that are kept before a message
 _ENTRY_BYTES = 2_000  # the objects of one cached directory
 
-_Key = tuple[PartitionLog, Entry]
+_Key = tuple[TopicId, int, Entry]
 
 
 class Boundaries:
@@ -99,29 +99,37 @@ class Boundaries:
             log = next(iter(self._wanted))
             group, offset = self._wanted.pop(log)
             i = log.find(offset)
-            if group.is_serving and i < log.count and (entry := log.entry(i)).chunk and (log, entry) not in self._cache:
+            if not group.is_serving or i >= log.count:
+                continue
+            entry = log.entry(i)
+            if entry.chunk and _key(log, entry) not in self._cache:
                 self._read_at = now + READ_TIMEOUT_S
                 value = self._read(group.id, entry.slot, partial(self._arrived, log, entry))
                 if value is not None:
                     self._arrived(log, entry, value)
 
     def _directory(self, group: PaxosGroup, log: PartitionLog, entry: Entry) -> Directory | None:
-        directory = self._cache.get((log, entry))
+        directory = self._cache.get(_key(log, entry))
         if directory is None:
             self._wanted[log] = group, entry.base_offset
         else:
-            self._cache.move_to_end((log, entry))
+            self._cache.move_to_end(_key(log, entry))
         return directory
 
     def _arrived(self, log: PartitionLog, entry: Entry, value: Buffer | CorgiError) -> None:
         self._read_at = self._host.clock.now() + entry.length / READ_BYTES_PER_S
-        if isinstance(value, CorgiError) or (log, entry) in self._cache:
+        if isinstance(value, CorgiError) or _key(log, entry) in self._cache:
             return
         at, size = entry.at + entry.length, entry.directory(value).size
-        self._cache[log, entry] = Directory(bytes(value[at : at + size]))
+        self._cache[_key(log, entry)] = Directory(bytes(value[at : at + size]))
         self._cache_bytes += size + _ENTRY_BYTES
         while self._cache_bytes > CACHE_BYTES:
             self._cache_bytes -= self._cache.popitem(last=False)[1].size + _ENTRY_BYTES
+
+
+def _key(log: PartitionLog, entry: Entry) -> _Key:
+    """Return a key that does not keep the index of a deleted partition in memory."""
+    return log.topic, log.partition, entry
 
 
 def _stored_since(directory: Directory, first: int, slot: Slot) -> int:

@@ -93,8 +93,13 @@ class JobWatch:
         """Run a coroutine in the background. A graceful close waits for it."""
         task = self.shell.loop.create_task(errand)
         self._errands.add(task)
-        task.add_done_callback(self._errands.discard)
+        task.add_done_callback(self._errand_ended)
         self.shell.on_close[self._finish] = None
+
+    def _errand_ended(self, task: asyncio.Task[None]) -> None:
+        self._errands.discard(task)
+        if not self._errands:
+            self.shell.on_close.pop(self._finish, None)
 
     async def _finish(self) -> None:
         if self._errands:
