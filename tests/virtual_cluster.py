@@ -51,6 +51,7 @@ class VirtualCluster:
         self._shells: list[VirtualShell] = []
         self._loops: list[SimLoop] = []
         self._main = self._new_loop()
+        self._leapt_s = 0.0
 
     @contextmanager
     def running(self) -> Iterator[Self]:
@@ -76,13 +77,13 @@ class VirtualCluster:
         """Advance the time until a coroutine ends, and return its result."""
         __tracebackhide__ = True
         task = self._main.create_task(coroutine)
-        began = self.now
+        began = self.now - self._leapt_s
         events_max = self.world.events + HANG_EVENTS
         while not task.done():
             halted = self.world.run(self.now + STEP_S, events_max)
             if violations := self.nodes.findings.violations:
                 pytest.fail("\n".join(map(str, violations)))
-            if halted or self.now - began > HANG_S:
+            if halted or self.now - self._leapt_s - began > HANG_S:
                 stack = "\n".join(_await_stack(coroutine))
                 pytest.fail(f"the test hangs after {self.now - began:.0f} s of virtual time:\n{stack}")
         return task.result()
@@ -111,6 +112,15 @@ class VirtualCluster:
             self.world.run(self.now + seconds, self.world.events + HANG_EVENTS)
         finally:
             asyncio._enter_task(loop, task)
+
+    def leap(self, seconds: float) -> None:
+        """Let time pass at no cost, as if all machines stalled. The events that became due then run in their order."""
+        events = sorted(self.world._queue)
+        self.world._queue.clear()
+        self.world.now += seconds
+        self._leapt_s += seconds
+        for when, _, call, arguments in events:
+            self.world.at(when, call, *arguments)
 
     def cut_off(self, node: int) -> None:
         """Disconnect a node from the other nodes and from all clients, until ``heal``."""

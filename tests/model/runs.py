@@ -199,6 +199,7 @@ class Run(ABC):
         self._began = self.site.now()
         self._ended = asyncio.Event()
         self.mq = await self.site.connect()
+        leaks = self.site.leak_check(self.mq)
         self.spawn(self._take_all(steps))
         try:
             await self._ended.wait()
@@ -207,6 +208,8 @@ class Run(ABC):
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
+        if leaks and self.is_conclusive and not self.failure:
+            await leaks.verify()
         await self.mq.close()
 
     async def _take_all(self, steps):

@@ -23,6 +23,10 @@ class Site(ABC):
         """Return whether a step that is supported, and applies, can run here in this state."""
         return True
 
+    def leak_check(self, client):
+        """Return a ``LeakCheck`` that starts now, or None if the nodes cannot be inspected."""
+        return
+
     @abstractmethod
     def run(self, main):
         """Start the cluster, await ``main()``, and stop the cluster."""

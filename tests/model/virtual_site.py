@@ -13,6 +13,7 @@ import corgi
 from corgi.client.consume.handlers import threads
 from corgi.sim import limits
 from corgi.sim.deposing import Deposing
+from model.leaks import LeakCheck
 from model.site import Site
 from model.states import Mismatch
 from virtual_cluster import VirtualCluster
@@ -61,6 +62,9 @@ class VirtualSite(Site):
 
     async def connect(self):
         return await corgi.connect(self.cluster.servers)
+
+    def leak_check(self, client):
+        return LeakCheck(self.cluster, client)
 
     def kill(self, client):
         client._shell.kill()

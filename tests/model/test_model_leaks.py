@@ -1,0 +1,57 @@
+"""The check "no leak" notices what stays behind, and the known leaks still occur."""
+
+from collections import deque
+
+import pytest
+
+from corgi.broker.consumers.owners import Owners
+from corgi.client.core.routing import Routing
+from corgi.state.settled_sets import SettledSets
+from model import leaks
+from model.census import Census
+from model.jobs.consuming import StartWorker
+from model.jobs.publishing import Publish, PublishAtomically, Request
+from model.jobs.run import JobRun
+from model.states import Mismatch
+
+PROGRAM = (Publish(1), PublishAtomically(2), StartWorker(3))
+
+
+def test_census_counts_nested_entries_but_no_bounded_ones():
+    routing = Routing()
+    routing.topics = {"orders": [1, 2], "mail": deque([1], maxlen=5)}
+    routing.answered_s = {1: 0.1}  # by node
+    census = Census([routing], names=["mail"])
+    assert census.entries == {"Routing.topics": 4}
+    assert census.mentions == {"Routing.topics": 1}
+
+
+@pytest.mark.long
+def test_remains_of_a_consumer_group_are_found(monkeypatch):
+    monkeypatch.setattr(Owners, "prune", lambda *_: None)
+    with pytest.raises(Mismatch, match=r"a deleted consumer group stays in Owners\._by_group"):
+        JobRun.check(*PROGRAM)
+
+
+@pytest.mark.long
+def test_remains_of_a_topic_are_found(monkeypatch):
+    def keep_partitions(sets, partitions):
+        sets.by_partition |= {partition: {} for partition in partitions}
+
+    monkeypatch.setattr(SettledSets, "close", keep_partitions)
+    with pytest.raises(Mismatch, match=r"a leak in SettledSets\.by_partition"):
+        JobRun.check(*PROGRAM)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("table", leaks.KNOWN_LEAKS)
+def test_known_leak_still_occurs(table, monkeypatch):
+    monkeypatch.delitem(leaks.KNOWN_LEAKS, table)
+    with pytest.raises(Mismatch) as raised:
+        JobRun.check(*PROGRAM)
+    assert raised.value.rule.endswith(table)
+
+
+@pytest.mark.long
+def test_withdrawn_request_leaves_no_callback():
+    JobRun.check(StartWorker(1), Request(2), features=["results"])
