@@ -135,6 +135,23 @@ def test_permanent_error_is_reported_when_no_node_is_reachable() -> None:
     assert cluster.client.unreachable().code == "wrong-cluster"
 
 
+@pytest.mark.parametrize("has_greeted", [False, True])
+def test_client_waits_for_a_node_that_is_shutting_down(has_greeted: bool) -> None:
+    cluster = ModelCluster(connect=False)
+    client = cluster.client
+    farewell = CorgiError("closed", "the node is shutting down")
+    client.dial_failed(cluster.address(2), CorgiError("unreachable", "refused"))
+    if has_greeted:
+        link = ModelLink(cluster, 1)
+        client.link_up(link, greeting(1), cluster.address(1))
+        client.link_lost(link, farewell)
+    else:
+        client.dial_failed(cluster.address(1), farewell)
+    assert not client.connect_failed
+    assert client.unreachable().code == "unreachable"
+    assert farewell.message in client.unreachable().message
+
+
 def test_impatient_client_fails_once_every_address_is_refused() -> None:
     patient = ModelCluster(connect=False)
     cluster = ModelCluster(connect=False, options=ClientOptions(patient=False))

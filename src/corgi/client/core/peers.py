@@ -141,7 +141,7 @@ class Peers:
         self._routing.suspected.pop(monitor.node, None)
         self._routing.unreachable.add(monitor.node)
         if monitor.peer is not None:
-            monitor.peer.error = error
+            monitor.peer.error = _peer_error(error)
             monitor.peer.dial_at = self._clock.now() + monitor.peer.backoff.next()
         return monitor.node
 
@@ -149,7 +149,7 @@ class Peers:
         peer = self._peers.get(address)
         if peer is not None:
             peer.dialing = False
-            peer.error = error
+            peer.error = _peer_error(error)
             peer.dial_at = self._clock.now() + peer.backoff.next()
             self._note_failure(peer)
 
@@ -265,6 +265,11 @@ class Peers:
             allowed_s = grace_s(self._routing, monitor.node, self._unanswered_bytes(monitor.node))
             if overdue_s >= allowed_s:
                 link.close()
+
+
+def _peer_error(error: CorgiError) -> CorgiError:
+    """Count a node that shuts down as unreachable. It says "closed", which to a caller is a permanent error."""
+    return CorgiError("unreachable", error.message) if error.code == "closed" else error
 
 
 def _ignore(_: Answer, __: memoryview) -> None:
