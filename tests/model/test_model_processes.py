@@ -16,31 +16,23 @@ from model.steps import LONG_S, MOVES, Fault
 
 CAMPAIGN_PROGRAMS = 8  # for each test
 TRAFFIC = {"published", "delivered", "settled"}
-OPENING = (Publish(1001), Poll(), Settle(1001))  # so that every random program uses its protocol
+FIRST, SECOND = 1_000_001, 1_000_002  # beyond the numbers of random jobs
+# Every random program begins by taking two jobs through its protocol, and their leases through restarts.
+OPENING = (
+    Publish(FIRST),
+    Publish(SECOND),
+    Poll(),
+    Fault("kill"),
+    Extend(FIRST),
+    Settle(FIRST, verdict="retry"),
+    Poll(),
+    Fault("restart"),
+    Settle(FIRST, verdict="reject"),
+    Poll(),
+    Settle(SECOND),
+)
 
 each_site = pytest.mark.parametrize("site", SITES)
-
-
-@pytest.mark.long
-@each_site
-def test_leases_survive_restarts(site):
-    run = JobRun.check(
-        Publish(1),
-        Publish(2),
-        Poll(),
-        Fault("kill"),
-        Extend(1),
-        Settle(1, verdict="retry"),
-        Poll(),
-        Fault("restart"),
-        Settle(1, verdict="reject"),
-        Poll(),
-        Settle(2),
-        make_site=SITES[site],
-    )
-    assert run.site.traffic["published"] == 2
-    assert run.site.traffic["delivered"] == 3
-    assert run.site.traffic["settled"]
 
 
 @pytest.mark.long
@@ -91,7 +83,8 @@ def test_move_to_another_cluster_leaves_no_trace(move):
 @pytest.mark.extended
 @each_site
 def test_fixed_seed(site):
-    explore(site, 1 + list(SITES).index(site), forced=["Poll"], without=["three_nodes", "Fault", "During"])
+    seed = 1 + list(SITES).index(site)
+    explore(site, seed, length=30, forced=["Poll"], without=["three_nodes", "Fault", "During"])
 
 
 @pytest.mark.campaign
@@ -106,4 +99,5 @@ def explore(site, seed, **choices):
     """A failure is not shrunk, because each replay of it would wait for the whole patience."""
     run = JobRun.explore(seed, known_failures.is_triggered, opening=OPENING, make_site=SITES[site], **choices)
     assert not run.failure, shrinking.describe(run)
+    assert tuple(run.taken[: len(OPENING)]) == OPENING
     assert set(+run.site.traffic) == TRAFFIC

@@ -31,12 +31,15 @@ def is_timeless(step):
 
 
 def is_predictable(step, state):
-    """Return False if a delivery could still be on its way to a worker when a later call forbids it."""
+    """Return False if the outcome depends on a delivery or a request that may still be on its way."""
     match step:
         case Together() | administration.SetFilter() | administration.Configure(limit="concurrency"):
             return not state.workers
         case consuming.StartWorker():  # under this limit, the model does not wait for jobs to start
             return not any(group.concurrency for group in state.groups.values())
+        case administration.Reset():  # a worker that has done nothing may not have created its consumer group yet
+            group = state.groups[step.group]
+            return bool(group.paused or group.letters or any(view.attempts for _, view in state.views(step.group)))
     return True
 
 

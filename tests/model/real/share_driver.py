@@ -6,6 +6,7 @@ Client libraries fetch ahead, and want verdicts on a whole response at once. So 
 import asyncio
 import itertools
 import struct
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -43,7 +44,7 @@ class ShareSite(ProcessSite):
     name = "share"
 
     def __init__(self, program):
-        super().__init__(program)
+        super().__init__(replace(program, features=program.features | {"share_groups"}))
         self.member_names = map(str, itertools.count())
 
     def supports(self, step):
