@@ -18,6 +18,11 @@ def contains(ranges: Sequence[Range], offset: int) -> bool:
     return i > 0 and offset < ranges[i - 1][1]
 
 
+def count_from(ranges: Iterable[Range], start: int) -> int:
+    """Return how many offsets of ``ranges`` are not below ``start``."""
+    return sum(end - max(first, start) for first, end in ranges if end > start)
+
+
 def ranges_of(offsets: Iterable[int]) -> Ranges:
     """Join consecutive offsets into ranges."""
     ordered = sorted(set(offsets))

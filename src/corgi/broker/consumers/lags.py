@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from corgi.base.dead_letters import continues_bookkeeping
 from corgi.base.ids import Offset, TopicId
+from corgi.base.offset_ranges import count_from
 from corgi.broker.service.host import PaxosGroup
 from corgi.state.index import PartitionLog
 from corgi.state.transaction_rules import control_batch
@@ -62,7 +63,7 @@ def _positions(
                 continue
             if log is not None and cursor.offset >= 0:
                 offset = Offset(max(cursor.offset, log.start))
-                yield key.group, log, offset, log.end - offset - sum(stop - first for first, stop in cursor.ranges)
+                yield key.group, log, offset, log.end - offset - count_from(cursor.ranges, offset)
         for (name, topic, partition), settled in machine.settled.items():
             log = machine.partitions.get((topic, partition))
             if log is not None:

@@ -14,6 +14,7 @@ from corgi.base.dead_letters import continues_bookkeeping
 from corgi.base.errors import CorgiError
 from corgi.base.filters import FilterRules, StoredRules, filter_of, filters_in
 from corgi.base.ids import Offset, TopicId
+from corgi.base.offset_ranges import count_from
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
     Duration,
@@ -494,7 +495,7 @@ def _settled(one: SettledInfo, names: Mapping[int, str]) -> GroupUnit:
 
 
 def _unit(cursor: CursorInfo, names: Mapping[int, str], living: Container[str]) -> GroupUnit:
-    ahead = sum(end - first for first, end in cursor.ranges)
+    ahead = count_from(cursor.ranges, cursor.start)
     done_to = max(cursor.offset, cursor.start)
     return GroupUnit(
         names.get(cursor.topic, str(cursor.topic)),
