@@ -104,7 +104,7 @@ class Chunking(Service):
         self._watch = host.changes.watch()
         self._due: dict[PartitionLog, _Due] = {}
         self._copies: list[Copy] = []  # of the running pass
-        self._copying: _Term | None = None  # the term of the latest pass
+        self._copying: _Term | None = None  # the term of the running pass
         self._turn: Future[None] | None = None  # its next step, unless it waits for a read or a command
         self._was_slow = False  # a chunk of the running pass was slow to replicate, which ends the pass
         self._checking = False
@@ -272,6 +272,8 @@ class Chunking(Service):
         finally:
             while copies:
                 self._give_up(term, copies.pop())
+            if self._copying is term:
+                self._copying = None
 
     async def _copy(self, term: _Term, copies: list[Copy]) -> None:
         steps = copy_runs(term.group, copies, self._provenances)
