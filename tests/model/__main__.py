@@ -12,9 +12,11 @@ from model import known_failures, shrinking
 from model.jobs.run import JobRun
 from model.real.sites import SITES
 from model.runs import STEPS
+from model.streams.run import StreamRun
 from model.virtual_site import VirtualSite
 
-MODELS = {"jobs": JobRun}
+MODELS = {"jobs": JobRun, "streams": StreamRun}
+STREAMS_EVERY = 5
 
 
 def main():
@@ -32,7 +34,7 @@ def main():
     for seed in range(options.seed, options.seed + options.seeds):
         if time.monotonic() > ends_at or (failures and options.first):
             break
-        model = MODELS[options.model]
+        model = _model_of(seed, options)
         run = model.explore(seed, avoids, **choices)
         totals.update(programs=1, steps=len(run.taken), inconclusive=int(not run.is_conclusive))
         if run.failure:
@@ -44,10 +46,17 @@ def main():
     return bool(failures)
 
 
+def _model_of(seed, options):
+    if options.model:
+        return MODELS[options.model]
+    needs_jobs = options.site or options.forced or options.known
+    return JobRun if needs_jobs or seed % STREAMS_EVERY else StreamRun
+
+
 def _parse_arguments():
     parser = argparse.ArgumentParser(prog="make model ARGS=", description=__doc__)
     add = parser.add_argument
-    add("--model", choices=MODELS, default="jobs")
+    add("--model", choices=MODELS, help="default: streams for every fifth seed, and jobs for the others")
     add("--site", choices=SITES, help="run the job model on real processes, through this interface")
     add("--patience", type=float, default=VirtualSite.patience_s, help="the seconds for which a difference may last")
     add("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed (default: a random one)")

@@ -13,8 +13,9 @@ from model.states import Mismatch
 
 HOUR_S = 3_600
 DAY_S = 24 * HOUR_S
-AWAKE_S = 2.5  # after a leap in time, for the work that has become due
-LEAPS_MAX = 4  # some cleanups take several rounds
+# How long the nodes run after each leap in time. Some cleanups take several rounds, and uneven times keep a census
+# from always meeting a periodic command in flight.
+AWAKE_S = (2.33, 2.67, 3.19, 5.43)
 
 # Open faults. A test checks that each still occurs.
 KNOWN_LEAKS = {
@@ -35,6 +36,7 @@ BOUNDED = {
     ),
     "rebuilt when most entries are stale": ("Scheduler.heap", "Scheduler._due"),
     "replaced by the next listing": ("Groups._topic_names",),
+    "one window, which a former leader keeps until its next term": ("_Follower.unanswered",),
     "at most MARKS_MAX": ("Machine.timeline",),
     "at most NAMES_MAX": ("Machine.producer_names",),
     "at most POSTINGS_MAX": ("HistoryIndexes._by_group",),
@@ -78,8 +80,8 @@ class LeakCheck:
         for topic in await self._mq.topics.list():  # the nodes continue to work for a group that a topic declares
             settings = ParsedSettings.of(topic.config)
             names = set(names) - {*settings.cleanup_groups, settings.results_group}
-        for _ in range(LEAPS_MAX):
-            await self._pass(2 * HOUR_S)
+        for awake_s in AWAKE_S:
+            await self._pass(2 * HOUR_S, awake_s)
             census = self._census(names=names)
             if not census.mentions:
                 return
@@ -89,8 +91,8 @@ class LeakCheck:
         while topics := await self._mq.topics.list():  # deleting one may delete others
             await self._mq.topics.delete(topics[0].name)
         await self._pass(8 * DAY_S)
-        for _ in range(LEAPS_MAX):
-            await self._pass(8 * DAY_S)
+        for awake_s in AWAKE_S:
+            await self._pass(8 * DAY_S, awake_s)
             census = self._census()
             growth = census.entries - self._initial
             for pool in POOLS:
@@ -99,10 +101,10 @@ class LeakCheck:
                 return
         raise _leak("a leak in", growth, census)
 
-    async def _pass(self, seconds):
+    async def _pass(self, seconds, awake_s=AWAKE_S[0]):
         await asyncio.sleep(0.2)  # so that no request is under way
         self._cluster.leap(seconds)
-        await asyncio.sleep(AWAKE_S)
+        await asyncio.sleep(awake_s)
 
     def _census(self, names=()):
         nodes = self._cluster.nodes

@@ -1,0 +1,1 @@
+"""The model of a plain topic with consumer groups."""

@@ -1,0 +1,113 @@
+"""The clients of a program on a plain topic, and the comparison of what they see with the model."""
+
+from functools import partial
+from typing import NamedTuple
+
+import corgi
+from corgi.client.core.slices import KeyedSlices
+from model.runs import Run
+from model.states import Mismatch, expect
+from model.steps import COMMON_STEPS
+from model.streams.rules import GROUPS, OUTPUTS, TOPIC, StreamModel
+from model.streams.steps import STEPS, DeleteGroup, Finish, Publish, Reset, SetFilter, StartWorker, StopWorker, Trim
+
+# The manual gives these pairs no order: "latest" is resolved before it is used, and workers join and leave gradually.
+UNORDERED = (
+    {Publish, Reset}, {Publish, Trim}, {StartWorker, Trim}, {StartWorker, SetFilter}, {StartWorker, DeleteGroup},
+    {StopWorker, DeleteGroup},
+)  # fmt: skip
+
+
+class Observation(NamedTuple):
+    messages: list
+    groups: dict  # the descriptions of those that exist
+    outputs: list
+    letters: dict
+    filters: dict
+
+
+class StreamRun(Run):
+    model = StreamModel
+    features = ("transactions", "quick_handlers", "two_groups", "colocated", "slices")
+    step_kinds = (*COMMON_STEPS, *STEPS)
+
+    async def set_up(self):
+        self.members = {}  # by number
+        self.plans = {}  # by message
+        self.verdicts = {}  # by consumer group and message
+        features, partitions = self.program.features, self.program.partitions
+        settings = {"local_retention_ms": 1_000} if "objects" in features else {}
+        await self.mq.topics.create(TOPIC, partitions=partitions, **settings)
+        colocate_with = TOPIC if "colocated" in features else ""
+        await self.mq.topics.create(OUTPUTS, partitions=partitions, colocate_with=colocate_with)
+
+    def can_race(self, first, second):
+        kinds = {type(first), type(second)}
+        if first == second or kinds in UNORDERED:
+            return False
+        if Reset in kinds and (Finish in kinds or "quick_handlers" in self.program.features):
+            return False  # a reset fences the owner, so a verdict at that moment may be discarded
+        return not all(step.publishes and step.how == "commit" for step in (first, second))
+
+    async def look(self, *, thorough):
+        mq = self.mq
+        seen = Observation([message async for message in mq.replay(TOPIC)], {}, await self._values(OUTPUTS), {}, {})
+        for group in await mq.groups.list():
+            seen.groups[group.name] = await mq.groups.describe(group.name)
+        for name in GROUPS if thorough else ():
+            seen.letters[name] = await self._values(f"{TOPIC}.dead.{name}")
+            seen.filters[name] = await mq.groups.get_filter(name, TOPIC)
+        return partial(_compare, seen)
+
+    async def _values(self, topic):
+        try:
+            return sorted([int(message.value) async for message in self.mq.replay(topic)])
+        except corgi.CorgiError as error:
+            if error.code != "unknown-topic":
+                raise
+            return []
+
+
+def _compare(seen, state):
+    for partition in range(state.partitions):
+        stored = [int(message.value) for message in seen.messages if message.partition == partition]
+        expect("messages", stored, state.numbers_in(partition), partition)
+    expect("exactly-once results", seen.outputs, sorted(state.outputs))
+    for name, letters in seen.letters.items():
+        group = state.groups[name]
+        expect("dead letters", letters, sorted(group.letters), name)
+        expect("filter", seen.filters[name], {"type": [group.filter]} if group.filter else None, name)
+    for name, group in state.groups.items():
+        for number, progress in group.progress.items():
+            if state.must_start(group, number):
+                raise Mismatch("a message does not start", name, number)
+            if progress.is_complete and progress.holder:
+                raise Mismatch("a handler continues after a reset", name, number)
+        expect("existence of a consumer group", name in seen.groups, group.exists, name)
+        if group.exists:
+            _compare_group(seen.groups[name], seen.messages, state, group)
+
+
+def _compare_group(described, messages, state, group):
+    expect("number of members", len(described.members), len(group.orders))
+    expect("state of a consumer group", described.state, "stable" if group.orders else "empty")
+    owned = {unit.partition for unit in described.units if unit.member}
+    expect("owned partitions", owned, set(range(state.partitions)) if group.orders else set())
+    slices = KeyedSlices(described.slices)
+    for unit in described.units:
+        own = [one for one in messages if (one.partition, slices[one.key]) == (unit.partition, unit.slice)]
+        _compare_unit(unit, {one.offset: group.progress[int(one.value)] for one in own}, is_whole=described.slices == 1)
+
+
+def _compare_unit(unit, progress, *, is_whole):
+    """Check the committed offset and the lag of a partition or slice. ``progress`` has its messages by offset."""
+    incomplete = [offset for offset in progress if not progress[offset].is_complete]
+    uncommitted = [offset for offset in progress if offset >= unit.checkpoint]
+    expect("first uncommitted message", uncommitted[:1], incomplete[:1], unit)
+    # The lag may include commit markers, filtered messages and those of other slices.
+    handled = [offset for offset in uncommitted if progress[offset].is_complete and not progress[offset].is_filtered]
+    lag_max = unit.end - max(unit.checkpoint, unit.start) - len(handled)
+    if is_whole and not incomplete:
+        lag_max = 0
+    if not len(incomplete) <= unit.lag <= lag_max:
+        raise Mismatch("wrong lag", f"{unit.lag} is not from {len(incomplete)} to {lag_max}", unit)

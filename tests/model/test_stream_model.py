@@ -1,0 +1,32 @@
+"""Plain topics with consumer groups follow the model of their manual."""
+
+import pytest
+
+from model import known_failures, shrinking
+from model.steps import Fault
+from model.streams.run import StreamRun
+from model.streams.steps import Publish
+
+
+def check_seed(seed, **choices):
+    run = StreamRun.explore(seed, known_failures.is_triggered, **choices)
+    assert not run.failure, shrinking.describe(run)
+    assert run.is_conclusive
+
+
+@pytest.mark.parametrize("seed", [1, 3])
+def test_short_program(seed):
+    check_seed(seed, length=10, forced=["StartWorker"], without=["three_nodes", "Fault", "During"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 14))
+def test_program(seed):
+    check_seed(seed)
+
+
+@pytest.mark.long
+def test_former_leader_forgets_its_chunking_progress():
+    publishing = [Publish(number) for number in range(1, 9)]
+    faults = [Fault("isolate", node) for node in (1, 2, 3)]
+    StreamRun.check(*publishing, *faults, features=["chunks", "three_nodes"])
