@@ -55,6 +55,17 @@ def test_only_members_without_messages_wait_in_a_fetch(inbox: ShareCluster) -> N
     assert (two.taken(), two.has) == ("", {6: 1})
 
 
+def test_member_between_fetches_passes_on_its_wakeup(inbox: ShareCluster) -> None:
+    Member(inbox, "busy").ask()
+    for number in range(5):
+        Member(inbox, f"pausing {number}").ask(wait_s=0.0)
+    waiting = Member(inbox, "waiting")
+    assert waiting.ask(wait_s=30.0) == "nothing yet"
+    inbox.publish(b"d")
+    assert waiting.answered
+    assert (waiting.taken(), waiting.has) == ("", {6: 1})
+
+
 def test_release_redelivers_and_reject_dead_letters(inbox: ShareCluster) -> None:
     one = Member(inbox, "one")
     one.ask()

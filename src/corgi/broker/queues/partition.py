@@ -187,6 +187,11 @@ class GroupConsumers:
         if self.idle and not dispatch.throttle.rotates:
             self._wake_idle()
 
+    def pass_on_wakeup(self) -> None:
+        """Wake idle consumers for the work that a woken one has left."""
+        if self.idle and self.dispatch.ready_count and not self.part.ended:
+            self.wake_consumers()
+
     def _wake_idle(self) -> None:
         ready = self.dispatch.ready_count
         for _ in range(min(len(self.idle), ready and ready + self.dispatch.delivery.spare)):

@@ -225,9 +225,8 @@ class Worker:
 
     def _pass_on_wakeup(self) -> None:
         """Wake an idle worker, because this one may have been woken in its place and cannot take anything."""
-        at = self.at
-        if self.queue is None and at.idle and at.dispatch.ready_count and not at.part.ended:
-            at.wake_consumers()
+        if self.queue is None:
+            self.at.pass_on_wakeup()
 
     def _credit(self) -> int:
         credit = min(self.attachment.credit, max(int(OUT_BYTES_MAX / self._size), 1))

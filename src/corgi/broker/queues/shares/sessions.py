@@ -230,4 +230,6 @@ class Share:
     @scoped(bool)
     def run(self, turn: Turn) -> bool:
         turn.spend(1, self._resume(self.session))
+        if self not in self.at.idle:  # it may have had no fetch, or one that another partition has filled
+            self.at.pass_on_wakeup()
         return False
