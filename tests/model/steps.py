@@ -117,7 +117,7 @@ class During(Step):
     def can_run(self, run):
         if self.fault.kind in LASTING_FAULTS and self.step.publishes:
             return False
-        return run.site.supports(self) and run.site.supports(self.fault) and self.step.can_run(run)
+        return super().can_run(run) and run.site.supports(self.fault) and self.step.can_run(run)
 
     async def execute(self, run, state):
         if self.fault.kind in LASTING_FAULTS:

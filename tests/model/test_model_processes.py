@@ -36,12 +36,12 @@ each_site = pytest.mark.parametrize("site", SITES)
 
 
 @pytest.mark.long
-def test_thread_handlers_survive_a_failover():
+def test_idle_thread_worker_continues_after_an_outage():
     run = JobRun.check(
         StartWorker(1, kind="results"),
+        Fault("kill all"),
         Publish(2, submit=True),
         Publish(3, submit=True),
-        Fault("kill all"),
         Cancel(2),
         Finish(3, verdict="raise"),
         Finish(3),

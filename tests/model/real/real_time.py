@@ -33,7 +33,10 @@ def is_timeless(step):
 def is_predictable(step, state):
     """Return False if the outcome depends on a delivery or a request that may still be on its way."""
     match step:
-        case Together() | administration.SetFilter() | administration.Configure(limit="concurrency"):
+        case Fault():  # a worker gives up its jobs if it has not reconnected within 3 s
+            served = filter(state.consumers, state.groups)
+            return not any(state.unsettled(group) or state.running(group) for group in served)
+        case During() | Together() | administration.SetFilter() | administration.Configure(limit="concurrency"):
             return not state.workers
         case consuming.StartWorker():  # under this limit, the model does not wait for jobs to start
             return not any(group.concurrency for group in state.groups.values())
