@@ -1,10 +1,12 @@
 """The check "no leak" notices what stays behind, and the known leaks still occur."""
 
 from collections import deque
+from math import inf
 
 import pytest
 
 from corgi.broker.consumers.owners import Owners
+from corgi.broker.queues import sessions
 from corgi.client.core.routing import Routing
 from corgi.state.settled_sets import SettledSets
 from model import leaks
@@ -13,6 +15,7 @@ from model.jobs.consuming import StartWorker
 from model.jobs.publishing import Publish, PublishAtomically, Request
 from model.jobs.run import JobRun
 from model.states import Mismatch
+from model.steps import Fault
 
 PROGRAM = (Publish(1), PublishAtomically(2), StartWorker(3))
 
@@ -55,3 +58,9 @@ def test_known_leak_still_occurs(table, monkeypatch):
 @pytest.mark.long
 def test_withdrawn_request_leaves_no_callback():
     JobRun.check(StartWorker(1), Request(2), features=["results"])
+
+
+@pytest.mark.long
+def test_pending_reconfirmations_end_with_the_last_partition(monkeypatch):
+    monkeypatch.setattr(sessions, "RECONFIRM_S", inf)
+    JobRun.check(Publish(1), StartWorker(2), Fault("disconnect"), features=["cleanup"])

@@ -367,6 +367,8 @@ class WorkerSessions(Service):
 
     def _ended(self, part: Partition, error: int, text: str) -> None:
         self._heartbeat_barriers.tick()  # the ticks stop with the last partition
+        if not self._led.partitions:
+            self._reconfirm_at.clear()
         uninformed = []
         for work in part.works.values():
             for worker in cast("Iterable[Worker]", work.workers.values()):
