@@ -6,21 +6,131 @@ The model has no excuse for any of them. With a fix, move the entry's program to
 from collections.abc import Callable
 from typing import NamedTuple
 
-from model.jobs.administration import RecreateTopic
-from model.jobs.consuming import Finish, StopWorker
-from model.steps import LASTING_FAULTS, Fault
+from model.jobs.administration import Alter, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter
+from model.jobs.consuming import Finish, Poll, Settle, StartWorker, StopWorker
+from model.jobs.publishing import FollowUp, KillSubmitter, Publish, PublishMany, Request, SubmitBatch, SubmitManyBatches
+from model.jobs.records import OTHER
+from model.jobs.steering import Cancel, ReplayLetter, RetryLetter
+from model.jobs.timing import PutSchedule
+from model.steps import LASTING_FAULTS, During, Fault, Step, Together, Wait
 
 
 class KnownFailure(NamedTuple):
-    kind: type  # of the step that triggers it
-    condition: Callable  # of that step and the model
+    """A step of this ``kind`` can trigger the fault if ``condition(step, state)`` holds. The rest is an example."""
+
+    kind: type
+    condition: Callable
+    rule: str
+    steps: list
+    features: tuple = ()
+    partitions: int = 1
 
 
 KNOWN = {
-    "full-disk": KnownFailure(Fault, lambda step, _: step.kind in LASTING_FAULTS),
-    "cyclic-result": KnownFailure(Finish, lambda step, _: step.verdict == "cyclic"),
-    "reused-offset": KnownFailure(RecreateTopic, lambda _, state: state.callers),
-    "stopped-thread": KnownFailure(StopWorker, lambda step, state: state.workers[step.worker].kind == "threads"),
+    "refused-group-deletion-erases-progress": KnownFailure(
+        DeleteGroup,
+        lambda step, state: any(one.kind == "elsewhere" or one.key for one in state.workers.values()),
+        "a job is ready instead of unlisted",
+        [Publish(1), Poll(), Settle(1), StartWorker(2, "elsewhere"), DeleteGroup()],
+    ),
+    "two-puts-delete-a-schedule": KnownFailure(
+        Together,
+        lambda step, state: state.partitions > 1 and all(isinstance(one, PutSchedule) for one in step.parts()),
+        "wrong schedules",
+        [Together(PutSchedule(1, "a"), PutSchedule(2, "b"))],
+        partitions=3,
+    ),
+    "follow-up-inherits-a-token-or-timeout": KnownFailure(
+        FollowUp,
+        lambda step, state: step.parent in state.callers,
+        "a job is unlisted instead of ready",
+        [StartWorker(1, "results"), Request(2), Pause(), FollowUp(3, parent=2), Wait(), Resume()],
+        ("results",),
+    ),
+    "retry-after-cleanup-is-a-replay": KnownFailure(
+        RetryLetter,
+        lambda step, state: state.has("cleanup") and (step.job in state.callers or state.groups[step.group].filter),
+        "a job is unlisted instead of ready",
+        [Publish(1), Poll(), Settle(1, verdict="reject"), SetFilter("y"), RetryLetter(1)],
+        ("cleanup",),
+    ),
+    "replay-confuses-outcomes": KnownFailure(
+        ReplayLetter,
+        lambda step, state: step.job in state.callers,
+        "a job's status is succeeded instead of cancelled",
+        [
+            Publish(1, submit=True),
+            Cancel(1),
+            Poll(OTHER),
+            Settle(1, OTHER, "reject"),
+            StartWorker(2, "results"),
+            ReplayLetter(1, copy=3, group=OTHER),
+            Finish(3),
+        ],
+        ("results", "two_groups"),
+    ),
+    "status-of-another-message": KnownFailure(
+        RecreateTopic,
+        lambda step, state: state.callers,
+        "a job's status is ready instead of deleted",
+        [Publish(1, submit=True), RecreateTopic(), Publish(2)],
+        ("results",),
+    ),
+    "cyclic-result-ends-the-worker": KnownFailure(
+        Finish,
+        lambda step, state: step.verdict == "cyclic",
+        "a client ends with RecursionError",
+        [StartWorker(1, "typed"), Publish(2, submit=True), Finish(2, "cyclic")],
+        ("results",),
+    ),
+    "full-disk-stops-reads-and-workers": KnownFailure(
+        Fault,
+        lambda step, state: step.kind in LASTING_FAULTS,
+        "a read raises disk-full",
+        [Publish(1), During(StartWorker(2), Fault("lasting full disk"))],
+    ),
+    "open-batches-starve-a-finished-one": KnownFailure(
+        SubmitManyBatches,
+        lambda step, state: True,
+        "a finished batch gets no callback",
+        [StartWorker(1, "results"), SubmitManyBatches(2), SubmitBatch(50, plan="ack")],
+        ("results", "small_limits"),
+    ),
+    "postponed-jobs-starve-new-ones": KnownFailure(
+        Step,
+        lambda step, state: getattr(step, "plan", "") == "keep postponing",
+        "a postponed job starves another",
+        [StartWorker(1, "receiver", slots=2), PublishMany(2, "------", plan="keep postponing")],
+        ("keyless",),
+    ),
+    "killed-submitter-stops-every-key": KnownFailure(
+        KillSubmitter,
+        lambda step, state: True,
+        "a job does not start",
+        [StartWorker(1), KillSubmitter(2, "abc", after_ms=5), Publish(5, "a"), Publish(6, "d")],
+        ("results",),
+        partitions=2,
+    ),
+    "full-queue-refuses-its-own-results": KnownFailure(
+        Finish,
+        lambda step, state: len(step.children) > 1 and "max_bytes" in state.settings and state.has("small_batches"),
+        "a job is running instead of unlisted",
+        [
+            StartWorker(1, "exactly_once"),
+            Publish(2, expires=True),
+            Alter("max_bytes", 1),
+            Wait(),
+            Finish(2, children=((3, "b"), (4, "b"), (5, "b"), (6, "b"))),
+        ],
+        ("small_batches",),
+        partitions=3,
+    ),
+    "stopped-thread-is-not-told": KnownFailure(
+        StopWorker,
+        lambda step, state: state.workers[step.worker].kind == "threads",
+        "a thread is not told that its worker has given up its job",
+        [StartWorker(1, "threads"), Publish(2), StopWorker(1)],
+    ),
 }
 
 

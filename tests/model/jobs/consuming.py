@@ -117,7 +117,10 @@ class SetPrefetch(_WorkerStep):
 class Finish(Step):
     """End the handler of a job. The worker reports the verdict to the model."""
 
-    calls = ("Delivered.ack", "Delivered.retry", "Delivered.postpone", "Delivered.reject", "Received.release")
+    calls = (
+        "Delivered.ack", "Delivered.retry", "Delivered.postpone", "Delivered.reject",
+        "Received.ack", "Received.retry", "Received.postpone", "Received.reject", "Received.release",
+    )  # fmt: skip
     weights = (8, 14)
 
     job: int
@@ -204,13 +207,17 @@ class Poll(Step):
         return any(state.is_owed(job, self.group) for job in waiting) or ANY_RESULT
 
     async def perform(self, run, state):
-        wait_s = run.site.patience_s if self.apply(state) is True and run.taken[-1] is self else 0.3
+        is_predictable = self.apply(state) is True and run.taken[-1] is self
+        wait_s = run.site.patience_s if is_predictable else 0.3
         options = {"limit": self.limit, "wait": wait_s, "lease": self.lease_s, "attempts": ATTEMPTS}
         leases = await run.mq.leases.receive(TOPIC, group=self.group, **options)
         if len(leases) > self.limit:
             raise Mismatch("a poll exceeds its limit", len(leases))
         for lease in leases:
             self._hold(run, lease)
+        if is_predictable and leases and state.has("priorities") and state.partitions == 1:
+            lowest = min(lease.message.priority for lease in leases)
+            run.report(f"its lowest priority is {lowest}", lambda state: state.check_priority(self.group, lowest))
         return bool(leases)
 
     def _hold(self, run, lease):
@@ -271,7 +278,7 @@ class Extend(_LeaseStep):
 
     def apply(self, state):
         view = state.view(self.job, self.group)
-        if view.settled or view.holder != POLLER:
+        if view.holder != POLLER or (view.settled and not state.has("share_groups")):
             return Refusal("not-delivered")
         view.lease_ends = state.step_began + self.lease_s
         return None

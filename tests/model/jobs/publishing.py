@@ -4,6 +4,8 @@ import asyncio
 from contextlib import suppress
 from math import inf
 
+from msgspec.structs import replace
+
 import corgi
 from corgi.base.records import encode_batch
 from corgi.client.publish.transactions import Identity, Part, TwoPhases
@@ -11,7 +13,7 @@ from corgi.client.transport.requests import route_of
 from model.jobs.consuming import running_job
 from model.jobs.records import KEYS, MAIN, OUTPUTS, POLLER, TOPIC, Batch, Caller, Job
 from model.states import Refusal, either
-from model.steps import LONG_S, OFFSETS_MS, SHORT_S, Step, pick
+from model.steps import LONG_S, SHORT_S, Step, pick
 
 DELAY_S = SHORT_S - 2  # so that a delayed job can run before it expires
 ABANDONED_S = 10.0  # how long a dead submitter may hold up other jobs
@@ -368,6 +370,12 @@ class KillSubmitter(_Several):
     duration_s = ABANDONED_S + 2
     can_overlap = False
 
+    after_ms: int = 0
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return replace(super().draw(chance, state, run), after_ms=chance.randrange(12))
+
     def applies(self, state):
         return super().applies(state) and state.has("results")
 
@@ -378,7 +386,7 @@ class KillSubmitter(_Several):
     async def perform(self, run, state):
         mq = await run.site.connect()
         submitting = asyncio.ensure_future(mq.submit_batch(TOPIC, self.messages(run)))
-        await asyncio.sleep(OFFSETS_MS[self.first % len(OFFSETS_MS)] / 1000)
+        await asyncio.sleep(self.after_ms / 1000)
         run.site.kill(mq)
         submitting.cancel()
         await asyncio.gather(submitting, return_exceptions=True)

@@ -106,6 +106,7 @@ class Group(msgspec.Struct):
     concurrency: int | None = None
     key_rate: int | None = None  # per second
     rate: int | None = None
+    has_served_lower_priority: bool = False  # in its previous poll
     rates_since: float = 0.0
     deliveries: list[Delivery] = []  # since then
 

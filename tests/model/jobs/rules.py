@@ -302,6 +302,15 @@ class JobModel(State, kw_only=True):
         view.lease_ends = lease_ends
         view.may_end = ""
 
+    def check_priority(self, name, delivered):
+        """Lower priorities share one delivery in 20, so two polls in a row never pass over a more urgent job."""
+        group = self.groups[name]
+        urgent = [job for job, view in self.waiting(name) if job.priority > delivered and not view.may_end]
+        has_passed_over = any(self.is_owed(job, name) for job in urgent)
+        if has_passed_over and group.has_served_lower_priority:
+            raise Mismatch("polls pass over a job of a higher priority", name)
+        group.has_served_lower_priority = has_passed_over
+
     def _earlier(self, job, group):
         """Return the views of the unsettled jobs before this one that have its key and its priority."""
         earlier = []

@@ -1,0 +1,37 @@
+"""Fixed seeds of the job model, and its known failures."""
+
+import re
+
+import pytest
+
+from model import shrinking
+from model.jobs.run import JobRun
+from model.known_failures import KNOWN, is_triggered
+from model.runs import STEPS
+from model.states import Mismatch
+
+
+def explore(seed, length):
+    run = JobRun.explore(seed, is_triggered, length=length)
+    if run.failure:
+        pytest.fail(shrinking.describe(shrinking.shrink(run)), pytrace=False)
+    assert run.is_conclusive
+    assert len(run.taken) > length / 2
+
+
+@pytest.mark.parametrize("seed", range(101, 105))
+def test_short_program_follows_the_manual(seed):
+    explore(seed, 20)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 56))
+def test_program_follows_the_manual(seed):
+    explore(seed, STEPS)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("known", KNOWN.values(), ids=KNOWN)
+def test_known_failure_still_occurs(known):
+    with pytest.raises(Mismatch, match=re.escape(known.rule)):
+        JobRun.check(*known.steps, features=known.features, partitions=known.partitions)
