@@ -4,11 +4,12 @@ import ast
 
 import pytest
 from tools.mistakes import ROOT, SOURCE, Mistake, all_mistakes
+from tools.model_mistakes import model_mistakes
 
 from suites.selection import LONG_MODULE
 
 
-@pytest.mark.parametrize("mistake", all_mistakes(), ids=str)
+@pytest.mark.parametrize("mistake", [*all_mistakes(), *model_mistakes()], ids=str)
 def test_each_mistake_applies(mistake: Mistake) -> None:
     sound = (ROOT / SOURCE / mistake.file).read_text(encoding="utf-8")
     broken = mistake.put_into(sound)

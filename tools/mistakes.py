@@ -16,7 +16,8 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -71,15 +72,20 @@ class Copy:
 
     def notices(self, mistake: Mistake) -> str:
         """Return the check that catches the mistake, or ""."""
-        path = self.root / SOURCE / mistake.file
-        sound = path.read_text(encoding="utf-8")
-        self._write(path, mistake.put_into(sound))
-        try:
+        with self.mutated(mistake):
             if self.tests_fail(mistake.noticed_by):
                 return mistake.noticed_by
             if self.fails("mypy", "--no-error-summary"):
                 return "types"
             return "other tests" if self.tests_fail("-n", "3", "--dist", "worksteal") else ""
+
+    @contextmanager
+    def mutated(self, mistake: Mistake) -> Iterator[None]:
+        path = self.root / SOURCE / mistake.file
+        sound = path.read_text(encoding="utf-8")
+        self._write(path, mistake.put_into(sound))
+        try:
+            yield
         finally:
             self._write(path, sound)
 
