@@ -41,7 +41,9 @@ BOUNDED = {
     "at most NAMES_MAX": ("Machine.producer_names",),
     "at most POSTINGS_MAX": ("HistoryIndexes._by_group",),
     "at most LAST_DUE_MAX": ("Timers._last_due_ms",),
-    "the next use removes the expired entries": ("Timers.history", "GroupCheck._known", "ObjectReads._active"),
+    "the next use removes the expired entries": (
+        "Timers.history", "GroupCheck._known", "ObjectReads._active", "OvertakenGroups._warned_at",
+    ),
     "one entry for each length of an ID; the buckets are bytes": ("PackedTable._by_length",),
     "one entry for each counter, kind of request or service": (
         "Node.counters", "Requests._counts", "Agenda._deadlines",
