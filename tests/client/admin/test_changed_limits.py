@@ -152,3 +152,22 @@ async def test_raised_and_lowered_key_concurrency_holds(mq, name, virtual_cluste
         assert handlers.running == [1]
         await handlers.end(1)
         assert handlers.running == [2]
+
+
+async def test_lease_renewed_between_two_restarts_holds_its_key(mq, name, virtual_cluster):
+    async def restart():
+        for node in virtual_cluster.nodes.up():
+            virtual_cluster.nodes.kill(node)
+        virtual_cluster.nodes.start_all()
+        await asyncio.sleep(5)
+
+    await topic_with(mq, name, *JOBS)
+    await mq.queues.configure(name, key_concurrency=2, **G)
+    first, second = await mq.leases.receive(name, limit=2, lease="1h", **G)
+    await mq.queues.configure(name, key_concurrency=1, **G)
+    await restart()
+    for one in (first, second):
+        await mq.leases.extend(name, one.receipt, "1h")
+    await restart()
+    await mq.leases.settle(name, [Verdict(first.receipt, "retry", 0)])
+    assert await mq.leases.receive(name, wait="5s", **G) == []

@@ -49,6 +49,7 @@ class Handover:
     def keep(self, taker: Taker, offsets: Collection[Offset], unordered: Iterable[Offset] = ()) -> None:
         """Record that a taker still has these messages. It has received the ``unordered`` ones as singles."""
         self._unordered.update(set(unordered).intersection(offsets))
+        self._backlog.had_unordered_keys |= bool(self._unordered)
         reported = {report.offset for report in self.reports if report.taker is taker}
         self.reports += [
             LeaseReport(taker, offset) for offset in offsets if offset not in taker.out and offset not in reported
