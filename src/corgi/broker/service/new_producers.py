@@ -4,7 +4,8 @@ The log times of the Paxos groups bound those earlier ids (see ``producer_ids``)
 before the first id. After that, the last issued id is enough.
 
 They do not bound an id that has stored nothing yet, and a restarted node may adopt an earlier date than it had. So its
-ids begin CLOCK_SKEW_MS_MAX after the date of its start.
+ids begin CLOCK_SKEW_MS_MAX after the date of its start. Those of its previous start were ahead by as much, so they also
+begin that long after the log times.
 """
 
 from __future__ import annotations
@@ -60,5 +61,6 @@ class NewProducers:
         """Return an id, or None if this millisecond's ids are used up; retry in the next."""
         wall_ms = self._host.wall_ms()
         uptime_ms = round(1000 * (self._host.clock.now() - self._started_at))
-        self._ids.skip_to(wall_ms - uptime_ms + CLOCK_SKEW_MS_MAX)
-        return self._ids.next(wall_ms, (self._log_time_ms or 0,))
+        log_time_ms = self._log_time_ms or 0
+        self._ids.skip_to(max(wall_ms - uptime_ms, log_time_ms + 1) + CLOCK_SKEW_MS_MAX)
+        return self._ids.next(wall_ms, (log_time_ms,))
