@@ -15,6 +15,7 @@ from model.runs import STEPS
 from model.streams.run import StreamRun
 from model.virtual_site import VirtualSite
 
+INCONCLUSIVE_SHARE_MAX = 0.05
 MODELS = {"jobs": JobRun, "streams": StreamRun}
 STREAMS_EVERY = 5
 
@@ -43,7 +44,7 @@ def main():
             if failures[run.failure.rule] <= options.examples:
                 _print(shrinking.describe(shrinking.shrink(run, options.replays)))
     _print(", ".join(f"{count} {name}" for name, count in totals.items()) + f", {failures.total()} failed")
-    return bool(failures)
+    return bool(failures) or totals["inconclusive"] > INCONCLUSIVE_SHARE_MAX * totals["programs"]
 
 
 def _model_of(seed, options):

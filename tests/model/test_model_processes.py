@@ -99,5 +99,6 @@ def explore(site, seed, **choices):
     """A failure is not shrunk, because each replay of it would wait for the whole patience."""
     run = JobRun.explore(seed, known_failures.is_triggered, opening=OPENING, make_site=SITES[site], **choices)
     assert not run.failure, shrinking.describe(run)
+    assert run.is_conclusive
     assert tuple(run.taken[: len(OPENING)]) == OPENING
     assert set(+run.site.traffic) == TRAFFIC

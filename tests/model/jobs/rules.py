@@ -267,7 +267,8 @@ class JobModel(State, kw_only=True):
         running = [one for _, one in self.running(name)]
         if self.obstacle(job, name) or self.has_open_transaction:
             return False
-        if group.concurrency and running:  # prefetched jobs count too, and each partition has a share
+        is_limit_exact = self.partitions == 1 and not self.consumers(name)  # prefetched jobs count too
+        if group.concurrency and running and not is_limit_exact:
             return False
         if any(one.suspect for one in running):  # suspects may run one at a time, and the others may wait in slots
             return False
