@@ -7,6 +7,7 @@ an optimization.
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -56,11 +57,13 @@ class Work:
                 self.calls += 1
 
         before = sys.getprofile()
+        gc.disable()  # a collection would close the coroutines of earlier tests, which counts as calls
         sys.setprofile(called)
         try:
             yield
         finally:
             sys.setprofile(before)
+            gc.enable()
 
 
 class Session:
