@@ -1,12 +1,15 @@
 #!/bin/sh
 # Print the command or path of Python $1, such as 3.15. If the PATH has none, install it from conda-forge into build.
+# With "optimized" as $2, accept only a build with profile-guided optimization.
 set -eu
 
 version=$1
 prefix=$(cd "$(dirname "$0")/.." && pwd)/build/python$version
+check=pass
+[ "${2:-}" != optimized ] || check='import sysconfig; assert "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")'
 
 for python in "python$version" "$prefix/bin/python"; do
-    if "$python" --version >/dev/null 2>&1; then
+    if "$python" -c "$check" >/dev/null 2>&1; then
         echo "$python"
         exit
     fi
