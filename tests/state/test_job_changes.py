@@ -150,6 +150,20 @@ def test_postponement_is_copied_from_its_level(level, postponement):
     assert standby.machine.settled.find(SettledKey("g", TOPIC, 0)).tries[1].postponement == postponement
 
 
+@pytest.mark.parametrize(("level", "flags"), [(levels.LEASE_FLAGS - 1, 0), (levels.LEASE_FLAGS, 3)])
+def test_lease_flags_are_copied_from_their_level(level, flags):
+    lease = retry_table.Try(9_000, 2, holder=1 << 16, flags=3)
+    source = Settled(tries=retry_table.RetryTable().updated([(1, lease)]))
+    standby = Standby(level)
+    assert not standby.write(*set_changes("g", None, source, 0))
+    assert standby.machine.settled.find(SettledKey("g", TOPIC, 0)).tries[1].flags == flags
+
+
+def test_lease_flags_are_not_stored_below_their_level():
+    entry = JobEntry(TOPIC, 0, 0, 1, items=(Retries("g", (), b"", lease_flags=((1, 3),)),))
+    assert job_state.encode([2, "g", (), b"", ()]) in encode_copied_jobs([entry], level=levels.LEASE_FLAGS - 1)
+
+
 def timer(id_, partition=0, due_ms=5):
     return timers.timer_record(id_, due_ms, TOPIC, partition, b"message", 1)
 

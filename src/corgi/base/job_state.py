@@ -28,6 +28,7 @@ DEDUP_ID = Struct(">16s12sQQq")  # digest, token, remaining window in ms, time o
 _Offset = Annotated[int, Meta(ge=0, le=OFFSET_MAX)]
 _Time = Annotated[int, Meta(ge=-1, le=2**63 - 1)]
 _Natural = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+_Flags = Annotated[int, Meta(ge=0, le=255)]
 _Name = Annotated[str, Meta(min_length=1, max_length=249)]
 _Unsigned32 = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 
@@ -52,12 +53,14 @@ class Retries(_Item, frozen=True, tag=2, omit_defaults=True):
     """A part of a consumer group's retry table: the ``rows``, and nothing else in the half-open ranges ``cleared``.
 
     ``postponements`` has the offset and the postponement's ID of each postponed row. It is ignored below level 6.
+    ``lease_flags`` has the offset and the flags of each timed lease that has any. It is ignored below level 8.
     """
 
     group: _Name
     cleared: Annotated[tuple[tuple[_Offset, _Offset], ...], Meta(max_length=ROWS_MAX)]
     rows: Annotated[bytes, Meta(max_length=ROWS_MAX * RETRY.size)]
     postponements: Annotated[tuple[tuple[_Offset, _Natural], ...], Meta(max_length=ROWS_MAX)] = ()
+    lease_flags: Annotated[tuple[tuple[_Offset, _Flags], ...], Meta(max_length=ROWS_MAX)] = ()
 
 
 class GroupControls(_Item, frozen=True, tag=3):

@@ -49,8 +49,16 @@ def encode_copied_jobs(
 ) -> bytes:
     """Return the body of the command, without the fields that ``level`` lacks."""
     fields = None if level >= levels.EARLY_PROGRESS else _LEVEL_5_FIELDS
+    if level < levels.LEASE_FLAGS:
+        entries = [msgspec.structs.replace(entry, items=tuple(map(_level_7_form, entry.items))) for entry in entries]
     table = job_state.encode([msgspec.structs.astuple(entry)[:fields] for entry in entries])
     return b"".join((_LENGTH.pack(len(table)), table, *batches))
+
+
+def _level_7_form(item: Item) -> object:
+    if isinstance(item, Retries):
+        return item.__struct_config__.tag, item.group, item.cleared, item.rows, item.postponements
+    return item
 
 
 def apply_copied_jobs(state: GroupState, value: Buffer, at: int, end: int) -> tuple[int, tuple[AppendResult, ...]]:
@@ -143,6 +151,8 @@ def _before_early_item(state: GroupState, log: PartitionLog, early: EarlyJobs | 
 def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:
     if isinstance(item, Retries) and state.level < levels.SETTLEMENT_FIELDS:
         item = msgspec.structs.replace(item, postponements=())  # as the nodes of earlier releases do
+    if isinstance(item, Retries) and state.level < levels.LEASE_FLAGS:
+        item = msgspec.structs.replace(item, lease_flags=())
     if isinstance(item, Progress | Retries | GroupControls):
         key = SettledKey(item.group, log.topic, log.partition)
         present = state.settled.find(key)
@@ -150,6 +160,8 @@ def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:
         if present is None and len(groups) >= settled_sets.SETS_MAX:
             raise CorgiError("overloaded")
         state.settled.put(key, copied_set(present or Settled(), item, log.end, state.elapsed_ms))
+        if isinstance(item, Retries) and item.lease_flags:
+            state.settled.changed.occupied[key] = None
     elif isinstance(item, CopiedSchedule):
         _copy_schedule(state, log, item)
     elif isinstance(item, DedupRows):
@@ -171,13 +183,15 @@ def copied_set(settled: Settled, item: Progress | Retries | GroupControls, end: 
     if len(item.rows) % job_state.RETRY.size:
         raise CorgiError("invalid-argument")
     postponements = dict(item.postponements)
+    lease_flags = dict(item.lease_flags)
     entries = []
     for offset, wait_ms, attempts, holder in job_state.RETRY.iter_unpack(item.rows):
         if offset >= end:
             raise CorgiError("offset-out-of-range")
         not_before_ms = 0 if wait_ms < 0 else max(settlement_records.NO_WAIT, elapsed_ms + wait_ms)
         valid_holder = holder if holder < 2 * _NUMBER_MAX else 0
-        entries.append((offset, Try(not_before_ms, attempts, valid_holder, postponements.get(offset, 0))))
+        flags = lease_flags.get(offset, 0) if valid_holder else 0
+        entries.append((offset, Try(not_before_ms, attempts, valid_holder, postponements.get(offset, 0), flags)))
     table = settled.tries.without(item.cleared).updated(entries)
     if len(table) > sets.LOCKS_FACTOR * sets.TRIES_MAX:
         raise CorgiError("overloaded")

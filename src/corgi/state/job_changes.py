@@ -27,6 +27,7 @@ from corgi.base.job_state import (
     Retries,
 )
 from corgi.base.mirrors import OFFSET_MAX
+from corgi.base.offset_ranges import Range
 from corgi.base.origin_headers import timer_name
 from corgi.state.dedup import CapturedIds, DedupIds
 from corgi.state.group_state import GroupState
@@ -155,7 +156,7 @@ def _all_retries(group: str, settled: Settled, elapsed_ms: int) -> Iterator[Retr
     position = 0
     for entries in _parts(settled.tries.entries()):
         first, position = position, entries[-1][0] + 1
-        yield Retries(group, ((first, position),), _retry_rows(entries, elapsed_ms), _postponements(entries))
+        yield _retries(group, ((first, position),), entries, elapsed_ms)
     yield Retries(group, ((position, OFFSET_MAX),), b"")
 
 
@@ -165,21 +166,23 @@ def _retry_changes(group: str, old: Settled, new: Settled, elapsed_ms: int) -> I
         yield Retries(group, ranges_of(gone), b"") if gone else None
     for entries in _parts(new.tries.entries(shared_with=old.tries)):
         changed = [(offset, tried) for offset, tried in entries if old.tries.get(offset) != tried]
-        yield Retries(group, (), _retry_rows(changed, elapsed_ms), _postponements(changed)) if changed else None
+        yield _retries(group, (), changed, elapsed_ms) if changed else None
 
 
-def _retry_rows(entries: Iterable[tuple[int, Try]], elapsed_ms: int) -> bytes:
+def _retries(group: str, cleared: tuple[Range, ...], entries: Iterable[tuple[int, Try]], elapsed_ms: int) -> Retries:
     """A share lock names a node of its cluster, so it becomes a backoff that ends when the lock would."""
     rows = []
+    postponements = []
+    lease_flags = []
     for offset, tried in entries:
         wait_ms = job_state.SUSPECT if tried.suspect else max(0, tried.not_before_ms - elapsed_ms)
         holder = 0 if is_member(tried.holder) else tried.holder
         rows.append(job_state.RETRY.pack(offset, wait_ms, tried.attempts, holder))
-    return b"".join(rows)
-
-
-def _postponements(entries: Iterable[tuple[int, Try]]) -> tuple[tuple[int, int], ...]:
-    return tuple([(offset, tried.postponement) for offset, tried in entries if tried.postponement])
+        if tried.postponement:
+            postponements.append((offset, tried.postponement))
+        if holder and tried.flags:
+            lease_flags.append((offset, tried.flags))
+    return Retries(group, cleared, b"".join(rows), tuple(postponements), tuple(lease_flags))
 
 
 def _parts(values: Iterator[T]) -> Iterator[list[T]]:
