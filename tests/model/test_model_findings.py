@@ -6,7 +6,7 @@ from model.jobs.administration import Alter, Configure
 from model.jobs.consuming import Poll, StartWorker, StopWorker
 from model.jobs.publishing import Publish, PublishMany
 from model.jobs.run import JobRun
-from model.jobs.steering import Cancel, Purge
+from model.jobs.steering import Cancel, Purge, Reopen
 from model.steps import During, Fault, Wait
 
 pytestmark = pytest.mark.long
@@ -45,6 +45,17 @@ def test_lease_of_cancelled_job_in_object_storage_survives_a_restart():
         seed=109,
         features=["keyless", "objects"],
         partitions=3,
+    )
+
+
+def test_length_limit_applies_to_reopened_jobs():
+    JobRun.check(
+        Configure(limit="key_concurrency", value=2),
+        PublishMany(first=1, keys="aa"),
+        Publish(job=3, key="b", expires=True),
+        Alter(setting="queue_messages_max", value=1),
+        Wait(),
+        Reopen(job=1),
     )
 
 

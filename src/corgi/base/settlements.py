@@ -6,6 +6,7 @@ from enum import IntEnum
 
 NO_ATTEMPTS_LEFT = "no attempts are left; the last consumer died or lost its session while it held the message"
 LEASE_EXPIRED = "the consumer did not settle the message before its lease expired"
+NEVER_ACKNOWLEDGED = "not acknowledged within the delivery limit"  # the same, in a share group
 
 
 class Verdict(IntEnum):

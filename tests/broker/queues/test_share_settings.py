@@ -13,7 +13,7 @@ from corgi.broker.queues.shares import acquisition as share_acquisition
 from corgi.broker.queues.shares.acquisition import response_limit
 from corgi.broker.queues.shares.sessions import ACCEPT, REJECT, RENEW, Acknowledgements, RequestedPartition
 from corgi.broker.queues.storage.reading import Picked
-from corgi.broker.service.group_settings import ATTEMPTS, LOCKS_MAX, RENEW_ENABLED, START
+from corgi.broker.service.group_settings import ATTEMPTS, LOCK, LOCKS_MAX, RENEW_ENABLED, START
 from corgi.broker.service.waits import error_number_of
 from coroutines import start
 
@@ -43,6 +43,17 @@ def test_a_message_that_closes_its_consumers_is_dead_lettered_without_its_neighb
     assert deliveries == [1, 2, 3, 4, 5]
     assert world.left() == []
     assert [dict(letter.headers)[d.OFFSET] for letter in world.stored_records("inbox.dead.app")] == [b"3"]
+
+
+@pytest.mark.parametrize("failover", [False, True])
+def test_expired_last_lock_names_the_delivery_limit(failover) -> None:
+    world = world_with(1, **{ATTEMPTS: "1", LOCK: "1000"})
+    Member(world, "one").ask()
+    if failover:
+        world.kill(world.leader())
+    world.run(7, step=0.05)
+    [letter] = world.stored_records("inbox.dead.app")
+    assert b"not acknowledged within the delivery limit" in dict(letter.headers).values()
 
 
 def test_the_last_close_writes_the_dead_letter_without_waiting_for_another_consumer() -> None:

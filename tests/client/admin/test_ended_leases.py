@@ -8,6 +8,7 @@ import pytest
 from steering_support import G, fail_over, offsets_in, topic_with
 
 from corgi import Verdict
+from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.client.admin.queues import purge_with_leases
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
@@ -83,3 +84,13 @@ async def test_last_attempt_that_expires_during_an_outage_is_dead(mq, name, virt
     virtual_cluster.nodes.start_all()
     await asyncio.sleep(20)
     assert (await mq.queues.stats(name, **G)).dead == 1
+
+
+async def test_last_attempt_is_dead_after_its_dispatcher_was_rebuilt(mq, name, virtual_cluster, monkeypatch):
+    await topic_with(mq, name, ("a", b"job"))
+    await mq.leases.receive(name, attempts=1, lease="10s", **G)
+    with monkeypatch.context() as patch:
+        patch.setattr(LedPartitions, "_check_standbys", LedPartitions.discard)
+        await asyncio.sleep(1)
+    await asyncio.sleep(20)
+    assert f"{name}.dead.g" in [topic.name for topic in await mq.topics.list()]

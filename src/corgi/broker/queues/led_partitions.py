@@ -42,6 +42,7 @@ from corgi.state.settlement_records import SettledKey, Settlement
 
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers
+RESTART_S = 1.0  # between attempts to start a dispatcher that no consumer asks for
 REQUEST_WEIGHT = 4  # resuming a request counts as this many items of a step
 READY_QUEUES_MAX = 1_000_000  # in all dispatchers of a node, at 32 bytes each
 UNPACKED_QUEUES_MAX = 25_000  # of those; an unpacked queue takes up to 1.6 KiB, and needs fewer lookups
@@ -68,6 +69,7 @@ class LedPartitions(Service):
         self.partitions: dict[tuple[TopicId, int], Partition] = {}
         self.when_ended: list[Ended] = []
         self.when_reset: list[Callable[[GroupConsumers], None]] = []
+        self.when_reopened: list[Callable[[GroupConsumers], None]] = []
         self.when_unlocked: list[Callable[[GroupConsumers, Settlement], None]] = []
         self.when_expired: list[Callable[[GroupConsumers], None]] = []
         self.when_refiltered: list[Callable[[PaxosGroup], None]] = []
@@ -89,6 +91,8 @@ class LedPartitions(Service):
         )
         self._unkeyed: dict[GroupId, dict[Partition, Offset]] = {}  # plain topics, and their ends when last applied
         self._check_at = 0.0
+        self._unattended: dict[SettledKey, GroupId] = {}  # they may have last attempts, but no dispatcher
+        self._restart_at = 0.0
         self._punctual = False  # a consumer group had a timer at the last check
         indexes.when_dropped.append(self._index_dropped)
 
@@ -193,6 +197,8 @@ class LedPartitions(Service):
         del self.partitions[part.log.topic, part.log.partition]
         self._unkeyed.get(part.group, {}).pop(part, None)
         part.ended = True
+        for work in part.leasing:
+            self._unattended[SettledKey(work.name, part.log.topic, part.log.partition)] = part.group
         if part.index is not None:
             part.index.grown = part.index.shrunk = None
         for ended in self.when_ended:
@@ -354,8 +360,10 @@ class LedPartitions(Service):
                 reset(work)
             work.dispatch.rechecks.reset()
         for key, offsets in changed.reopened:
-            if reopened := self.find_consumers(key):
-                reopened.dispatch.rechecks.reopen(offsets)
+            if work := self.find_consumers(key):
+                for reopened in self.when_reopened:
+                    reopened(work)
+                work.dispatch.rechecks.reopen(offsets)
         for key, settlement in changed.unlocked:
             if work := self.find_consumers(key):
                 for unlocked in self.when_unlocked:
@@ -371,15 +379,28 @@ class LedPartitions(Service):
         def start(part: Partition) -> None:
             self.consumers_of(part, key.group)
 
+        def try_later(_error: int, _text: str) -> None:
+            self._unattended[key] = group.id
+            self.wake()
+
         if group.replica.leading:
-            self.with_partition(key.topic, key.partition, start, lambda _error, _text: None)
+            self.with_partition(key.topic, key.partition, start, try_later)
+
+    def _attend_last_attempts(self) -> None:
+        """Start dispatchers for the leases of last attempts, whose dead letters must not wait for a consumer."""
+        unattended, self._unattended = self._unattended, {}
+        for key, number in unattended.items():
+            group = self._host.groups[number]
+            settled = group.machine.settled.find(key)
+            if settled is not None and settled.tries.has_last_attempts():
+                self._start_timeouts(group, key)
 
     def leader_changed(self, group: PaxosGroup) -> None:
         for part in [part for part in self.partitions.values() if part.group == group.id]:
             if not group.replica.leading or part.ballot != group.replica.ballot:
                 self._end(part, NOT_LEADER, "another node leads the partition")
         for key, settled in group.machine.settled.items() if group.replica.leading else ():
-            if settled.tries.has_last_attempts():  # their dead letters must not wait for a consumer
+            if settled.tries.has_last_attempts():
                 self._host.later(partial(self._start_timeouts, group, key))
 
     def stopping(self) -> None:
@@ -387,12 +408,13 @@ class LedPartitions(Service):
             self._end(part, NOT_LEADER, "the node is stopping")
 
     def advance(self, now: float) -> None:
+        if self._unattended and now >= self._restart_at:
+            self._restart_at = now + RESTART_S
+            self._attend_last_attempts()
         if now < self._check_at or not self.partitions:
             return
         self._check_at = now + CHECK_S
-        for part in [one for one in self.partitions.values() if one.log.mirror is not None]:
-            if any(self.is_primary_group(part, name) for name in part.works):  # the level or the selection has changed
-                self._end(part, NOT_LEADER, "the mirror has taken over a consumer group")
+        self._check_standbys()
         for ticked in self.when_ticked:
             ticked(now)
         ready = unpacked = 0
@@ -410,6 +432,11 @@ class LedPartitions(Service):
         if was_crowded and not capacity.crowded:
             for part in self.partitions.values():
                 part.grown()
+
+    def _check_standbys(self) -> None:
+        for part in [one for one in self.partitions.values() if one.log.mirror is not None]:
+            if any(self.is_primary_group(part, name) for name in part.works):  # the level or the selection has changed
+                self._end(part, NOT_LEADER, "the mirror has taken over a consumer group")
 
     def _check(self, work: GroupConsumers, now: float) -> None:
         """Give up on absent workers, settle offsets that hold nothing to deliver, and end backoffs."""

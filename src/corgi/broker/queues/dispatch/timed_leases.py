@@ -18,7 +18,7 @@ from xxhash import xxh3_64_intdigest
 
 from corgi.base.ids import NodeId, Offset
 from corgi.base.ports import ClientSession
-from corgi.base.settlements import LEASE_EXPIRED
+from corgi.base.settlements import LEASE_EXPIRED, NEVER_ACKNOWLEDGED
 from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, Flight, Queue
 from corgi.broker.service.tasks import NoClient
 from corgi.state.retry_table import HOLDER_NODE_BITS, LAST_ATTEMPT, RetryTable, is_member
@@ -105,7 +105,8 @@ class TimedLeases:
             attempts_max = logged.attempts if logged.flags & LAST_ATTEMPT else 0
             if logged.holder in holders or attempts_max:
                 until_ms = logged.not_before_ms - elapsed_ms + steady_ms
-                lease = TimedLease(logged.holder, logged.attempts, until_ms, attempts_max)
+                reason = NEVER_ACKNOWLEDGED if is_member(logged.holder) else LEASE_EXPIRED
+                lease = TimedLease(logged.holder, logged.attempts, until_ms, attempts_max, reason)
                 self.put(list(map(Offset, range(first, end))), lease)
 
     def put(self, offsets: Collection[Offset], lease: TimedLease) -> None:

@@ -100,6 +100,7 @@ class Limits(Service):
         self._check_at = 0.0
         led.when_ended.append(self._ended)
         led.when_reset.append(self._forget)
+        led.when_reopened.append(self._count_again)
 
     def hold(self, group: PaxosGroup, log: PartitionLog, start: Offset) -> Offset:
         """Return how far retention may move the log start now. The rest waits for its dead letters and share locks.
@@ -177,6 +178,10 @@ class Limits(Service):
     def _forget(self, work: GroupConsumers) -> None:
         self._checks.pop(work, None)
 
+    def _count_again(self, work: GroupConsumers) -> None:
+        if checks := self._checks.get(work):
+            checks.counted = None
+
     def _check(self, part: Partition) -> None:
         log, machine = part.log, self._host.groups[part.group].machine
         length_max, age_ms = log.settings.queue_limits
@@ -238,6 +243,7 @@ class Limits(Service):
         log, dispatch, index = work.part.log, work.dispatch, index_of(work.part)
         first = Offset(max(dispatch.settled.floor, dispatch.withheld.too_old, log.start))
         end = min(index.tail.end, _expirable_end(work))
+        checks.counted = end, length_max
         waiting = dispatch.settled.count_open(first, end)
         keep = log.settings.queue_dead_letters
         budget = LETTERS_MAX if keep else COMMAND_MESSAGES_MAX * COMMANDS_MAX
@@ -249,7 +255,8 @@ class Limits(Service):
             chosen += yield from self._surplus(work, name, (first, end), length_max, budget - len(chosen))
         checks.busy = False
         checks.at = self._host.clock.now() + waiting / COUNTED_PER_S
-        checks.counted = None if too_long else (end, length_max)  # messages in flight can return to their queue
+        if too_long:  # messages in flight can return to their queue
+            checks.counted = None
         if keep and chosen:
             checks.letters.extend(sorted(chosen))
             self._check_soon()

@@ -6,8 +6,9 @@ from bisect import bisect_left
 
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import Offset
+from corgi.base.settlements import NEVER_ACKNOWLEDGED
 from corgi.broker.queues.settlement.leasing import Leasing
-from corgi.broker.queues.shares.sessions import NEVER_ACKNOWLEDGED, Exchange, Share, SharePart
+from corgi.broker.queues.shares.sessions import Exchange, Share, SharePart
 from corgi.broker.queues.storage.reading import pick
 from corgi.broker.queues.transitions import is_exhausted
 from corgi.broker.service.group_settings import ShareSettings

@@ -9,6 +9,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import OK
 from corgi.base.ids import Offset, TopicId
 from corgi.base.ports import ClientSession
+from corgi.base.settlements import NEVER_ACKNOWLEDGED
 from corgi.broker.queues.dispatch.queue_state import Flight
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, member_number
 from corgi.broker.queues.partition import GroupConsumers
@@ -22,7 +23,6 @@ ACCEPT, RELEASE, REJECT, RENEW = 1, 2, 3, 4
 GAP = 0  # the client did not find the message in the response
 REJECTED = "rejected"  # the reasons of dead letters
 RELEASED_TOO_OFTEN = "released too often"
-NEVER_ACKNOWLEDGED = "not acknowledged within the delivery limit"
 REPEATS_MAX = 5  # a client may open several sessions in a row while it rejoins its group
 CLIENT_NAME_CHARACTERS = 40  # how much of the client id is recorded with each settlement, for traces
 
