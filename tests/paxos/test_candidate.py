@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from idle_links import IdleLinks
 
 from corgi.base.command import Buffer, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
@@ -14,6 +13,7 @@ from corgi.paxos.acceptor import Acceptor, Vote
 from corgi.paxos.leader import Candidate, Undecided
 from corgi.paxos.messages import Promise
 from corgi.paxos.quorum import Members
+from idle_links import IdleLinks
 
 ME, VOTER, OTHER = NodeId(1), NodeId(2), NodeId(3)
 OLD, NEW = make_ballot(1, OTHER), make_ballot(2, ME)

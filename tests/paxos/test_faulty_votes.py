@@ -6,7 +6,6 @@ from itertools import product
 from typing import Any
 
 import pytest
-from idle_links import IdleLinks
 
 from corgi.base.command import Buffer, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, make_ballot
@@ -15,6 +14,7 @@ from corgi.paxos.leader import Candidate, Undecided
 from corgi.paxos.messages import Promise
 from corgi.paxos.quorum import Members
 from corgi.paxos.replica import Replica
+from idle_links import IdleLinks
 
 G, S = GroupId(0), Slot(1)
 A, B, C = NodeId(1), NodeId(2), NodeId(3)

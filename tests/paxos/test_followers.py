@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from idle_links import IdleLinks
 
 from corgi.base.command import Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
@@ -14,6 +13,7 @@ from corgi.paxos.followers import Followers
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Accept, Commit
 from corgi.paxos.quorum import Members
+from idle_links import IdleLinks
 
 ME, FAST, SLOW = NodeId(1), NodeId(2), NodeId(3)
 MEMBERS = Members((ME, FAST, SLOW))

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from idle_links import IdleLinks
 
 from corgi.base.command import Buffer, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.paxos.acceptor import Acceptor
 from corgi.paxos.learner import COMING_S, LEARN_RETRY_S, Learner
 from corgi.paxos.messages import Learn, Learned
+from idle_links import IdleLinks
 
 G, ME, LEADER, OTHER = GroupId(0), NodeId(1), NodeId(2), NodeId(3)
 BALLOT = make_ballot(1, LEADER)

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from idle_links import IdleLinks
 
 from corgi.base.command import Buffer, encode_value
 from corgi.base.errors import CorgiError, InvariantError
@@ -19,6 +18,7 @@ from corgi.paxos.messages import Accept, Accepted, Commit, Handover, LeaderLives
 from corgi.paxos.proposer import CHANGE_TIMEOUT_S, HANDOVER_TIMEOUT_S, PREPARE_RETRY_S, RENEWAL_S
 from corgi.paxos.quorum import Members
 from corgi.paxos.replica import Replica
+from idle_links import IdleLinks
 
 GROUP = GroupId(0)
 ME, SECOND, THIRD = NodeId(1), NodeId(2), NodeId(3)

@@ -1,12 +1,12 @@
 """The timing of a replica's attempts to take over leadership."""
 
 import pytest
-from idle_links import IdleLinks
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import RANK_DELAY_S
 from corgi.paxos.quorum import Members
 from corgi.paxos.takeover import BACKOFF_MAX_S, Takeover
+from idle_links import IdleLinks
 
 
 class Host(IdleLinks):

@@ -7,7 +7,6 @@ from typing import Any, ClassVar
 
 import msgspec
 import pytest
-from idle_links import IdleLinks
 
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_ballot, make_origin, next_boot, origin_boot
@@ -31,6 +30,7 @@ from corgi.paxos.quorum import Members
 from corgi.paxos.replica import Replica
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.world import SimClock, World
+from idle_links import IdleLinks
 
 ME, LEADER, OTHER = NodeId(1), NodeId(2), NodeId(3)
 G = GroupId(0)

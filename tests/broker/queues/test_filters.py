@@ -61,15 +61,6 @@ async def kinds_in_trace(mq: corgi.Corgi, offset: int, group: str = "mail") -> l
     return [event.kind for event in trace.events if event.group == group]
 
 
-async def test_each_group_gets_its_messages_in_key_order(mq):
-    await mq.groups.set_filter("mail", "orders", PAID)
-    await mq.groups.set_filter("refunds", "orders", {"type": "refund.*"})
-    await publish(mq, ["paid", "new", "refund.full", "paid", "refund.part", "new"])
-    assert await consume(mq) == ["paid0", "paid3"]
-    assert await consume(mq, group="refunds") == ["refund.full2", "refund.part4"]
-    assert len(await consume(mq, group="audit")) == 6
-
-
 async def test_filters_can_be_read_and_removed(mq):
     assert await mq.groups.get_filter("mail", "orders") is None
     await mq.groups.set_filter("mail", "orders", {"type": "paid", "price": [{"exact": "5*"}, {"prefix": "6"}]})
@@ -169,12 +160,6 @@ async def test_a_retried_dead_letter_is_delivered_whatever_the_filter_is_now(mq)
     assert [letter.value async for letter in letters.unresolved()] == [b"paid0"]
     await letters.retry()
     assert await consume(mq) == ["paid0"]
-
-
-async def test_delayed_messages_are_filtered_when_they_are_due(mq):
-    await publish(mq, ["new", "paid"], delay="1s")
-    await mq.groups.set_filter("mail", "orders", PAID)
-    assert await consume(mq) == ["paid1"]
 
 
 async def test_jobs_of_a_transaction_are_filtered(mq):

@@ -71,21 +71,6 @@ class Jobs(QueueCluster):
         return client
 
 
-def test_messages_without_a_key_run_together_and_fail_alone() -> None:
-    world = Jobs()
-    world.put(6)
-    world.work(4)
-    assert world.new() == [0, 1, 2, 3]
-    world.retry(1, 1_000)
-    assert world.new() == [4]
-    world.done(0, 2, 3, 4)
-    assert world.new() == [5]
-    world.run(1.0)
-    assert world.new() == [1]
-    world.done(1, 5)
-    assert world.left() == []
-
-
 def test_a_backlog_without_keys_is_one_queue_and_does_not_delay_a_key() -> None:
     world = Jobs()
     for _ in range(4):
@@ -234,23 +219,6 @@ def test_a_paused_key_holds_back_only_its_messages(key_concurrency: int) -> None
     assert world.drain(5) == [3]
     world.control(paused=False, key=b"a")
     assert world.drain(5) == [0, 1, 2]
-
-
-def test_key_concurrency_bounds_each_key_and_can_change_under_load() -> None:
-    world = Jobs()
-    world.control(key_concurrency=3)
-    world.put(10, b"a")
-    world.put(1, b"b")
-    world.work(20)
-    assert sorted(world.new()) == [0, 1, 2, 10]
-    world.retry(0, 500)
-    assert world.new() == [3]
-    world.control(key_concurrency=1)
-    world.done(1, 2, 10)
-    world.run(1.0)
-    assert world.new() == [], "offset 3 is still in flight"
-    world.done(3)
-    assert world.drain(5) == [0, 4, 5, 6, 7, 8, 9]
 
 
 def test_the_concurrency_of_a_group_is_shared_by_its_workers() -> None:

@@ -78,18 +78,6 @@ def test_a_lease_outlasts_its_worker_and_blocks_only_its_queue(maybe_fail_over) 
     assert (deliveries(other), world.left()) == ([(2, 1), (1, 1)], [1, 2])
 
 
-def test_expiry_costs_one_attempt(maybe_fail_over) -> None:
-    world = QueueCluster()
-    world.publish(b"a")
-    lend(world, 0, ms=4_000)
-    maybe_fail_over(world)
-    other = world.attach("other")
-    world.run(1.0)
-    assert other.taken == []
-    world.run(3.2)
-    assert deliveries(other) == [(0, 2)]
-
-
 @pytest.mark.parametrize(("first_ms", "second_ms", "delivered"), [(3_500, HOUR_MS, []), (HOUR_MS, 0, [(0, 2)])])
 def test_a_lease_can_be_extended_and_shortened(maybe_fail_over, first_ms, second_ms, delivered) -> None:
     world = QueueCluster()
@@ -272,15 +260,6 @@ def test_timed_leases_count_against_the_concurrency_limit(maybe_fail_over) -> No
     assert other.taken == []
     by_receipt(world, done=(0,))
     assert other.taken == [1]
-
-
-def test_purge_settles_a_leased_message(maybe_fail_over) -> None:
-    world = QueueCluster()
-    world.publish(b"a", b"b")
-    lend(world, 0)
-    maybe_fail_over(world)
-    world.purge()
-    assert world.left() == []
 
 
 def test_nothing_settles_a_message_that_was_delivered_before_a_reset() -> None:

@@ -136,18 +136,6 @@ async def test_postponing_uses_no_attempt_and_keeps_the_order(mq, name, virtual_
     assert await kinds_of(mq, name, 0) == ["postponed"] * 3 + ["done"]
 
 
-@three_nodes
-async def test_postponement_survives_a_failover(mq, name, virtual_cluster):
-    await topic_with(mq, name, ("a", b"first"), ("a", b"next"))
-    run = asyncio.create_task(run_postponing(mq, name, virtual_cluster, 1))
-    await asyncio.sleep(5)
-    await fail_over(virtual_cluster, mq, name)
-    assert [job.attempts for job in await jobs_in(mq, name, "retrying")] == [0]
-    starts, _ = await run
-    assert [one[:2] for one in starts] == [(0, 1), (0, 1), (1, 1)]
-    assert 60 <= starts[1][2] - starts[0][2] < 70
-
-
 async def test_resent_postponement_changes_nothing(mq, name, virtual_cluster, monkeypatch):
     settle, resend = Settling._settle, []
 

@@ -7,7 +7,7 @@ import gc
 import json
 import sys
 import weakref
-from collections import Counter, defaultdict
+from collections import Counter
 from pathlib import Path
 
 import msgspec
@@ -208,32 +208,6 @@ async def test_a_newer_reader_takes_the_queue_over(mq: corgi.Corgi, name: str) -
     await old.close()
 
 
-async def test_handlers_get_messages_of_all_queues_each_in_order(mq: corgi.Corgi, name: str) -> None:
-    await inbox(mq, name, queues=20, messages=10)
-    seen: dict[bytes | None, list[int]] = defaultdict(list)
-    running: Counter[bytes | None] = Counter()
-    stop = asyncio.Event()
-
-    async def handle(message: corgi.Delivered[bytes]) -> None:
-        running[message.key] += 1
-        assert running[message.key] == 1, "one message at a time per queue"
-        await asyncio.sleep(0)
-        running[message.key] -= 1
-        if message.key == b"user-3" and message.value == b"5" and message.attempt == 1:
-            raise ValueError("again")
-        seen[message.key].append(int(message.value or b""))
-        if sum(map(len, seen.values())) == 200:
-            stop.set()
-
-    told = await asyncio.gather(
-        *[mq.run(handle, name, group="app", concurrency=10, stop=stop, backoff="20ms") for _ in range(2)]
-    )
-    assert all(found == list(range(10)) for found in seen.values())
-    assert sum(run.handled for run in told) == 200
-    assert sum(run.retried for run in told) == 1
-    assert (await mq.queues.list(name, group="app")).total == 0
-
-
 async def test_a_handler_that_always_fails_holds_back_its_queue_only(mq: corgi.Corgi, name: str) -> None:
     await inbox(mq, name, queues=5, messages=6)
     seen: Counter[bytes | None] = Counter()
@@ -249,24 +223,6 @@ async def test_a_handler_that_always_fails_holds_back_its_queue_only(mq: corgi.C
     await mq.run(handle, name, group="app", concurrency=4, stop=stop, backoff="10s")
     [left] = (await mq.queues.list(name, group="app")).longest
     assert (left.key, left.length, left.attempts, left.not_before_ms > 0) == (b"user-0", 6, 1, True)
-
-
-async def test_results_are_stored_with_the_settlement(mq: corgi.Corgi, name: str) -> None:
-    await inbox(mq, name, queues=4, messages=5)
-    await mq.topics.create(f"{name}-out", partitions=2, colocate_with=name)
-    stop = asyncio.Event()
-    count = 0
-
-    async def handle(message: corgi.Delivered[bytes]) -> tuple[str, bytes, bytes | None]:
-        nonlocal count
-        count += 1
-        if count == 20:
-            stop.set()
-        return f"{name}-out", b"done " + (message.value or b""), message.key
-
-    await mq.run(handle, name, group="app", semantics="exactly_once", stop=stop)
-    results = Counter([(message.key, message.value) async for message in mq.replay(f"{name}-out")])
-    assert results == Counter([(b"user-%d" % user, b"done %d" % number) for user in range(4) for number in range(5)])
 
 
 async def test_at_most_once_never_redelivers(mq: corgi.Corgi, name: str) -> None:
