@@ -115,6 +115,7 @@ SHARE_ROSTERS = Level(7)  # `__groups` records which members a share group has
 
 # Level 8, release 0.8.0
 LEASE_FLAGS = Level(8)  # a timed lease records whether it is a last attempt, and whether it is unordered
+SHARE_SETTINGS = Level(8)  # `__groups` keeps share settings beside the record of a consumer group with that name
 DELETION_NOTES = Level(8)  # a trace note can record the deletion of jobs whose consumer group does not exist
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.

@@ -22,6 +22,7 @@ from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.queries import GroupProgress
+from corgi.broker.consumers.records import share_settings_key
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.service.fence import Unfenced
@@ -33,6 +34,7 @@ from corgi.broker.service.steps import in_steps
 from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.waits import barrier, stepwise, write
 from corgi.state.commands import Owner
+from corgi.state.consumer_groups import ABSENT
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
 from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
@@ -98,6 +100,8 @@ class GroupChanges:
         native = name in term.saving or (group is not None and (group.members or group.unsaved))
         if places or native or (coordinated is not None and (coordinated.occupied or coordinated.busy)):
             return False
+        if self._terms.version(term, share_settings_key(name)) != ABSENT:
+            return False  # settings never expire
         await self._forget(term, name, version, SUBMIT_TIMEOUT_S)
         return True
 

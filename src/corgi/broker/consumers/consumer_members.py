@@ -23,7 +23,6 @@ from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, KafkaHea
 from corgi.broker.consumers.group_configs import GroupConfigs
 from corgi.broker.consumers.member_epochs import NO_OWNER_EPOCH, MemberEpochs
 from corgi.broker.consumers.records import StoredMember
-from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.consumers.topic_patterns import TopicPatterns
 from corgi.broker.service.futures import Future
@@ -92,10 +91,9 @@ class _Call(NamedTuple):
 class ConsumerMembers:
     """Translates KIP-848 heartbeats."""
 
-    def __init__(self, host: ServiceHost, terms: Terms, shares: ShareGroups, configs: GroupConfigs) -> None:
+    def __init__(self, host: ServiceHost, terms: Terms, configs: GroupConfigs) -> None:
         self._host = host
         self._terms = terms
-        self._shares = shares
         self._configs = configs
         self._patterns = TopicPatterns(host)
 
@@ -139,8 +137,6 @@ class ConsumerMembers:
         request = call.request
         if request.topics is None and request.pattern is None:
             raise CorgiError("invalid-argument", "a member that joins must name its topics or a pattern")
-        if self._shares.has_members(call.group):
-            raise CorgiError("inconsistent-protocol", f"{call.group!r} is a share group with members")
         name = request.member or f"{self._host.random.getrandbits(128):032x}"
         if group is not None:
             group.check_instance(name, request.instance or "")

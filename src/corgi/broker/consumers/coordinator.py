@@ -30,6 +30,7 @@ from corgi.broker.consumers.queries import (
     Partitions,
 )
 from corgi.broker.consumers.records import StoredGroup, decode_record, encode_members
+from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Records, Term, Terms
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost, log_in
@@ -54,10 +55,11 @@ QUERY_S = 5.0  # timeout for queries about a group's progress
 class Coordinator(Service):
     """Coordinates the consumer groups stored in the Paxos groups that this node leads."""
 
-    def __init__(self, host: ServiceHost, queries: Queries, terms: Terms) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries, terms: Terms, shares: ShareGroups) -> None:
         self._host = host
         self._queries = queries
         self._terms = terms
+        self._shares = shares
         self._check_at = 0.0
         self._unchecked: list[tuple[Term, ConsumerGroup]] = []  # groups not yet checked in this round
         self._clients: dict[ClientSession, dict[str, None]] = {}  # the groups that each connection has joined
@@ -68,7 +70,7 @@ class Coordinator(Service):
     # -- requests -------------------------------------------------------------------------------------------------
 
     async def heartbeat(self, client: ClientSession, message: GroupHeartbeat) -> GroupHeartbeatReply:
-        """Raises CorgiError "not-leader", "invalid-argument", "unknown-member", or a group limit."""
+        """Raises CorgiError "not-leader", "invalid-argument", "unknown-member", "inconsistent-protocol", or a limit."""
         name = message.group
         term = await self._terms.attend(name, client)
         if message.leave:
@@ -270,6 +272,7 @@ class Coordinator(Service):
                 raise CorgiError("unsettled", f"the last member of {name!r} has just left")
         if group is None:
             group = self._new(term, name, None)
+        self._check_shares(term, group, message)
         if group.slices not in (0, message.slices) and (group.members or term.owners.of(name)):
             raise CorgiError(
                 "invalid-argument",
@@ -287,6 +290,15 @@ class Coordinator(Service):
         if group.busy:
             self._mark(term, name)
         return group, changed
+
+    def _check_shares(self, term: Term, group: ConsumerGroup, message: GroupHeartbeat) -> None:
+        """Refuse and remove a member that subscribes to a topic of the group's share members."""
+        member = group.members.get(message.member)
+        if member is not None and member.stored.topics == message.topics:
+            return
+        if (conflict := self._shares.conflict(term, group.name, message.topics)) is not None:
+            self._leave(term, message)
+            raise conflict
 
     def _check_limits(self, term: Term, group: ConsumerGroup, message: GroupHeartbeat, *, known: bool) -> None:
         """Raise "too-many-members", "too-many-groups" or "too-many-partitions" if the heartbeat exceeds a limit."""

@@ -3,6 +3,9 @@
 The record under a share group's name holds only its settings. The record of a consumer group belongs to its
 coordinator, which rewrites it whenever the members change. The ``consumer.*`` settings therefore have a record of their
 own, in the same Paxos group (``records.settings_key``).
+
+From feature level 8, the write that replaces a share group's record by a consumer group's also moves the settings to
+``records.share_settings_key`` (``Terms.write``). Invariant: that record exists only beside a consumer group's.
 """
 
 from __future__ import annotations
@@ -19,7 +22,14 @@ from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.queries import SHARES, ShareRecord
-from corgi.broker.consumers.records import StoredShare, check_group_name, encode_record, roster_key, settings_key
+from corgi.broker.consumers.records import (
+    StoredShare,
+    check_group_name,
+    encode_record,
+    roster_key,
+    settings_key,
+    share_settings_key,
+)
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.group_settings import (
@@ -51,8 +61,25 @@ Changes = Mapping[str, str | None]  # None restores the default
 
 
 class _Cached(NamedTuple):
-    version: int  # of the record
+    versions: tuple[int, ...]  # of the records under ``_share_keys``
     settings: ShareSettings
+
+
+def _share_keys(name: str) -> list[str]:
+    """Return the keys that may have a group's share settings. At most one has."""
+    return [name, share_settings_key(name)]
+
+
+def _all_keys(name: str) -> list[str]:
+    return [*_share_keys(name), settings_key(name)]
+
+
+def _merged(records: Iterable[ShareRecord | None]) -> dict[str, str]:
+    return {key: value for one in records if one is not None for key, value in (one.settings or {}).items()}
+
+
+def _version(record: ShareRecord | None) -> int:
+    return ABSENT if record is None else record.version
 
 
 class GroupConfigs:
@@ -76,8 +103,8 @@ class GroupConfigs:
         if not home.is_serving:
             if not self._requested.get(name):
                 self._host.driver.spawn(self._query_settings(name))
-        elif cached is None or cached.version != home.machine.consumer_groups.version(name):
-            return self._cache(name, next(iter(SHARES.rows(home, [name]))))
+        elif cached is None or cached.versions != tuple(map(home.machine.consumer_groups.version, _share_keys(name))):
+            return self._cache(name, list(SHARES.rows(home, _share_keys(name))))
         return _DEFAULTS if cached is None else cached.settings
 
     def consumer_timing(self, name: str) -> MemberTiming:
@@ -96,18 +123,23 @@ class GroupConfigs:
 
     async def _query_settings(self, name: str) -> None:
         self._requested.put(name, True)
-        record = await self._queries.query_one(SHARES, self._home(name), [name], SUBMIT_TIMEOUT_S, current=False)
-        self._cache(name, record)
+        records = await self._query(name, _share_keys(name), current=False)
+        self._cache(name, [records.get(key) for key in _share_keys(name)])
+
+    async def _query(self, name: str, keys: list[str], *, current: bool = True) -> dict[str, ShareRecord]:
+        results = await self._queries.query(None, SHARES, {self._home(name): keys}, SUBMIT_TIMEOUT_S, current=current)
+        results.check()
+        return {row.name: row for row in results.all()}
 
     async def describe(self, client: ClientSession | None, names: Iterable[str]) -> tuple[int, StoredSettings]:
         """Return an error number or 0, and the settings of these groups. Raises CorgiError "overloaded"."""
         groups = list(names)
         keys: dict[GroupId, list[str]] = {}
         for name in groups:
-            keys.setdefault(self._home(name), []).extend((name, settings_key(name)))
+            keys.setdefault(self._home(name), []).extend(_all_keys(name))
         results = await self._queries.query(client, SHARES, keys, SUBMIT_TIMEOUT_S)
-        rows = {row.name: row.settings or {} for row in results.all()}
-        merged = {name: rows.get(name, {}) | rows.get(settings_key(name), {}) for name in groups}
+        rows = {row.name: row for row in results.all()}
+        merged = {name: _merged(map(rows.get, _all_keys(name))) for name in groups}
         return results.error, {name: settings for name, settings in merged.items() if settings}
 
     async def has_roster(self, name: str) -> bool:
@@ -130,9 +162,7 @@ class GroupConfigs:
 
     async def _attempt(self, name: str, changes: Changes, *, validate_only: bool) -> None:
         home = self._home(name)
-        results = await self._queries.query(None, SHARES, {home: [name, settings_key(name)]}, SUBMIT_TIMEOUT_S)
-        results.check()
-        body = self._command(name, changes, {row.name: row for row in results.all()})
+        body = self._command(name, changes, await self._query(name, _all_keys(name)))
         if body is not None and not validate_only:
             await write(self._host, home, CommandKind.DATA, body, timeout_s=SUBMIT_TIMEOUT_S, fence=Unfenced.GUARDED)
 
@@ -144,18 +174,22 @@ class GroupConfigs:
         """Return the command that stores the changes, or None if they change nothing. Raises CorgiError."""
         appends: list[tuple[TopicId, int, Buffer]] = []
         guards: list[tuple[int, bytes]] = []
-        for key, of_consumers in ((name, False), (settings_key(name), True)):
+        own = records.get(name)
+        share_key = name if own is None or own.settings is not None else share_settings_key(name)
+        for key, of_consumers in ((share_key, False), (settings_key(name), True)):
             record = records.get(key)
             before = {} if record is None else record.settings or {}
             mine = {one: value for one, value in changes.items() if one.startswith(CONSUMER) == of_consumers}
             after = self._checked(name, {**before, **mine})
             if after == before:
                 continue
-            if record is not None and record.settings is None:
-                raise CorgiError("inconsistent-protocol", f"{name!r} is a consumer group, not a share group")
-            body = None if of_consumers and not after else encode_record(StoredShare(after))
+            if key == share_settings_key(name):
+                if self._host.groups[self._home(name)].level < levels.SHARE_SETTINGS:
+                    raise CorgiError("inconsistent-protocol", f"{name!r} is a consumer group, not a share group")
+                guards.append(guard_group_at(name, _version(own)))  # the group may be deleted meanwhile
+            body = encode_record(StoredShare(after)) if after or key == name else None
             appends.append((GROUPS, int(self._home(name)), encode_group(key, body, self._host.wall_ms())))
-            guards.append(guard_group_at(key, ABSENT if record is None else record.version))
+            guards.append(guard_group_at(key, _version(record)))
         return encode_data(appends, guards) if appends else None
 
     def _checked(self, name: str, settings: Changes) -> dict[str, str]:
@@ -166,11 +200,9 @@ class GroupConfigs:
                 self.require_level_3(name, f"{key}={value}")
         return stored
 
-    def _cache(self, name: str, record: ShareRecord | None) -> ShareSettings:
-        if record is None:
-            cached = _Cached(ABSENT, _DEFAULTS)
-        else:
-            cached = _Cached(record.version, settings_of(record.settings or {}))
+    def _cache(self, name: str, records: list[ShareRecord | None]) -> ShareSettings:
+        stored = _merged(records)
+        cached = _Cached(tuple(map(_version, records)), settings_of(stored) if stored else _DEFAULTS)
         self._cached.put(name, cached)
         return cached.settings
 

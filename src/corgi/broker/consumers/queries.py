@@ -18,8 +18,10 @@ from corgi.broker.consumers.records import (
     SETTINGS_PREFIX,
     StoredClassic,
     StoredGroup,
+    StoredRoster,
     StoredShare,
     decode_record,
+    roster_key,
 )
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
@@ -198,7 +200,8 @@ def _names(group: PaxosGroup, asked: NamesOf) -> Iterator[Named | None]:
         return homes is None or kept_in(name, asked.groups) in homes
 
     for name, kept in list(machine.consumer_groups.by_name.items()):
-        yield Named(name, _recorded(kept.body)) if wanted(name) and not name.startswith(SETTINGS_PREFIX) else None
+        is_listed = wanted(name) and not name.startswith(SETTINGS_PREFIX)
+        yield Named(name, _recorded(kept.body, _roster_size(group, name))) if is_listed else None
     for name in list(machine.cursors.groups()):
         yield Named(name) if wanted(name) else None
     settling: dict[str, tuple[dict[TopicId, None], dict[str, None]]] = {}
@@ -237,14 +240,22 @@ def _shares(group: PaxosGroup, names: list[str]) -> Iterator[ShareRecord | None]
         yield ShareRecord(name, kept.version, dict(stored.settings) if isinstance(stored, StoredShare) else None)
 
 
-def _recorded(body: bytes) -> Recorded:
+def _roster_size(group: PaxosGroup, name: str) -> int:
+    kept = group.machine.consumer_groups.by_name.get(roster_key(name))
+    stored = None if kept is None else decode_record(kept.body)
+    return len(stored.members) if isinstance(stored, StoredRoster) else 0
+
+
+def _recorded(body: bytes, share_members: int) -> Recorded:
     stored = decode_record(body)
+    if share_members and isinstance(stored, StoredClassic | StoredGroup) and not stored.members:
+        return Recorded("share")
     if isinstance(stored, StoredClassic):
         topics = {topic for one in stored.members for topic in topics_wanted(one.protocols[0][1])}
-        return Recorded("classic", len(stored.members), tuple(sorted(topics)), 1, stored.protocol_type)
+        return Recorded("classic", len(stored.members) + share_members, tuple(sorted(topics)), 1, stored.protocol_type)
     if isinstance(stored, StoredGroup):
         topics = {topic for one in stored.members for topic in one.topics}
-        return Recorded("native", len(stored.members), tuple(sorted(topics)), stored.slices)
+        return Recorded("native", len(stored.members) + share_members, tuple(sorted(topics)), stored.slices)
     return Recorded("share" if isinstance(stored, StoredShare) else "")
 
 

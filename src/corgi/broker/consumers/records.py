@@ -23,6 +23,11 @@ def settings_key(group: str) -> str:
     return SETTINGS_PREFIX + sha256(group.encode()).hexdigest()
 
 
+def share_settings_key(group: str) -> str:
+    """Return the key of a share group's settings while the record under its name is a consumer group's."""
+    return settings_key(group) + "/share"
+
+
 def roster_key(group: str) -> str:
     """Return the key of a share group's roster. It has the reserved prefix, so it is never taken for a group."""
     return settings_key(group) + "/roster"

@@ -118,17 +118,26 @@ class GroupRequests(Service):
     def _describe(self, name: str, places: GroupProgress) -> tuple[g.DescribeGroupReply, Collection[g.Unit]]:
         """Return the description without cursors, and the units whose cursors must be added."""
         now = self._host.clock.now()
+        settled = tuple(map(_settled_info, places.sets.all()))
+        if not self._shares.has_members(name):
+            return self._without_shares(name, places, settled, now)
+        sharing = self._sharing(self._shares.find(name), settled, now)
+        if not self._terms.begun(name).subscribed_topics(name):
+            return sharing, ()
+        described, units = self._without_shares(name, places, settled, now)
+        return replace(described, members=described.members + sharing.members, settled=settled), units
+
+    def _without_shares(
+        self, name: str, places: GroupProgress, settled: tuple[g.SettledInfo, ...], now: float
+    ) -> tuple[g.DescribeGroupReply, Collection[g.Unit]]:
         having = _units(places.partitions)
         coordinated = self._classic.find(self._terms.begun(name), name)
         if coordinated is not None:
-            return self._described(coordinated, now), having
+            return replace(self._described(coordinated, now), settled=settled), having
         group = self._coordinator.group(name, places)
-        shares = self._shares.find(name)
-        settled = tuple(map(_settled_info, places.sets.all()))
-        if shares is None and self._shares.has_members(name):  # none has found this coordinator yet
-            return g.DescribeGroupReply(OK, "", "stable", kind="share", settled=settled), ()
-        if shares is not None or (settled and not group.members and not group.units):
-            return self._settling(shares, settled, now), ()
+        if settled and not group.members and not group.units:
+            state = "stable" if any(one.workers for one in settled) else "empty"
+            return g.DescribeGroupReply(OK, "", state, kind="queues", settled=settled), ()
         members = [
             g.MemberInfo(
                 name, member.stored.instance, member.stored.client, member.stored.topics,
@@ -141,18 +150,15 @@ class GroupRequests(Service):
         return described, set(group.units).union(having)
 
     @staticmethod
-    def _settling(shares: ShareGroup | None, settled: tuple[g.SettledInfo, ...], now: float) -> g.DescribeGroupReply:
-        """Describe a share group, or a group that consumes queues."""
-        if shares is not None:
-            members = tuple(
-                [
-                    g.MemberInfo(one.name, "", one.client, one.topics, int((now - one.heard_at) * 1000))
-                    for _, one in sorted(shares.members.items())
-                ]
-            )
-            return g.DescribeGroupReply(OK, "", "stable", shares.epoch, 1, members, kind="share", settled=settled)
-        state = "stable" if any(one.workers for one in settled) else "empty"
-        return g.DescribeGroupReply(OK, "", state, kind="queues", settled=settled)
+    def _sharing(shares: ShareGroup | None, settled: tuple[g.SettledInfo, ...], now: float) -> g.DescribeGroupReply:
+        """Describe a share group that has members."""
+        if shares is None:  # none has found this coordinator yet
+            return g.DescribeGroupReply(OK, "", "stable", kind="share", settled=settled)
+        members = [
+            g.MemberInfo(one.name, "", one.client, one.topics, int((now - one.heard_at) * 1000))
+            for _, one in sorted(shares.members.items())
+        ]
+        return g.DescribeGroupReply(OK, "", "stable", shares.epoch, 1, tuple(members), kind="share", settled=settled)
 
     def _described(self, coordinated: CoordinatedGroup, now: float) -> g.DescribeGroupReply:
         """Describe a classic Kafka group in the native format."""

@@ -3,6 +3,9 @@
 Partition leaders deliver the messages, so members only need to know which partitions to fetch from. Every member is
 assigned all partitions of its topics. Members rejoin a new coordinator, and keep fetching in the meantime. Only their
 identities are stored (``share_rosters``).
+
+Invariant: under one group name, no topic has both share members and members that own partitions. Their progress is
+separate, so both would get every message. The member that subscribes second is refused, and removed if it had joined.
 """
 
 from __future__ import annotations
@@ -14,7 +17,6 @@ from typing import NamedTuple
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.group_configs import GroupConfigs
 from corgi.broker.consumers.share_rosters import ShareRosters
 from corgi.broker.consumers.terms import Records, Term, Terms
@@ -79,10 +81,9 @@ class ShareGroup:
 class ShareGroups(Service):
     """Handles share group heartbeats and expires silent members."""
 
-    def __init__(self, host: ServiceHost, terms: Terms, classic: ClassicGroups, configs: GroupConfigs) -> None:
+    def __init__(self, host: ServiceHost, terms: Terms, configs: GroupConfigs) -> None:
         self._host = host
         self._terms = terms
-        self._classic = classic
         self._configs = configs
         self._groups: dict[str, ShareGroup] = {}
         self._check_at = 0.0
@@ -91,13 +92,35 @@ class ShareGroups(Service):
         terms.when_ended.append(self._term_ended)
 
     async def heartbeat(self, client: ClientSession, name: str, request: ShareHeartbeat) -> ShareHeartbeatResult:
-        """Return the coordinator's answer. Raises CorgiError if this node is not the coordinator."""
-        result = self._heartbeat(await self._terms.attend(name, client), name, request)
+        """Return the coordinator's answer. Raises CorgiError for a refusal, or on another node."""
+        term = await self._terms.attend(name, client)
+        subscribes = request.epoch >= 0 and request.topics
+        if subscribes and (common := term.subscribed_topics(name).intersection(request.topics or ())):
+            self._remove(name, request.member)
+            await failure_of(self._rosters.save(name))
+            raise _conflict(name, min(common), "members that own partitions")
+        result = self._heartbeat(term, name, request)
         if request.epoch <= 0:
             failure = await failure_of(self._rosters.save(name))
             if failure is not None and request.epoch == 0:
                 raise CorgiError("not-leader", f"the member could not be stored: {failure.message}")  # clients retry
         return result
+
+    def conflict(self, term: Term, name: str, topics: Iterable[str]) -> CorgiError | None:
+        """Return the refusal for a native, KIP-848 or classic member that subscribes to a topic of share members.
+
+        Raises "unsettled" while that is unknown, because rosters do not store subscriptions.
+        """
+        if not self.has_members(name):
+            return None
+        added = set(topics) - term.subscribed_topics(name)
+        group = self._groups.get(name)
+        for member in () if group is None else group.members.values():
+            if common := added.intersection(member.topics):
+                return _conflict(name, min(common), "Kafka share consumers")
+        if added and self._rosters.awaits_members(name):
+            raise CorgiError("unsettled", f"the share consumers of {name!r} have not found their new coordinator yet")
+        return None
 
     def check_empty(self, name: str) -> None:
         """Raise "group-not-empty" if the group has members. Only in a begun term."""
@@ -132,9 +155,7 @@ class ShareGroups(Service):
         group = self._groups.get(name)
         member = None if group is None else group.members.get(request.member)
         if request.epoch < 0:
-            if group is not None and member is not None:
-                self._remove(group, member)
-            self._rosters.remove(name, request.member)  # it may have joined an earlier coordinator
+            self._remove(name, request.member)
             return ShareHeartbeatResult(OK, epoch=-1)
         if request.topics is not None and len(request.topics) > TOPICS_MAX:
             raise CorgiError("invalid-argument", f"a member may subscribe to at most {TOPICS_MAX} topics")
@@ -164,9 +185,6 @@ class ShareGroups(Service):
             raise CorgiError("overloaded", f"a share group may have at most {MEMBERS_MAX} members")
         group = self._groups.get(name)
         if group is None:
-            classic, native = self._classic.find(term, name), term.groups.get(name)
-            if (classic is not None and classic.occupied) or (native is not None and native.members):
-                raise CorgiError("inconsistent-protocol", f"{name!r} is a consumer group with members")
             if len(self._groups) >= GROUPS_MAX:
                 raise CorgiError("overloaded", f"a node coordinates at most {GROUPS_MAX} share groups with members")
             group = self._groups[name] = ShareGroup(name, term)
@@ -183,9 +201,11 @@ class ShareGroups(Service):
         topics = [by_name[name] for name in member.topics if name in by_name]
         return tuple([(TopicId(topic.topic), topic.partitions) for topic in topics])
 
-    def _remove(self, group: ShareGroup, member: ShareMember) -> None:
-        del group.members[member.name]
-        self._rosters.remove(group.name, member.name)
+    def _remove(self, name: str, member: str) -> None:
+        self._rosters.remove(name, member)  # it may have joined only an earlier coordinator
+        group = self._groups.get(name)
+        if group is None or group.members.pop(member, None) is None:
+            return
         group.epoch += 1
         if not group.members:
             self._groups.pop(group.name, None)
@@ -207,8 +227,17 @@ class ShareGroups(Service):
         for group in list(self._groups.values()):
             session_s = self._configs.share_settings(group.name).timing.session_ms / 1000
             for member in [one for one in group.members.values() if now - one.heard_at > session_s]:
-                self._remove(group, member)
+                self._remove(group.name, member.name)
         self._rosters.advance(now)
 
     def next_deadline(self) -> float | None:
         return self._check_at if self._rosters else None
+
+
+def _conflict(name: str, topic: str, others: str) -> CorgiError:
+    """The message has the remedy, as hints are not sent."""
+    return CorgiError(
+        "inconsistent-protocol",
+        f"the group {name!r} already reads {topic!r} with {others}, so every message would be handled twice; "
+        "stop them first, or use another group name",
+    )

@@ -61,6 +61,11 @@ class ShareRosters:
         roster = self._rosters.get(name)
         return roster is not None and _digest(member) in roster.members
 
+    def awaits_members(self, name: str) -> bool:
+        """Return whether members of an earlier coordinator have neither rejoined nor expired."""
+        roster = self._rosters.get(name)
+        return roster is not None and bool(roster.awaited)
+
     def add(self, term: Term, name: str, member: str) -> None:
         roster = self._rosters.setdefault(name, _Roster(name, term, self._host.clock.now()))
         roster.members.add(_digest(member))

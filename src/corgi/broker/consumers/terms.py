@@ -26,8 +26,9 @@ from corgi.broker.consumers.classic.transfers import Transfers
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.late_transfers import LateTransfers
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
+from corgi.broker.consumers.protocol import topics_wanted
 from corgi.broker.consumers.queries import HELD, Held, NamesOf
-from corgi.broker.consumers.records import Stored, check_group_name, decode_record
+from corgi.broker.consumers.records import Stored, StoredShare, check_group_name, decode_record, share_settings_key
 from corgi.broker.consumers.term_fence import TermFence
 from corgi.broker.service.barriers import memory_in_use
 from corgi.broker.service.futures import Future
@@ -99,6 +100,15 @@ class Term:
         if self.unseen:
             text = f"the slices or protocol of {name!r} cannot change while Paxos group {min(self.unseen)} is stalled"
             raise CorgiError("no-quorum", text)
+
+    def subscribed_topics(self, name: str) -> set[str]:
+        """Return the topics of a group's native, KIP-848 and classic members."""
+        topics: set[str] = set()
+        if (native := self.groups.get(name)) is not None:
+            topics.update(*[member.stored.topics for member in native.members.values()])
+        if (classic := self.classic.get(name)) is not None:
+            topics.update(*[topics_wanted(member.protocols[0][1]) for member in classic.group.members.values()])
+        return topics
 
     def next_serial(self) -> int:
         """Return a new assignment serial, different from all those of this term and earlier ones."""
@@ -225,12 +235,28 @@ class Terms(Service):
         self, term: Term, name: str, body: bytes | None, version: int, timeout_s: float, *, frees_space: bool = False
     ) -> Future[Outcome]:
         """Replace the group's record if it still has ``version``. A body of None deletes it."""
-        batch = encode_group(name, body, self._host.wall_ms())
-        command = encode_data([(GROUPS, int(term.group), batch)], [guard_group_at(name, version)])
+        settings = self._share_settings_change(term, name, deletes=body is None)
+        records = {name: body, **settings}
+        appends = [(GROUPS, int(term.group), encode_group(*record, self._host.wall_ms())) for record in records.items()]
+        guards = [guard_group_at(name, version), *[guard_group_at(key, self.version(term, key)) for key in settings]]
+        command = encode_data(appends, guards)
         fence = Ballot(term.ballot)
         return write(
             self._host, term.group, CommandKind.DATA, command, timeout_s=timeout_s, frees_space=frees_space, fence=fence
         )
+
+    def _share_settings_change(self, term: Term, name: str, *, deletes: bool) -> dict[str, bytes | None]:
+        """Return the record that moves share settings out of a write's way, or deletes them with their group."""
+        home = self._host.groups[term.group]
+        kept = home.machine.consumer_groups.by_name.get(name)
+        if kept is None or home.level < levels.SHARE_SETTINGS:
+            return {}
+        if deletes:
+            return {share_settings_key(name): None}
+        stored = decode_record(kept.body)
+        if isinstance(stored, StoredShare) and stored.settings:
+            return {share_settings_key(name): kept.body}
+        return {}
 
     # -- events --------------------------------------------------------------------------------------------------------
 

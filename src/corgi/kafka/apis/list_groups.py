@@ -86,12 +86,15 @@ def _coordinated(node: Node, names: QueryResults[Named]) -> list[Coordinated]:
 
 def _add(groups: dict[str, Group], entry: Coordinated) -> None:
     name = entry.name
+    is_active = name in groups and groups[name].state != "Empty"
     if isinstance(entry, ShareGroup):
-        groups[name] = Group(name, _SHARE, "Stable", _SHARE)
+        if not is_active:
+            groups[name] = Group(name, _SHARE, "Stable", _SHARE)
     elif not isinstance(entry, Named):
-        if entry.occupied or name in groups:
+        has_share_members = is_active and groups[name].type == _SHARE
+        if entry.occupied or (name in groups and not has_share_members):
             groups[name] = Group(name, entry.group.protocol_type, entry.group.state.value)
-    elif entry.settles is not None:
+    elif entry.settles is not None and not is_active:
         groups[name] = Group(name, _SHARE, "Empty", _SHARE)
     elif entry.recorded is None:
         groups.setdefault(name, Group(name, "", "Empty"))

@@ -46,7 +46,7 @@ async def handle(call: Call[Request]) -> Response:
         return Response(error=refused)
     heartbeat = ShareHeartbeat(request.member, request.epoch, request.topics, call.client_id, call.host)
     answered = call.context.services.share_groups.heartbeat(call.session, request.group, heartbeat)
-    result = await result_or(answered, lambda error: ShareHeartbeatResult(error.kind.number))
+    result = await result_or(answered, lambda error: ShareHeartbeatResult(error.kind.number, error.message))
     assignment = None
     if result.assignment is not None:
         topics = [Assigned(call.context.uuid_of(topic), tuple(range(count))) for topic, count in result.assignment]

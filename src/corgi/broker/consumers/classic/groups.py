@@ -19,8 +19,9 @@ from corgi.broker.consumers.classic.member import NEVER, Fault, Join, Joined, Sy
 from corgi.broker.consumers.classic.transfers import RETRY_S, Transfers, generation_of
 from corgi.broker.consumers.coordinator import GROUPS_MAX
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
-from corgi.broker.consumers.protocol import TYPE, empty_assignment, partitions_assigned
+from corgi.broker.consumers.protocol import TYPE, empty_assignment, partitions_assigned, topics_wanted
 from corgi.broker.consumers.records import StoredClassic, decode_record
+from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import CoordinatedGroup, Records, Term, Terms
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
@@ -41,9 +42,10 @@ Identity = tuple[str, str]  # member, instance
 class ClassicGroups(Service):
     """Handles membership in classic groups. Committed offsets are in ``classic.commits``."""
 
-    def __init__(self, host: ServiceHost, terms: Terms) -> None:
+    def __init__(self, host: ServiceHost, terms: Terms, shares: ShareGroups) -> None:
         self._host = host
         self._terms = terms
+        self._shares = shares
         self._dirty: dict[CoordinatedGroup, None] = {}
         self._timers: list[tuple[float, int, CoordinatedGroup]] = []
         self._timer = 0
@@ -57,6 +59,12 @@ class ClassicGroups(Service):
         term = await self._terms.attend(name, client)
         _check(request)
         coordinated = self.find(term, name)
+        topics = [topic for _, subscription in request.protocols[:1] for topic in topics_wanted(subscription)]
+        if (conflict := self._shares.conflict(term, name, topics)) is not None:
+            if coordinated is not None and request.member:
+                coordinated.group.leave(request.member, request.instance, self._host.clock.now())
+                self._mark(coordinated)
+            raise conflict
         if coordinated is None:
             if request.member:
                 raise CorgiError("unknown-member", f"{request.member!r} is not a member of {name!r}")
