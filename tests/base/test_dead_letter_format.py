@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from corgi.base import dead_letters as d
 from corgi.base import records
+from corgi.base.batch import parse_header
+from corgi.base.compression import CODECS
 from corgi.base.errors import CorgiError
 from corgi.base.letter_topics import route_letter
 from corgi.base.levels import Level
@@ -99,6 +101,14 @@ def test_a_message_that_only_fitted_compressed_is_compressed() -> None:
     fields = letter_of(None, b"x" * 20 * MIB)
     assert not d.fits(fields)
     assert decoded(d.encode_letter(fields)) == fields
+
+
+@pytest.mark.parametrize("codec", [None, *CODECS])
+def test_letter_has_gzip_or_the_codec_of_its_producer(codec: str | None) -> None:
+    fields = letter_of(None, bytes(100_000))
+    stored = d.StoredRecord(encode_batch([fields], codec=codec), 0) if codec else None
+    batch = d.encode_letter(fields, 50_000, stored)
+    assert parse_header(batch).attributes == (CODECS.get(codec) or CODECS["gzip"])
 
 
 def test_a_message_that_its_producer_compressed_better_is_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:

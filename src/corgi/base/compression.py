@@ -18,6 +18,7 @@ from corgi.base.limits import KIB
 
 CODECS: dict[str, int] = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 CODEC_NAMES: tuple[str, ...] = tuple(CODECS)
+PORTABLE_CODEC = "gzip"  # the only one that every Kafka client reads without a further package
 
 # These levels give most of the ratio at several hundred MB/s. Kafka's lz4 default (9) is three times slower.
 _GZIP_LEVEL = 6

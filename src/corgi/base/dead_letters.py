@@ -15,8 +15,9 @@ from hashlib import sha256
 from itertools import islice, product
 from typing import NamedTuple
 
-from corgi.base.batch import HEADER_BYTES
+from corgi.base.batch import ATTRIBUTE_CODEC, HEADER_BYTES, parse_header
 from corgi.base.command import Buffer
+from corgi.base.compression import CODEC_NAMES, PORTABLE_CODEC
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, KIB, LARGE_BATCH_BYTES_MAX, TOPIC_NAME_MAX
 from corgi.base.records import DECODED_BYTES_MAX, RECORD_OVERHEAD_MAX, Header, RecordFields, encode_batch, iter_batch
@@ -279,15 +280,21 @@ def fits(fields: RecordFields, bytes_max: int = LETTER_BYTES_MAX) -> bool:
     return HEADER_BYTES + size_of(fields) <= bytes_max
 
 
+def codec_for_copy(batch: Buffer) -> str:
+    """Return a codec that every reader of this batch has: its producer's, or else the portable one."""
+    number = parse_header(batch).attributes & ATTRIBUTE_CODEC
+    return CODEC_NAMES[number] if 0 < number < len(CODEC_NAMES) else PORTABLE_CODEC
+
+
 def encode_letter(
     fields: RecordFields, bytes_max: int = LETTER_BYTES_MAX, stored: tuple[Buffer, int] | None = None
 ) -> bytes:
     """Encode one letter as a batch of at most ``bytes_max`` bytes, in the first of these forms that fits.
 
     1. Uncompressed.
-    2. Compressed with zstd. This is for messages that fitted their topic only because the producer compressed them.
+    2. Compressed. This is for messages that fitted their topic only because the producer compressed them.
     3. Wrapped: the value is the producer's own batch, ``stored`` (see ``StoredRecord`` and ``unwrap``). This is for
-       messages that the producer compressed better than zstd does. It always fits into ``letter_bytes_max``.
+       messages that the producer compressed better than Corgi does. It always fits into ``letter_bytes_max``.
     4. Omitted: only the headers that locate the original message.
 
     ``bytes_max`` comes from ``letter_bytes_max``, or is ``BATCH_BYTES_MAX`` in a cluster below feature level 3.
@@ -295,7 +302,8 @@ def encode_letter(
     key, value, headers, timestamp = fields
     if len(value or b"") < bytes_max and len(plain := encode_batch([fields])) <= bytes_max:
         return plain
-    if fits(fields, DECODED_BYTES_MAX) and len(packed := encode_batch([fields], codec="zstd")) <= bytes_max:
+    codec = PORTABLE_CODEC if stored is None else codec_for_copy(stored[0])
+    if fits(fields, DECODED_BYTES_MAX) and len(packed := encode_batch([fields], codec=codec)) <= bytes_max:
         return packed
     key = key if len(key or b"") <= _KEY_COPY_BYTES_MAX else b""
     own = [header for header in headers if header[0] in OWN or header[0] == UNVERIFIED]

@@ -165,7 +165,7 @@ def test_marking_keeps_the_producer_the_size_limit_and_wrapped_letters(codec: st
     topic: Any = SimpleNamespace(settings=SimpleNamespace(max_batch_bytes=len(encode_batch(fields))))
     result = letters.marked(letters.marked(batch, topic), topic)
     assert len(result) <= len(encode_batch(fields))
-    assert (parse_header(result)[-4:], parse_header(result).attributes & 0x10) == ((5, 1, 9, 50), 0x10)
+    assert (parse_header(result)[-4:], parse_header(result).attributes) == ((5, 1, 9, 50), 0x11)  # with gzip
     last = decode_batch(result)[-1]
     assert unwrap((last.key, last.value, last.headers, last.timestamp)) == (b"k", b"v", [(UNVERIFIED, b"")], 7)
 

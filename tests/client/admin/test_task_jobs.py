@@ -10,6 +10,7 @@ from steering_support import G, Worker, fail_over, jobs_in, kinds_of, topic_with
 
 import corgi
 from corgi._internal import finish_running, keep_running
+from corgi.base import compression
 from corgi.broker.queues.steering import bulk_cancellation
 from corgi.broker.service import end_notices
 from corgi.client.publish.timers import timer_parts
@@ -157,6 +158,13 @@ async def test_late_cancellation_writes_no_notice_for_a_timers_successor(mq, nam
     await mq.publish(name, b"second", key="a", delay="1h", timer_id="reminder")
     await send(cancellation)
     assert [value for _, _, value in await notices_of(mq, name)] == [b"first"]
+
+
+async def test_purge_notices_need_no_optional_codec(mq, name, monkeypatch):
+    await queue_with_notices(mq, name, ("a", bytes(1000)), ("a", bytes(1000)))
+    await mq.queues.purge_all(name, **G)
+    monkeypatch.setattr(compression, "cramjam", None)
+    assert len(await notices_of(mq, name)) == 2
 
 
 async def test_job_ends_although_its_ended_topic_is_missing(mq, name):

@@ -120,6 +120,6 @@ def marked(batch: Buffer, topic: Topic) -> bytes:
     ]
     encoded = None if header.attributes & ATTRIBUTE_CODEC else encode_batch(records)
     if encoded is None or len(encoded) > topic.settings.max_batch_bytes:
-        encoded = encode_batch(records, codec="zstd")
+        encoded = encode_batch(records, codec=d.codec_for_copy(batch))
     producer = header.producer_id, header.producer_epoch, header.base_sequence
     return bytes(restamped(encoded, *producer, transactional=bool(header.attributes & ATTRIBUTE_TRANSACTIONAL)))

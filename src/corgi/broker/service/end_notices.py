@@ -14,6 +14,7 @@ from itertools import chain, islice, starmap
 
 from corgi.base import dead_letters, job_results, levels
 from corgi.base.command import CommandKind, encode_data
+from corgi.base.compression import PORTABLE_CODEC
 from corgi.base.end_notices import CANCELLED, SOURCE_LABEL, default_topic, notice_of
 from corgi.base.errors import BY_NUMBER, DISK_FULL, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
@@ -35,7 +36,6 @@ COMMAND_BYTES = MIB  # a command is closed once its notices reach this size
 PORTION_MESSAGES_MAX = 5_000
 PORTION_BYTES = 16 * MIB
 SUBMIT_S = 5.0
-CODEC = "zstd"  # the tasks of a purge differ in little more than their IDs
 
 Ranges = Sequence[tuple[Offset, Offset]]
 
@@ -234,7 +234,7 @@ class _Writer:
                 await self._store(self._results, partition, records)
 
     async def _store(self, target: Topic, partition: int, records: list[RecordFields]) -> None:
-        batches = dead_letters.encode_letters(records, target.settings.max_batch_bytes, CODEC)
+        batches = dead_letters.encode_letters(records, target.settings.max_batch_bytes, PORTABLE_CODEC)
         body = encode_data([(target.topic, partition, batch) for batch in batches])
         home = target.group_of(partition)
         outcome = await submit(self._host, home, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=Unfenced.COPY)
