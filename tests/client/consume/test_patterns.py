@@ -257,3 +257,22 @@ async def test_call_that_takes_no_pattern_says_so(mq, topic, hint):
             await call
         assert raised.value.code == "unknown-topic"
         assert raised.value.hint.startswith(hint)
+
+
+async def test_topic_that_is_named_like_dead_letters_is_logged_once(mq, caplog):
+    for name in ("orders.eu", "orders.eu.dead.g", "orders.dead-sea", "orders.dead-end", "other.dead-sea"):
+        await topic_with(mq, name, b"1")
+    async with running(mq, ["orders.*", "orders.dead-end"]) as worker:
+        await worker.has(("orders.eu", b"1"), ("orders.dead-end", b"1"))
+    [logged] = [text for text in caplog.messages if "add its full name" in text]
+    assert "skips 'orders.dead-sea'" in logged
+
+
+async def test_hints_about_retry_topics_work_on_queues(mq):
+    await topic_with(mq, "orders.eu", b"1", kind="events")
+    for order, hint in (("key", 'use retry="place"'), ("none", "omit order and retry")):
+        with pytest.raises(corgi.CorgiError) as refused:
+            await mq.run(print, "orders.eu", group="g", retry="topic", order=order)
+        assert refused.value.hint.startswith(hint)
+    async with running(mq, retry="place") as worker:
+        await worker.has(("orders.eu", b"1"))

@@ -64,7 +64,7 @@ class HandlerRun:
         self._decode = decode
         self._batches = batches
         self._results = results
-        self._selection = TopicSelection(shell, options.required)
+        self._selection = TopicSelection(shell, options.required, options.member.group)
 
     async def on_topics(self, stop: asyncio.Event | None, *, start: StartAt, waits: bool) -> RunStatistics:
         """Run on the named topics. With ``waits``, they need not exist yet."""
@@ -172,7 +172,8 @@ def _check_queue_options(routes: Sequence[TopicRoute], order: str) -> None:
         check_queues(route.info.config, route.name)
     if order != "key":
         text = f'topics with queues are always handled in key order, so order="{order}" is not supported'
-        raise CorgiError("invalid-argument", text)
+        hint = "omit order and retry; to run several jobs of a key at once, raise the consumer group's key_concurrency"
+        raise CorgiError("invalid-argument", text, hint=hint)
 
 
 async def required_routes(shell: Shell, options: ConsumeOptions) -> list[TopicRoute]:

@@ -40,7 +40,7 @@ def name_or_pattern(text: str) -> str:
 
 
 class TopicSelection:
-    """The topics of some names and patterns.
+    """The topics of some names and patterns. With the consumer's ``group``, it logs those that it skips by name.
 
     Attributes:
         routes: The selected topics as of the last ``refresh``, by name.
@@ -48,7 +48,7 @@ class TopicSelection:
         description: The names and patterns, for messages.
     """
 
-    def __init__(self, shell: Shell, wanted: Sequence[str]) -> None:
+    def __init__(self, shell: Shell, wanted: Sequence[str], group: str | None = None) -> None:
         self.routes: dict[str, TopicRoute] = {}
         self.listed = 0
         self._shell = shell
@@ -56,6 +56,8 @@ class TopicSelection:
         self._prefixes = tuple([name[:-1] for name in wanted if is_pattern(name)])
         self.description = ", ".join(wanted)
         self._left_out = 0
+        self._group = group
+        self._skipped: set[str] = set()
 
     async def refresh(self) -> None:
         """List the cluster's topics again. Raises CorgiError.
@@ -75,6 +77,23 @@ class TopicSelection:
             if info.name not in known or known[info.name].topic < info.topic:
                 self._shell.core.topic_updated(info)
         self.routes = {info.name: known[info.name] for info in selected if info.name in known}
+        if self._group is not None:
+            self._log_skipped(topics.keys(), self._group)
+
+    def _log_skipped(self, names: Iterable[str], group: str) -> None:
+        """Log once each topic that is named like a dead-letter or retry topic, since it may be an ordinary one."""
+        skipped = {name for name in names if name.startswith(self._prefixes) and dead_letters.holds_letters(name)}
+        new = skipped - self._skipped - self._names
+        self._skipped = skipped
+        if not new:
+            return
+        for topic in self.routes:
+            new -= {dead_letters.dead_topic(topic, group), dead_letters.retry_topic(topic, group)}
+        for name in sorted(new):
+            logger.warning(
+                "%s skips %r, which is named like a dead-letter or retry topic; to consume it, add its full name",
+                self.description, name,
+            )  # fmt: skip
 
     def _matching(self, topics: Iterable[TopicInfo]) -> list[TopicInfo]:
         topics = list(topics)

@@ -188,12 +188,13 @@ def _retry_mode(retry: Retry | None, order: str, semantics: str) -> str:
     if retry is None:
         return "topic" if order == "none" and semantics == "at_least_once" else "place"
     if one_of(retry, "retry", ("place", "topic")) == "topic":
-        if order != "none":
-            text = f'retry="topic" would break order="{order}"'
-            raise CorgiError("invalid-argument", text, hint='use order="none"')
         if semantics != "at_least_once":
             text = f'retry="topic" cannot be combined with {semantics}'
             raise CorgiError("invalid-argument", text, hint='use retry="place"')
+        if order != "none":
+            text = f'retry="topic" would break order="{order}"'
+            hint = 'use retry="place"; only on a topic without queues can you use order="none" instead'
+            raise CorgiError("invalid-argument", text, hint=hint)
     return retry
 
 
