@@ -23,6 +23,15 @@ async def position(context):
     return [len(ran), context.attempt]
 
 
+@django_app.task(takes_context=True)
+def overtaken(context):
+    """Fail after another worker has stored the success of the next attempt."""
+    backend = overtaken.get_backend()
+    record = backend.load(context.task_result.id)
+    backend.save(record | {"status": "SUCCESSFUL", "worker_ids": [*record["worker_ids"], "other"]})
+    raise ValueError
+
+
 def is_finished(result):
     result.refresh()
     return result.is_finished
@@ -34,6 +43,7 @@ def finished(result):
 
 
 def check():
+    check_late_failure()
     check_exhausted_task()
     check_order_and_failures()
     check_errors()
@@ -50,6 +60,12 @@ def work_until(condition):
         return condition()
 
     eventually_sync(work_and_check)
+
+
+def check_late_failure():
+    result = overtaken.enqueue()
+    work_until(lambda: result.id in ran)
+    assert finished(result).status == "SUCCESSFUL"
 
 
 def check_exhausted_task():

@@ -1,17 +1,22 @@
-"""The state RETRY, which a worker stores after it has published the retry."""
+"""The state RETRY, which a worker stores before it publishes the retry."""
 
 import pytest
-from celery import Celery
+from billiard.einfo import ExceptionInfo
+from celery import Celery, signals
+from celery.app.trace import build_tracer
+from celery.contrib.testing.mocks import TaskMessage
+from celery.exceptions import Ignore, WorkerLostError
+from celery.worker.request import Request
 
 import corgi.contrib.celery  # noqa: F401 - registers the URLs
-from corgi.contrib.jobs import ResultStore, close_clients
+from corgi.contrib.jobs import close_clients
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 
 
 @pytest.fixture
 def backend(servers, name):
-    with Celery(name, backend=f"corgi://{servers}/{name}", set_as_current=False) as app:
+    with Celery(name, broker="memory://", backend=f"corgi://{servers}/{name}", set_as_current=False) as app:
         yield app.backend
     close_clients()
 
@@ -22,15 +27,68 @@ def test_retry_is_stored(backend):
         assert backend.get_state("task") == "RETRY"
 
 
-def test_late_retry_does_not_replace_the_success_of_the_next_attempt(backend, monkeypatch):
-    put = ResultStore.put
-    successes = [backend.encode({"status": "SUCCESS", "result": 7, "task_id": "task"}).encode()]
-
-    async def put_after_the_success(store, mq, key, value, **options):
-        if successes:
-            await put(store, mq, key, successes.pop())
-        return await put(store, mq, key, value, **options)
-
-    monkeypatch.setattr(ResultStore, "put", put_after_the_success)
+def test_cancelled_delivery_keeps_the_outcome_of_another(backend):
+    backend.mark_as_failure("task", KeyError())
     backend.mark_as_retry("task", KeyError())
-    assert (backend.get_state("task"), backend.get_result("task")) == ("SUCCESS", 7)
+    assert backend.get_state("task") == "FAILURE"
+
+
+@pytest.fixture
+def after_publish():
+    """A list of functions, which run before a publish returns."""
+    functions = []
+
+    def published(**_):
+        for function in functions:
+            function()
+
+    signals.after_task_publish.connect(published)
+    yield functions
+    signals.after_task_publish.disconnect(published)
+
+
+def flaky(task, state):
+    if not task.request.retries:
+        raise task.retry(countdown=0, exc=KeyError("first"))
+    if state == "FAILURE":
+        raise ValueError
+    if state == "PROGRESS":
+        task.update_state(state=state)
+        raise Ignore
+
+
+def run(task, state, retries):
+    request = {"id": "task", "retries": retries}
+    build_tracer(task.name, task, app=task.app)("task", (state,), {}, request)
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+@pytest.mark.parametrize("state", ["SUCCESS", "FAILURE", "PROGRESS"])
+def test_retry_precedes_the_states_of_the_next_attempt(backend, after_publish, state, protocol):
+    backend.app.conf.task_protocol = protocol
+    task = backend.app.task(flaky, bind=True, shared=False)
+    seen = []
+    after_publish += [lambda: seen.append(backend.get_task_meta("task")), lambda: run(task, state, retries=1)]
+    run(task, state, retries=0)
+    assert backend.get_state("task") == state
+    assert [(meta["status"], repr(meta["result"])) for meta in seen] == [("RETRY", "KeyError('first')")]
+    assert "KeyError" in seen[0]["traceback"]
+
+
+@pytest.mark.parametrize(("stores_errors", "state"), [(False, "PENDING"), (True, "RETRY")])
+def test_retry_of_an_ignored_result(backend, stores_errors, state):
+    options = {"ignore_result": True, "store_errors_even_if_ignored": stores_errors}
+    run(backend.app.task(flaky, bind=True, shared=False, **options), "SUCCESS", retries=0)
+    assert backend.get_state("task") == state
+
+
+def test_retry_of_a_lost_process_precedes_the_next_attempt(backend, after_publish):
+    task = backend.app.task(flaky, bind=True, shared=False)
+    after_publish.append(lambda: run(task, "PROGRESS", retries=1))
+    request = Request(TaskMessage(task.name, "task", args=("PROGRESS",)), app=backend.app, task=task)
+    request.delivery_info.clear()
+    try:
+        raise WorkerLostError
+    except WorkerLostError as error:
+        request._retry_worker_lost(error, ExceptionInfo())
+    assert backend.get_state("task") == "PROGRESS"

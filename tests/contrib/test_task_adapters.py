@@ -26,7 +26,7 @@ import corgi
 from corgi.contrib import jobs
 from corgi.testing.embedded import Broker
 from process_cluster import ProcessCluster
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 
@@ -312,6 +312,32 @@ async def test_taskiq_retry_survives_an_outage(node):
         await asyncio.to_thread(outlast_timeouts, node)
         assert (await taskiq_result(sent)).return_value == 2
     await patient.shutdown()
+
+
+async def test_taskiq_error_does_not_replace_the_result_of_its_retry(servers):
+    from taskiq import SimpleRetryMiddleware, TaskiqMiddleware
+
+    runs, saved = [], []
+
+    class SlowFirstAttempt(TaskiqMiddleware):
+        async def post_execute(self, message, result):
+            await eventually(lambda: saved or not result.is_err)
+
+        def post_save(self, message, result):
+            saved.append(result)
+
+    async def flaky():
+        runs.append(None)
+        if len(runs) == 1:
+            raise ValueError
+        return await sent.is_ready()
+
+    retries = SimpleRetryMiddleware(no_result_on_retry=False)
+    broker = taskiq_broker(servers, "overtaken").with_middlewares(retries, SlowFirstAttempt())
+    sent = await broker.register_task(flaky, "task", retry_on_error=True).kiq()
+    async with taskiq_worker(broker):
+        await eventually(lambda: len(saved) == 2)
+        assert (await sent.get_result()).return_value is True
 
 
 async def test_taskiq_raises_its_own_errors(nowhere):

@@ -51,6 +51,7 @@ T = TypeVar("T")
 NOT_RUN = "the worker does not know this task, or cannot parse the message"
 
 _has_run: ContextVar[bool] = ContextVar("corgi_has_run", default=False)  # for the task of this asyncio task
+_stored_result: ContextVar[object] = ContextVar("corgi_stored_result", default=None)  # see `_Deliveries.pre_send`
 
 
 class CorgiListenError(FrameworkError, ListenError):
@@ -229,6 +230,18 @@ class _Deliveries(TaskiqMiddleware):
             self.waiting[task_id] = others
         return found
 
+    async def pre_send(self, message: TaskiqMessage) -> TaskiqMessage:
+        """Store an attempt's error before its retry is sent. Afterwards it could replace the retry's result."""
+        backend = self.broker.result_backend
+        result = private.retried_result() if current_task.get() is not None else None
+        if result is not None and isinstance(backend, CorgiResultBackend):
+            try:
+                await backend.set_result(message.task_id, result)
+            except Exception:  # Taskiq also only logs this, and the retry must be sent
+                logger.exception("the result of task %s cannot be stored", message.task_id)
+            _stored_result.set(result)
+        return message
+
     async def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
         """Taskiq runs each message in its own asyncio task. Cancelling that skips the message and its settlement."""
         received = self.take(message.task_id[:HEADER_CHARACTERS_MAX])
@@ -313,7 +326,8 @@ class CorgiResultBackend(AsyncResultBackend[T]):
         await self._connection.close()
 
     async def set_result(self, task_id: str, result: TaskiqResult[T]) -> None:
-        await self._put(f"result/{task_id}", result)
+        if result is not _stored_result.get():
+            await self._put(f"result/{task_id}", result)
 
     async def is_result_ready(self, task_id: str) -> bool:
         return await self._get(f"result/{task_id}") is not None

@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any, ClassVar, TypeVar
 
-from celery import maybe_signature, states
+from celery import maybe_signature, signals, states
 from celery.exceptions import BackendError, ChordError, TimeoutError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.time import get_exponential_backoff_interval
@@ -59,6 +59,7 @@ class CorgiBackend(private.Backend):
         failures = conf.get("result_failure_expires")
         self._failure_expires = None if failures is None else self.prepare_expires(failures)
         self._chords_expire = getattr(self, "chord_expires", self.expires)
+        signals.before_task_publish.connect(_store_retry, weak=False)
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -72,6 +73,16 @@ class CorgiBackend(private.Backend):
 
     def store_result(self, *arguments: Any, **options: Any) -> Any:
         return self._persist(partial(super().store_result, *arguments, **options), retried=True)
+
+    def mark_as_retry(
+        self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, *arguments: Any, **options: Any
+    ) -> Any:
+        """Store the state RETRY, unless `_store_retry` has, or another delivery has finished the task."""
+        if getattr(request, "corgi_retry_stored", False):
+            return exc
+        if self._persist(lambda: self.get_task_meta(task_id, cache=False))["status"] in states.READY_STATES:
+            return exc
+        return super().mark_as_retry(task_id, exc, traceback, request, *arguments, **options)
 
     # Keys and values
 
@@ -97,32 +108,7 @@ class CorgiBackend(private.Backend):
         self._write(lambda mq: results.put(mq, key, _bytes(value), expires_s=expires_s))
 
     def _put_result(self, key: bytes, value: str | bytes, state: str) -> None:
-        if state == states.RETRY:
-            self._put_retry(key, value)
-        else:
-            self.set(key, value, self._failure_expires if state == states.FAILURE else None)
-
-    def _put_retry(self, key: bytes, value: str | bytes) -> None:
-        """Store the state RETRY, and restore a success that this has overwritten.
-
-        1. A task publishes its retry, and Celery checks that it has not succeeded.
-        2. Another process runs the retry, and stores its success.
-        3. The first process stores RETRY, so callers would wait for ever.
-        """
-        results = self._results
-        before = self._read(lambda mq: results.newest(mq, key))
-        if before is not None and self._is_success(jobs.live_value(before)):
-            return
-        offset = self._write(lambda mq: results.put(mq, key, _bytes(value)))
-        seen = -1 if before is None else before.offset
-        changes = self._persist(lambda: self._read(lambda mq: results.changes(mq, key, seen)))
-        overwritten = [change.value for change in changes if change.offset < offset]
-        success = next(filter(self._is_success, overwritten), None)
-        if success is not None:
-            self._persist(lambda: self.set(key, success))
-
-    def _is_success(self, value: bytes | None) -> bool:
-        return value is not None and self.decode(value)["status"] == states.SUCCESS
+        self.set(key, value, self._failure_expires if state == states.FAILURE else None)
 
     def delete(self, key: bytes) -> None:
         results = self._results
@@ -366,6 +352,28 @@ class CorgiBackend(private.Backend):
         """Return whether a worker is calling. It may have loaded this backend only for its first task."""
         task = self.app.current_worker_task
         return self.in_worker or (task is not None and not task.request.is_eager)
+
+
+def _store_retry(headers: Any, body: Any, **_: Any) -> None:
+    """Store the state RETRY before the retry is published, so that states are stored in the order of their attempts.
+
+    Celery stores it afterwards:
+
+    1. A task publishes its retry.
+    2. Another process runs the retry, and stores its outcome.
+    3. The first process stores RETRY, so callers would wait for ever.
+    """
+    fields = body if isinstance(body, dict) else headers  # task protocol 1 has no headers
+    attempt = private.retrying() if fields.get("retries") else None
+    if attempt is None or not isinstance(attempt.task.backend, CorgiBackend):
+        return
+    task, request = attempt.task, attempt.request
+    is_ignored = vars(request).get("ignore_result")  # without the default of its class
+    if is_ignored is None:
+        is_ignored = task.ignore_result
+    if not is_ignored or task.store_errors_even_if_ignored:
+        request.corgi_retry_stored = True  # also after an error, since a later write could be too late
+        task.backend.store_result(request.id, attempt.error, states.RETRY, attempt.traceback, request=request)
 
 
 def _unfinished(result: Any) -> Iterator[str]:

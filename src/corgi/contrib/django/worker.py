@@ -170,11 +170,17 @@ class Worker:
             result.errors.append(base.TaskError(exception_class_path=path, traceback=text))
             update(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now())
             private.set_return_value(result, None)
-            self._backend.save(record_of(result))
+            if not self._has_later_attempt(result):
+                self._backend.save(record_of(result))
             signals.task_finished.send_robust(sender, task_result=result)  # here, so that receivers see the exception
             return error
         signals.task_finished.send_robust(sender, task_result=result)
         return None
+
+    def _has_later_attempt(self, result: Any) -> bool:
+        """Return whether another worker has started the task, after this one lost its lease."""
+        stored = self._backend.load(result.id)
+        return stored is not None and len(stored["worker_ids"]) > len(result.worker_ids)
 
 
 def _record_in(notice: Received[bytes]) -> Record | None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
+import traceback
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import celery
 from celery.backends.base import KeyValueStoreBackend
@@ -33,6 +35,32 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
         self._put_result(key, value, state)
+
+
+class Retrying(NamedTuple):
+    """An attempt that is publishing its retry."""
+
+    task: Any
+    request: Any
+    error: BaseException | None
+    traceback: str
+
+
+def retrying() -> Retrying | None:
+    """Return the attempt whose retry the caller publishes. Before that publish, only the call stack has its error."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        function = frame.f_globals.get("__name__"), frame.f_code.co_name
+        if function == ("celery.app.task", "retry"):
+            task, error = frame.f_locals["self"], frame.f_locals["exc"]
+            stack = ["Traceback (most recent call last):\n", *traceback.format_stack(frame, limit=2)]
+            causes = traceback.format_exception(error) if isinstance(error, BaseException) else []
+            return Retrying(task, task.request, error, "".join(causes or stack))
+        if function == ("celery.worker.request", "_retry_worker_lost"):
+            lost, error = frame.f_locals["self"], frame.f_locals["exc"]
+            return Retrying(lost.task, lost._context, error, frame.f_locals["exc_info"].traceback)
+        frame = frame.f_back
+    return None
 
 
 def warn_if_eager(backend: Backend) -> None:

@@ -1,10 +1,12 @@
-"""The size of a Taskiq worker's pool, which only the call stack and a private attribute of Python's executors give."""
+"""Facts about a Taskiq worker that only the call stack and a private attribute of Python's executors give."""
 
 from __future__ import annotations
 
 import inspect
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
+from taskiq import TaskiqResult
 from taskiq.receiver import Receiver
 
 from corgi.contrib.private.checks import require
@@ -22,3 +24,13 @@ def pool_size() -> int:
     while frame is not None and not isinstance(frame.f_locals.get("self"), Receiver):
         frame = frame.f_back
     return 0 if frame is None else int(getattr(frame.f_locals["self"].executor, "_max_workers", 0))
+
+
+def retried_result() -> TaskiqResult[Any] | None:
+    """Return the result of the attempt that the calling middleware retries, if Taskiq will store it."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "on_error":
+        frame = frame.f_back
+    if frame is None or getattr(frame.f_locals.get("self"), "no_result_on_retry", True):
+        return None
+    return frame.f_locals.get("result")
