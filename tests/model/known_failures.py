@@ -6,11 +6,9 @@ The model has no excuse for any of them. With a fix, move the entry's program to
 from collections.abc import Callable
 from typing import NamedTuple
 
-from model.jobs.administration import Alter, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter
+from model.jobs.administration import Alter, DeleteGroup
 from model.jobs.consuming import Finish, Poll, Settle, StartWorker, StopWorker
-from model.jobs.publishing import FollowUp, KillSubmitter, Publish, PublishMany, Request, SubmitBatch, SubmitManyBatches
-from model.jobs.records import OTHER
-from model.jobs.steering import Cancel, ReplayLetter, RetryLetter
+from model.jobs.publishing import KillSubmitter, Publish, PublishMany, SubmitBatch, SubmitManyBatches
 from model.jobs.timing import PutSchedule
 from model.steps import LASTING_FAULTS, During, Fault, Step, Together, Wait
 
@@ -39,49 +37,6 @@ KNOWN = {
         "wrong schedules",
         [Together(PutSchedule(1, "a"), PutSchedule(2, "b"))],
         partitions=3,
-    ),
-    "follow-up-inherits-a-token-or-timeout": KnownFailure(
-        FollowUp,
-        lambda step, state: step.parent in state.callers,
-        "a job is unlisted instead of ready",
-        [StartWorker(1, "results"), Request(2), Pause(), FollowUp(3, parent=2), Wait(), Resume()],
-        ("results",),
-    ),
-    "retry-after-cleanup-is-a-replay": KnownFailure(
-        RetryLetter,
-        lambda step, state: state.has("cleanup") and (step.job in state.callers or state.groups[step.group].filter),
-        "a job is unlisted instead of ready",
-        [Publish(1), Poll(), Settle(1, verdict="reject"), SetFilter("y"), RetryLetter(1)],
-        ("cleanup",),
-    ),
-    "replay-confuses-outcomes": KnownFailure(
-        ReplayLetter,
-        lambda step, state: step.job in state.callers,
-        "a job's status is succeeded instead of cancelled",
-        [
-            Publish(1, submit=True),
-            Cancel(1),
-            Poll(OTHER),
-            Settle(1, OTHER, "reject"),
-            StartWorker(2, "results"),
-            ReplayLetter(1, copy=3, group=OTHER),
-            Finish(3),
-        ],
-        ("results", "two_groups"),
-    ),
-    "status-of-another-message": KnownFailure(
-        RecreateTopic,
-        lambda step, state: state.callers,
-        "a job's status is ready instead of deleted",
-        [Publish(1, submit=True), RecreateTopic(), Publish(2)],
-        ("results",),
-    ),
-    "cyclic-result-ends-the-worker": KnownFailure(
-        Finish,
-        lambda step, state: step.verdict == "cyclic",
-        "a client ends with RecursionError",
-        [StartWorker(1, "typed"), Publish(2, submit=True), Finish(2, "cyclic")],
-        ("results",),
     ),
     "full-disk-stops-reads-and-workers": KnownFailure(
         Fault,

@@ -2,11 +2,12 @@
 
 import pytest
 
-from model.jobs.administration import Alter, Configure
-from model.jobs.consuming import Poll, StartWorker, StopWorker
-from model.jobs.publishing import Publish, PublishMany
+from model.jobs.administration import Alter, Configure, Pause, RecreateTopic, Resume, SetFilter
+from model.jobs.consuming import Finish, Poll, Settle, StartWorker, StopWorker
+from model.jobs.publishing import FollowUp, Publish, PublishMany, Request
+from model.jobs.records import OTHER
 from model.jobs.run import JobRun
-from model.jobs.steering import Cancel, Purge, Reopen
+from model.jobs.steering import Cancel, Purge, Reopen, ReplayLetter, RetryLetter
 from model.steps import During, Fault, Wait
 
 pytestmark = pytest.mark.long
@@ -46,6 +47,37 @@ def test_lease_of_cancelled_job_in_object_storage_survives_a_restart():
         features=["keyless", "objects"],
         partitions=3,
     )
+
+
+def test_follow_up_does_not_inherit_a_timeout():
+    JobRun.check(
+        StartWorker(1, "results"), Request(2), Pause(), FollowUp(3, parent=2), Wait(), Resume(), features=["results"]
+    )
+
+
+def test_retry_after_cleanup_passes_the_filter():
+    JobRun.check(Publish(1), Poll(), Settle(1, verdict="reject"), SetFilter("y"), RetryLetter(1), features=["cleanup"])
+
+
+def test_replay_of_another_group_leaves_the_outcome():
+    JobRun.check(
+        Publish(1, submit=True),
+        Cancel(1),
+        Poll(OTHER),
+        Settle(1, OTHER, "reject"),
+        StartWorker(2, "results"),
+        ReplayLetter(1, copy=3, group=OTHER),
+        Finish(3),
+        features=["results", "two_groups"],
+    )
+
+
+def test_status_is_not_that_of_another_message():
+    JobRun.check(Publish(1, submit=True), RecreateTopic(), Publish(2), features=["results"])
+
+
+def test_cyclic_result_does_not_end_the_worker():
+    JobRun.check(StartWorker(1, "typed"), Publish(2, submit=True), Finish(2, "cyclic"), features=["results"])
 
 
 def test_length_limit_applies_to_reopened_jobs():

@@ -10,6 +10,7 @@ from hashlib import sha256
 
 from corgi.base import dead_letters
 from corgi.base.job_headers import EXPIRES_AT, PRIORITY
+from corgi.base.job_results import IDENTITY
 from corgi.base.limits import TOPIC_NAME_MAX
 from corgi.base.origin_headers import DEDUP_ID
 from corgi.base.records import RecordFields
@@ -29,7 +30,7 @@ PURGED = "purged"
 EXPIRED = "expired"
 
 # In a copy, these headers would apply to the notice.
-_DROPPED = frozenset((REASON, JOB, TOPIC_ID, RUNNING, DUE, BULK, PRIORITY, EXPIRES_AT, DEDUP_ID))
+_DROPPED = frozenset((REASON, JOB, TOPIC_ID, RUNNING, DUE, BULK, PRIORITY, EXPIRES_AT, DEDUP_ID, *IDENTITY))
 _DIGEST_CHARACTERS = 32
 
 

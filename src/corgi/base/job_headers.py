@@ -21,6 +21,7 @@ PRIORITY = "corgi-priority"
 EXPIRES_AT = "corgi-expires-at"
 TASK_NAME = "task"  # the name of a framework's task
 RETRY_OF = "corgi-retry-of"  # the ID of the job that a framework retries with this one
+RETRY_FOR = "corgi-retry-for"  # on the copy of a retried dead letter: the consumer group whose filter it passes
 _DIGITS_MAX = 15  # enough for any representable date
 
 

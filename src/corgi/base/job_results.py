@@ -7,9 +7,10 @@ A topic with the setting ``results_group`` has two companion topics, which are c
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
+from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR
 from corgi.base.limits import KIB
 from corgi.base.records import Header
 
@@ -20,6 +21,8 @@ GROUP_DEFAULT = "workers"
 
 TOKEN = "corgi-job-token"  # on a job: a random value in hexadecimal, which is the key of its result
 REQUEST = "corgi-request"  # on a job: do not start it after its expiry time
+FIRST_OFFSET = "corgi-job-offset"  # on a copy that continues a job: the offset of the job's first message
+IDENTITY = frozenset((TOKEN, REQUEST, FIRST_OFFSET, RETRY_FOR))  # these apply to one job, and are never passed on
 CALLBACK_TOPIC = "corgi-batch-topic"  # on a batch: the topic of its callback, to which its submitter may publish
 ENDING = "corgi-ending"  # on a record under ``ending_key``: the job's state
 KIND = "corgi-result"  # on a result that has no value: one of the next two
@@ -44,6 +47,7 @@ class Ending(NamedTuple):
     Attributes:
         is_recorded: A record states it. Otherwise it follows from the current state, and a record may still arrive.
         is_certain: False if the job may have ended in another way before the history starts.
+        is_identified: The message or its dead letter has the job's token. Otherwise only the offset matches.
     """
 
     state: State
@@ -51,6 +55,7 @@ class Ending(NamedTuple):
     time_ms: int = -1
     is_recorded: bool = True
     is_certain: bool = True
+    is_identified: bool = True
 
 
 def results_topic(name: str, config: Mapping[str, str]) -> str:
@@ -76,9 +81,20 @@ def token_of(headers: Iterable[Header]) -> bytes | None:
     return token if is_valid else None
 
 
-def without_token(headers: Iterable[Header]) -> list[Header]:
-    """Return a job's headers without those of its submission. Another message with them would share its result."""
-    return [header for header in headers if header[0] not in (TOKEN, REQUEST)]
+def without_identity(headers: Sequence[Header]) -> list[Header]:
+    """Return the headers that another message may take from a job. A request's expiry time is its caller's timeout."""
+    dropped = IDENTITY | {EXPIRES_AT} if REQUEST in dict(headers) else IDENTITY
+    return [header for header in headers if header[0] not in dropped]
+
+
+def offset_in(text: bytes | None, default: int) -> int:
+    """Return the offset in a ``FIRST_OFFSET`` header or under an ``offset_key``, if it is valid."""
+    return int(text[:18]) if text and text.isdigit() else default
+
+
+def offset_key(token: bytes) -> bytes:
+    """Return the key of the offset at which the copy of a dead letter continues a job."""
+    return token + b"/offset"
 
 
 def ending_key(token: bytes) -> bytes:

@@ -117,6 +117,9 @@ SHARE_ROSTERS = Level(7)  # `__groups` records which members a share group has
 LEASE_FLAGS = Level(8)  # a timed lease records whether it is a last attempt, and whether it is unordered
 SHARE_SETTINGS = Level(8)  # `__groups` keeps share settings beside the record of a consumer group with that name
 DELETION_NOTES = Level(8)  # a trace note can record the deletion of jobs whose consumer group does not exist
+CONTINUED_JOBS = Level(8)  # the copy of a dead letter can pass a filter, and the results topic records its offset
+DELETION_FENCES = Level(8)  # `__groups` records the deletion of a consumer group, which workers cannot join meanwhile
+SCHEDULE_MOVES = Level(8)  # the nodes move a schedule between Paxos groups, with its times
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

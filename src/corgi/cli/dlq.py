@@ -298,7 +298,7 @@ def retry(
     """Redeliver the original messages to this consumer group only.
 
     This works only on topics with queues, and only while the topic still stores
-    the original messages. Otherwise, use corgi dlq replay.
+    the original messages and they have not expired. Otherwise, use corgi dlq replay.
 
     Example: corgi dlq retry inbox push --error ConnectionError
 
@@ -322,7 +322,8 @@ def retry(
     if remaining:
         raise CorgiError(
             "offset-out-of-range",
-            f"{plural(retried, 'message')} will be redelivered, but {topic} no longer stores {remaining} more",
+            f"{plural(retried, 'message')} will be redelivered, but {topic} no longer stores {remaining} more, "
+            "or would drop them",
             hint=f"publish them again, to all consumer groups, with: corgi dlq replay {topic} {group}",
         )
     return _report(output, "retried", retried, "will be redelivered")

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 
 from corgi.base.errors import CorgiError
+from corgi.base.job_results import IDENTITY, without_identity
 from corgi.base.records import TIMESTAMP_MAX, Header
 from corgi.client.core.names import name_error
 from corgi.client.core.options import ACKS
@@ -97,21 +98,33 @@ def acks_number(acks: str) -> int:
     return number
 
 
+class OwnHeaders(list[Header]):
+    """Valid headers to which the SDK has added the identity of the job that it publishes."""
+
+
 def header_list(headers: Headers) -> list[Header]:
-    """Convert headers to a list of pairs, preserving their order and any repeated names. Text becomes UTF-8."""
+    """Convert a new message's headers to pairs, preserving their order and any repeated names. Text becomes UTF-8.
+
+    The headers may come from a consumed job, so those that identify a job are removed.
+    """
     pairs: Iterable[Any] = headers
     if type(headers) is not tuple and type(headers) is not list:  # the exact type test saves 1 µs per message
+        if isinstance(headers, OwnHeaders):
+            return headers
         pairs = _pairs_in(headers)
     out: list[Header] = []
+    has_identity = False
     try:
         for name, value in pairs:
             if type(name) is not str or not (type(value) is bytes or value is None) or not name.isascii():
                 out.append(_unusual_header(name, value))
             else:
                 out.append((name, value))
+            if name in IDENTITY:
+                has_identity = True
     except (TypeError, ValueError):
         raise CorgiError("invalid-argument", f"headers must be a mapping or pairs, not {headers!r}") from None
-    return out
+    return without_identity(out) if has_identity else out
 
 
 def _unusual_header(name: object, value: object) -> Header:

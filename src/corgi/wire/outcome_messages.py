@@ -25,6 +25,7 @@ class JobQuery(WireMessage, frozen=True, array_like=True, gc=False):
         expires_ms: Its expiry time, 0 if it has none, or -1 if its message has not been read yet.
         timer_offset: The offset of the timer's record in `__delay`, or -1 if that has not been read yet.
         progress_after: Report progress that has a higher offset. ``NO_PROGRESS`` reports none.
+        scope: The ``scope_of`` the topic in which the other fields were learned, or "" if that is not known.
     """
 
     token: bytes
@@ -34,6 +35,12 @@ class JobQuery(WireMessage, frozen=True, array_like=True, gc=False):
     expires_ms: int = -1
     timer_offset: int = -1
     progress_after: int = NO_PROGRESS
+    scope: str = ""
+
+
+def scope_of(history: str, topic: TopicId) -> str:
+    """Return the name under which a topic's offsets are unique. A restore and a new topic use them again."""
+    return f"{history}/{topic}"
 
 
 class AwaitJobs(WireRequest, frozen=True, array_like=True, gc=False):
@@ -57,6 +64,7 @@ class AwaitJobs(WireRequest, frozen=True, array_like=True, gc=False):
             check_range("the length of a job's token", len(job.token), 0, TOKEN_CHARACTERS)
             check_range("the length of a timer's id", len(job.timer), int(job.offset < 0), TOKEN_BYTES_MAX)
             check_range("due_ms", job.due_ms, 0, I64)
+            check_range("the length of a scope", len(job.scope), 0, NAME_CHARS_MAX)
 
 
 class JobReport(WireMessage, frozen=True, array_like=True, gc=False):

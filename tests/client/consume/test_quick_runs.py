@@ -206,10 +206,6 @@ async def test_prefetch_counts_every_start_of_a_run(mq, monkeypatch):
     assert (await run).handled == sum(counts) == jobs
 
 
-class Fatal(BaseException):
-    pass
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("keys", [0, 3])
 @pytest.mark.parametrize("ending", ["stop", "cancel", "fault", "deletion"])
@@ -228,7 +224,7 @@ async def test_ended_run_is_freed(real_mq, ending, keys, caplog):
                 is_waiting.set()
                 await resume.wait()
                 if ending == "fault":
-                    raise Fatal
+                    raise BaseExceptionGroup("a bare one would stop the event loop", [SystemExit()])
 
     application = Application()
     application.run = asyncio.create_task(mq.run(application.handle, topic, group="g", concurrency=4, stop=stop))

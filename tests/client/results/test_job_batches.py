@@ -7,6 +7,7 @@ import pytest
 
 import corgi
 from corgi.base.job_results import Ending
+from corgi.client.arguments import OwnHeaders
 from corgi.client.consume.handlers import batch_callbacks
 from corgi.client.publish.transactions import TwoPhases
 from corgi.client.results import batch_format, batches
@@ -159,7 +160,8 @@ async def test_malformed_batch_does_not_stop_the_worker(virtual_cluster, token, 
     mq = await with_exports(virtual_cluster)
     members = batch_format.Members(TOPIC, b"", batch_format.pack_partitions([0, 0]), ((0, first, 2),))
     value = msgspec.msgpack.encode(batch_format.BatchJob(members, batch_format.Callback("exports", -1, None, b"", ())))
-    await mq.publish("jobs.batches", value, headers={"corgi-job-token": token, "corgi-batch-topic": "exports"})
+    headers = OwnHeaders([("corgi-job-token", token), ("corgi-batch-topic", b"exports")])
+    await mq.publish("jobs.batches", value, headers=headers)
     await mq.run(upper, TOPIC, group=GROUP, results=True, until_idle=True)
     assert (len(await stored(mq, "jobs.batches.dead.workers")), await stored(mq, "exports")) == (1, [])
 

@@ -133,7 +133,8 @@ def _compare_outcomes(state, outcomes):
 
 def _compare_status(state, number, status):
     caller = state.callers[number]
-    job = state.job(number)
+    reopened = [one for one, _ in state.unsettled(MAIN) if one.continued_by == number]
+    job = reopened[0] if reopened else state.job(number)
     view = job and job.views[MAIN]
     if job is None:
         allowed = caller.endings[-1:] or ["delayed"]
@@ -149,6 +150,8 @@ def _compare_status(state, number, status):
         allowed += [ending for ending in caller.endings if ending in ("succeeded", "cancelled")]
     if job and job.timer_id and caller.endings and (job.deleted or state.has("cleanup")):
         allowed = [*allowed, "result_expired"]
+    if allowed == ["deleted"] and state.log and (state.has("cleanup") or any(one.deleted for one in state.log)):
+        allowed.append("result_expired")  # the message that has taken its offset is deleted too
     if status.state not in allowed:
         raise Mismatch(f"a job's status is {status.state} instead of {allowed[0]}", number, caller.endings)
     if status.state == "running" and not caller.endings:

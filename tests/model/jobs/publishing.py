@@ -218,8 +218,8 @@ class FollowUp(_Publishing):
 
     def apply(self, state):
         parent = state.job(self.parent)
-        is_request = self.parent in state.callers and state.callers[self.parent].is_request
-        expires = inf if is_request else parent.expires
+        caller = state.callers.get(parent.continued_by or self.parent)
+        expires = inf if caller and caller.is_request else parent.expires
         state.add(Job(self.job, self.job, parent.key, parent.kind, parent.priority, expires=expires))
 
     async def perform(self, run, state):

@@ -67,6 +67,8 @@ class Job(msgspec.Struct):
     stored_at: float = 0.0
     uncommitted: bool = False
     deleted: bool = False
+    retried_for: str = ""  # the consumer group whose filter this copy passes
+    continued_by: int = 0  # the copy that has taken over its caller
     views: dict[str, View] = {}
 
     @property

@@ -186,7 +186,7 @@ class JobModel(State, kw_only=True):
             may_be_spared = self.has_open_transaction or (to_backlog and self.consumers(name))
             for job, view in self.views(name) if group.filter else ():
                 is_new = not (view.examined or view.settled or view.holder or view.attempts or view.postponed)
-                if is_new and job.kind != group.filter:
+                if is_new and job.kind != group.filter and job.retried_for != name:
                     if may_be_spared:
                         if not view.may_end or either():
                             view.may_end = "filtered"
@@ -223,8 +223,14 @@ class JobModel(State, kw_only=True):
             self.groups[group].letters.sort()
         if group == MAIN:
             self.tell_caller(job.number, ending)
+            if job.continued_by and ending == "succeeded":  # any run's result counts
+                self.tell_caller(job.continued_by, ending)
             for batch in self.batches.values():
-                batch.has_ended = all(self.callers[number].endings for number in batch.jobs)
+                batch.has_ended |= all(map(self._has_ended_for_batch, batch.jobs))
+
+    def _has_ended_for_batch(self, number):
+        """A batch waits again for a dead job that was retried."""
+        return self.view(number, MAIN).settled or bool(set(self.callers[number].endings) - {"dead"})
 
     def tell_caller(self, number, ending):
         if caller := self.callers.get(number):

@@ -225,7 +225,7 @@ class DropLetter(_LetterStep):
 
 
 class RetryLetter(_LetterStep):
-    """The job continues for this consumer group, whatever its filter is now."""
+    """The job continues for this consumer group, whatever its filter is now. If it cannot run, its letter remains."""
 
     calls = ("DeadLetters.retry",)
     publishes = True
@@ -243,8 +243,9 @@ class RetryLetter(_LetterStep):
             state.log.remove(job)
             job = Job(job.number, job.value, job.key, job.kind, job.priority, stored_at=state.step_began)
             job.views[self.group] = View()
+            job.retried_for = self.group if state.groups[self.group].filter else ""
             state.log.append(job)
-        if job.deleted:
+        if job.deleted or state.expiry_of(job) <= state.now:
             return 0
         state.reopen(job, self.group)
         return super().apply(state)
@@ -275,6 +276,7 @@ class ReplayLetter(_LetterStep):
         resolved = super().apply(state)
         if self.group == MAIN and self.job in state.callers:  # its caller follows the copy
             job.number, copy.number = copy.number, job.number
+            job.continued_by = copy.number
             for group in state.groups.values():
                 group.letters = [job.number if number == self.job else number for number in group.letters]
         state.add(copy)

@@ -56,7 +56,9 @@ class JobHistory:
         while len(endings) < len(offsets):
             assembly = Assembly(self._host, self._indexes, lambda *_: [], group, log)
             for one in await self._run(group, log, assembly.run(offsets[len(endings) :][:TRACED_MAX])):
-                endings[one.trace.offset] = _ending_of(one, consumers, tokens[one.trace.offset], log)
+                ending = _ending_of(one, consumers, tokens[one.trace.offset], log)
+                is_identified = one.job_token is not None or one.trace.record is not None
+                endings[one.trace.offset] = ending._replace(is_identified=is_identified)
         return endings
 
     async def find(
@@ -83,6 +85,8 @@ def _ending_of(assembled: Assembled, consumers: str, token: bytes, log: Partitio
     """
     trace = assembled.trace
     if assembled.job_token not in (None, token):
+        return Ending("deleted")
+    if trace.record is not None and token_of(trace.record.headers) != token:
         return Ending("deleted")
     is_complete = not trace.history_start_ms
     ending = None

@@ -28,13 +28,14 @@ from msgspec.structs import replace
 from corgi.base import dead_letters as letters
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
-from corgi.base.job_headers import EXPIRES_AT
+from corgi.base.job_headers import expiry_of
 from corgi.base.letter_topics import BOOKKEEPER_SLICES_MAX, resolved_ranges, slices_metadata
 from corgi.base.limits import TOPIC_NAME_MAX
 from corgi.base.records import RecordFields, encode_batch
-from corgi.base.topic_settings import ParsedSettings
+from corgi.base.setting_values import UNLIMITED
 from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
+from corgi.client.admin.letter_copies import LetterCopies
 from corgi.client.admin.queues import reopen_once
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
 from corgi.client.admin.topics import Topics
@@ -49,7 +50,7 @@ from corgi.client.publish.atomic import Atomic, AtomicBlocks
 from corgi.client.publish.publishing import Publisher
 from corgi.client.trace.model import TracePlace
 from corgi.client.transport.letter_cursors import LetterCursors, letter_cursors, letter_route, read_slices
-from corgi.client.transport.requests import route_of
+from corgi.client.transport.requests import info_of, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import CursorInfo
 
@@ -59,7 +60,6 @@ PAGE_LETTERS_MAX = 10_000
 PAGE_BYTES = 4 * 1024 * 1024  # a page ends at the letter that exceeds this
 FETCH_BYTES = 128 * 1024
 RESOLVED_RANGES_MAX = BOOKKEEPER_SLICES_MAX * RANGES_MAX  # in a partition
-_NOT_REPLAYED = letters.OWN | {EXPIRES_AT}
 
 
 class DeadLetter(Message[bytes], gc=False):
@@ -119,6 +119,7 @@ class DeadLetter(Message[bytes], gc=False):
 Selection = Callable[[DeadLetter], bool]
 # Acts on a chunk, directly or in the transaction that resolves it, and returns the letters that it could not resolve.
 _Action = Callable[[Sequence[DeadLetter], Atomic], Awaitable[list[DeadLetter]]]
+_Resolver = Callable[[DeadLetter], Awaitable[bool]]  # returns whether it has resolved the letter
 
 
 class Resolution(NamedTuple):
@@ -216,7 +217,7 @@ class DeadLetters:
             return []
 
         if (redriven := await self._redriven()) is not None:
-            return await self._resolve_redriven(redriven, select, replay=False)
+            return await self._resolve_redriven(redriven, select, None)
         return await self._resolve(nothing, CHUNK_BYTES, select)
 
     async def replay(self, select: Selection | None = None, *, unverified: bool = False) -> Resolution:
@@ -228,20 +229,26 @@ class DeadLetters:
             select: Returns whether to replay a letter.
             unverified: If the original is gone, trust the letter and publish its content.
         """
-        if (redriven := await self._redriven()) is not None:
-            return await self._resolve_redriven(redriven, select, replay=True)
-        route, republish = await route_of(self._shell, self._topic), partial(self._republish, trust=unverified)
-        return await self._resolve(republish, min(CHUNK_BYTES, route.batch_bytes_max - HEADER_BYTES), select)
+        return await self._copy(select, is_retry=False, trust=unverified)
 
     async def retry(self, select: Selection | None = None) -> Resolution:
-        """Have only this group handle the original messages again. Letters whose original is gone remain."""
-        config = (await route_of(self._shell, self._topic)).info.config
-        if ParsedSettings.of(config).cleanup == "settled" and config.get("cleanup_groups") == self._group:
-            return await self.replay(select)  # the originals are deleted, and no other group depends on the topic
+        """Have only this group handle the original messages again. Letters whose original is gone or expired remain."""
+        settings = (await info_of(self._shell, self._topic)).settings
+        if settings.cleanup == "settled" and settings.cleanup_groups == (self._group,):
+            return await self._copy(select, is_retry=True, trust=False)  # no other group depends on the topic
         if await self._redriven() is not None:
             text = f"the letters of {self._topic!r} are in its redrive topic, and other consumer groups read it too"
             raise CorgiError("invalid-argument", text, hint="replay them, which all consumer groups receive")
         return await self._resolve(self._reopen, CHUNK_BYTES, select)
+
+    async def _copy(self, select: Selection | None, *, is_retry: bool, trust: bool) -> Resolution:
+        topic = await info_of(self._shell, self._topic)
+        copies = LetterCopies(self._publisher, topic, self._group, self._shell.core.routing.level, is_retry=is_retry)
+        if (redriven := await self._redriven()) is not None:
+            return await self._resolve_redriven(redriven, select, copies)
+        route = await route_of(self._shell, self._topic)
+        republish = partial(self._republish, copies=copies, trust=trust)
+        return await self._resolve(republish, min(CHUNK_BYTES, route.batch_bytes_max - HEADER_BYTES), select)
 
     # Letters in a redrive topic
 
@@ -250,12 +257,12 @@ class DeadLetters:
         return None if route is None else RedrivenLetters(self._shell, self._publisher, self._topic, self._group, route)
 
     async def _resolve_redriven(
-        self, redriven: RedrivenLetters, select: Selection | None, *, replay: bool
+        self, redriven: RedrivenLetters, select: Selection | None, copies: LetterCopies | None
     ) -> Resolution:
         resolved = remaining = 0
         async for messages in redriven.chunks():
             chosen = [letter for letter in map(DeadLetter.of, messages) if select is None or select(letter)]
-            done = await redriven.republish(chosen) if replay else chosen
+            done = chosen if copies is None else await redriven.republish(chosen, copies)
             await redriven.settle(done)
             resolved, remaining = resolved + len(done), remaining + len(chosen) - len(done)
             self._resolved += len(done)
@@ -337,57 +344,52 @@ class DeadLetters:
 
     # Actions
 
-    async def _republish(self, chunk: Sequence[DeadLetter], tx: Atomic, *, trust: bool) -> list[DeadLetter]:
+    async def _republish(
+        self, chunk: Sequence[DeadLetter], tx: Atomic, *, copies: LetterCopies, trust: bool
+    ) -> list[DeadLetter]:
         route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
         two_phases = not self._shell.core.routing.two_phase_obstacle((route, dead))
         stored = await self._originals([letter for letter in chunk if letter.unverified or _omitted(letter)])
-        failed = []
-        for letter in chunk:
+        needs_offsets = any(map(copies.token_of, chunk))  # a transaction reports them only after its commit
+
+        async def publish(letter: DeadLetter) -> bool:
             usable = not _omitted(letter) and (trust or not letter.unverified)
             original = stored.get(letter.offset, letter if usable else None)
             if original is None or (original.key is None and route.needs_key):
-                failed.append(letter)
-                continue
-            dropped = _NOT_REPLAYED | {letters.UNVERIFIED} if original is letter else _NOT_REPLAYED
-            headers = [header for header in original.headers if header[0] not in dropped]
+                return False
+            if (headers := copies.headers_of(original, letter)) is None:
+                return False
             fields = (original.key, original.value, headers, int(self._shell.wall() * 1000))
             partition = _partition_for(route, letter, original.key)
-            atomic = two_phases or route.groups[partition] == dead.groups[letter.partition]
+            home = int(route.groups[partition])
+            atomic = not needs_offsets and (two_phases or home == dead.groups[letter.partition])
             if atomic and not _omitted(letter) and letters.fits(fields, route.batch_bytes_max):
                 tx.publish(self._topic, original.value, key=original.key, headers=headers, partition=partition)
-            elif (batch := _smallest_batch(fields, route.batch_bytes_max)) is not None:
-                home = int(route.groups[partition])
-                await publish_batch(self._shell, route.topic, partition, home, batch, _token_of(dead, letter))
-            else:
-                failed.append(letter)
-        return failed
+                return True
+            if (batch := _smallest_batch(fields, route.batch_bytes_max)) is None:
+                return False
+            offset, _ = await publish_batch(self._shell, route.topic, partition, home, batch, _token_of(dead, letter))
+            await copies.record(headers, partition, offset)
+            return True
+
+        return await (_by_key if needs_offsets else _in_order)(publish, chunk)
 
     async def _reopen(self, chunk: Sequence[DeadLetter], _tx: Atomic) -> list[DeadLetter]:
         route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
         recreated = dead.topic < route.topic  # then an offset in a letter may belong to an earlier topic of this name
         starts = await self._topics.offsets(self._topic, "earliest")
         found = await self._originals(chunk) if recreated else {}
-        failed: list[DeadLetter] = []
-        stored: list[DeadLetter] = []
-        for letter in chunk:
-            partition, offset = _number(letter, letters.PARTITION), _number(letter, letters.OFFSET)
-            if partition in starts and offset >= starts[partition] and (not recreated or letter.offset in found):
-                stored.append(letter)
-            else:
-                failed.append(letter)
-        queues: dict[bytes | int, list[DeadLetter]] = {}
-        for letter in stored:
-            queues.setdefault(letter.offset if letter.key is None else letter.key, []).append(letter)
-        reopenings = [self._reopen_in_order(dead, queue) for queue in queues.values()]
-        for outcome in await asyncio.gather(*reopenings, return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                raise outcome
-            failed += outcome
-        return failed
+        age_ms = (await info_of(self._shell, self._topic)).settings.queue_age_ms
 
-    async def _reopen_in_order(self, dead: TopicRoute, queue: Sequence[DeadLetter]) -> list[DeadLetter]:
-        """Reopen the messages of one key, each once the previous one is open. Return those that are gone."""
-        return [letter for letter in queue if not await self._reopened(dead, letter)]
+        async def reopen(letter: DeadLetter) -> bool:
+            partition, offset = _number(letter, letters.PARTITION), _number(letter, letters.OFFSET)
+            if partition not in starts or offset < starts[partition] or (recreated and letter.offset not in found):
+                return False
+            if route.queues and _has_expired(letter, age_ms, self._shell.wall() * 1000):
+                return False
+            return await self._reopened(dead, letter)
+
+        return await _by_key(reopen, chunk)
 
     async def _reopened(self, dead: TopicRoute, letter: DeadLetter) -> bool:
         partition = _number(letter, letters.PARTITION)
@@ -410,6 +412,31 @@ class DeadLetters:
         stored = {(one.partition, one.offset): one for one in await self._topics.read(topic, sorted(valid))}
         pairs = [(letter, stored.get(places[letter.offset])) for letter in some]
         return {letter.offset: one for letter, one in pairs if one is not None and _is_copy(letter, one)}
+
+
+async def _in_order(resolve: _Resolver, chunk: Sequence[DeadLetter]) -> list[DeadLetter]:
+    """Act on one letter after the other, and return those that remain."""
+    return [letter for letter in chunk if not await resolve(letter)]
+
+
+async def _by_key(resolve: _Resolver, chunk: Sequence[DeadLetter]) -> list[DeadLetter]:
+    """Like ``_in_order``, for all keys concurrently."""
+    queues: dict[bytes | int, list[DeadLetter]] = {}
+    for letter in chunk:
+        queues.setdefault(letter.offset if letter.key is None else letter.key, []).append(letter)
+    remaining: list[DeadLetter] = []
+    for outcome in await asyncio.gather(*[_in_order(resolve, one) for one in queues.values()], return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        remaining += outcome
+    return remaining
+
+
+def _has_expired(letter: DeadLetter, age_ms: int, now_ms: float) -> bool:
+    """Return whether the original would be dropped instead of delivered."""
+    expires_ms = expiry_of(letter.headers)
+    is_too_old = age_ms != UNLIMITED and letter.timestamp + age_ms <= now_ms
+    return is_too_old or (expires_ms is not None and expires_ms <= now_ms)
 
 
 async def _page_of(redriven: RedrivenLetters, after: Sequence[int], limit: int) -> Page[DeadLetter]:
@@ -468,7 +495,7 @@ def _fields(letter: Message[bytes]) -> RecordFields:
 def _partition_for(route: TopicRoute, letter: DeadLetter, key: bytes | None) -> int:
     """Return the partition that the message came from, or the one of its key if that is no longer valid."""
     partition = _number(letter, letters.PARTITION)
-    if not route.queues and 0 <= partition < route.partitions:
+    if (key is None or not route.queues) and 0 <= partition < route.partitions:
         return partition
     return letter.partition % route.partitions if key is None else route.keyed[key]
 

@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Sequence
 from corgi.base import dead_letters as letters
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_headers import EXPIRES_AT
+from corgi.client.admin.letter_copies import LetterCopies
 from corgi.client.admin.topics import Topics
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
@@ -25,7 +25,6 @@ from corgi.wire.queue_messages import CountQueues, CountQueuesReply, SettleMessa
 
 FETCH_BYTES = 128 * 1024
 CHUNK_LETTERS = 500
-_NOT_REPLAYED = letters.OWN | {EXPIRES_AT}
 
 
 async def redrive_route(shell: Shell, source: str, group: str) -> TopicRoute | None:
@@ -82,7 +81,7 @@ class RedrivenLetters:
                         yield own[at : at + CHUNK_LETTERS]
                     offset = following if following > offset else end
 
-    async def republish(self, chunk: Sequence[Message[bytes]]) -> list[Message[bytes]]:
+    async def republish(self, chunk: Sequence[Message[bytes]], copies: LetterCopies) -> list[Message[bytes]]:
         """Publish letters to their source, those of each key in order. Return those that it has stored."""
         source, stored = await route_of(self._shell, self._source), []
         by_key: dict[bytes | int, list[Message[bytes]]] = {}
@@ -91,10 +90,12 @@ class RedrivenLetters:
 
         async def publish(some: Sequence[Message[bytes]]) -> None:
             for letter in some:
+                if (headers := copies.headers_of(letter, letter)) is None:
+                    return
                 try:
-                    await self._publisher.publish(
+                    receipt = await self._publisher.publish(
                         self._source, letter.value, key=letter.key if source.needs_key else letter.key or None,
-                        headers=[header for header in letter.headers if header[0] not in _NOT_REPLAYED],
+                        headers=headers, partition=copies.partition_of(letter) if copies.token_of(letter) else None,
                         dedup_id=letters.copy_id(letter.topic, letter.partition, letter.offset, letter.timestamp),
                         dedup_for=letters.COPY_WINDOW_MS / 1000,
                     )  # fmt: skip
@@ -102,6 +103,7 @@ class RedrivenLetters:
                     if error.code not in ("invalid-record", "record-too-large"):
                         raise
                     return
+                await copies.record(headers, receipt.partition, receipt.offset)
                 stored.append(letter)
 
         for outcome in await asyncio.gather(*map(publish, by_key.values()), return_exceptions=True):

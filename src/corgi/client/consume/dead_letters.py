@@ -103,9 +103,9 @@ class DeadLetterWriter:
         else:
             source = await route_of(self._shell, message.topic)
             name = f"letter/{source.topic}/{message.partition}/{message.offset}"
-            earlier = await publish(name.encode())
-            while earlier is not None and not await self._is_unresolved(result, earlier):  # the group was reset
-                earlier = await publish(f"{name}/{earlier}".encode())
+            offset, is_earlier = await publish(name.encode())
+            while is_earlier and not await self._is_unresolved(result, offset):  # the group was reset
+                offset, is_earlier = await publish(f"{name}/{offset}".encode())
 
     async def _is_unresolved(self, result: Result, offset: int) -> bool:
         """Return whether a letter is known to be listed."""
@@ -190,8 +190,8 @@ class DeadLetterWriter:
 
 async def publish_batch(
     shell: Shell, topic: TopicId, partition: int, paxos_group: int, batch: bytes, dedup_id: bytes | None
-) -> int | None:
-    """Store an encoded batch on a majority. Return the offset of an earlier one with this ID, if there is one.
+) -> tuple[int, bool]:
+    """Store an encoded batch on a majority. Return its offset, and whether that is of an earlier one with this ID.
 
     An empty ID only protects the call against its own retries. With None, below feature level 3, or while the table of
     IDs is full, the batch is stored at least once. Raises CorgiError.
@@ -205,10 +205,11 @@ async def publish_batch(
             if error.code != "too-many-dedup-ids":
                 raise
         else:
-            return reply.offset if reply.duplicate else None
+            return reply.offset, reply.duplicate
     request = Produce(ACKS["quorum"], PUBLISH_TIMEOUT_MS, ((topic, partition, len(batch)),))
-    await ask_for(shell, request, ProduceReply, group=paxos_group, payload=(batch,))
-    return None
+    produced = await ask_for(shell, request, ProduceReply, group=paxos_group, payload=(batch,))
+    _, offset, _ = produced.results[0]
+    return offset, False
 
 
 def restore_retry(message: Delivered[Any], now_s: float) -> float:

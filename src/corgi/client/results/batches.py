@@ -38,7 +38,7 @@ from corgi.client.results.submitting import route_with_results, with_token
 from corgi.client.results.watch import JobWatch
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import route_of
-from corgi.wire.outcome_messages import JobQuery
+from corgi.wire.outcome_messages import JobQuery, scope_of
 
 BATCH_BYTES_MAX = 256 * MIB  # of all items
 PART_BYTES = MIB // 2
@@ -115,7 +115,8 @@ class BatchSubmitter:
             self._watch.finish_later(self._abandon(identity))
             raise
         self._producers.give_back(identity)
-        return JobBatch(self._watch, JobAddress(batches.name, home, JobQuery(token, offset, expires_ms=0)), members)
+        query = JobQuery(token, offset, expires_ms=0, scope=scope_of(shell.core.routing.history, batches.topic))
+        return JobBatch(self._watch, JobAddress(batches.name, home, query), members)
 
     async def _abandon(self, identity: Identity) -> None:
         """End a transaction that may be open, because later jobs wait for it. If this fails, the cluster does so."""

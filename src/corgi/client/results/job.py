@@ -149,9 +149,11 @@ class SubmittedJob(Generic[R]):
             try:
                 await _cancel(shell, self._address._replace(query=query))
             except CorgiError as error:
-                if error.code in ("job-over", "unknown-topic", "unknown-partition"):
+                if error.code in ("job-over", "unknown-partition"):
                     break
-                if error.code != "timer-over":
+                if error.code == "unknown-topic":  # this raises if only the results topic is missing
+                    query = await current_query(shell, self._address)
+                elif error.code != "timer-over":
                     raise
             else:
                 return True

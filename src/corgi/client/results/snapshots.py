@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import BATCHES_SUFFIX, source_of, token_of
+from corgi.base.job_results import BATCHES_SUFFIX, FIRST_OFFSET, offset_in, source_of, token_of
 from corgi.client.messages import Message
 from corgi.client.results.batch_format import BatchResult, decode_result
 from corgi.client.results.ids import JobAddress
@@ -58,7 +58,8 @@ def submitted_id(message: Message[bytes], timer: str = "", due_ms: int = 0) -> s
         return ""
     if timer:
         return f"{timer}~{token.decode()}~{due_ms}"
-    return JobAddress(message.topic, message.partition, JobQuery(token, message.offset)).id
+    offset = offset_in(message.header(FIRST_OFFSET), message.offset)
+    return JobAddress(message.topic, message.partition, JobQuery(token, offset)).id
 
 
 async def _is_batch(job: SubmittedJob[bytes]) -> bool:

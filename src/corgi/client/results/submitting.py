@@ -11,7 +11,7 @@ from corgi.base import job_results
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import check_job_options, expiry_of
 from corgi.base.records import Header
-from corgi.client.arguments import Duration, Headers, Time, as_bytes, seconds, topic_name
+from corgi.client.arguments import Duration, Headers, OwnHeaders, Time, as_bytes, seconds, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import Once, send_once
@@ -23,7 +23,7 @@ from corgi.client.results.watch import JobWatch
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
-from corgi.wire.outcome_messages import JobQuery
+from corgi.wire.outcome_messages import JobQuery, scope_of
 
 R = TypeVar("R")
 logger = logging.getLogger("corgi.client")
@@ -64,8 +64,8 @@ async def route_with_results(shell: Shell, topic: str) -> TopicRoute:
 
 
 def with_token(headers: list[Header], token: bytes) -> list[Header]:
-    """Return the headers of a new job. Those that were copied from another job have that job's token."""
-    return [*job_results.without_token(headers), (job_results.TOKEN, token)]
+    """Return the headers of a new job."""
+    return OwnHeaders([*headers, (job_results.TOKEN, token)])
 
 
 class Submitter:
@@ -99,7 +99,8 @@ class Submitter:
         )  # fmt: skip
         if receipt.offset < 0:
             raise CorgiError("outcome-unknown", "the job was stored, but its offset was not reported")
-        query = JobQuery(token, receipt.offset, expires_ms=expiry_of(headers) or 0)
+        scope = scope_of(self._shell.core.routing.history, route.topic)
+        query = JobQuery(token, receipt.offset, expires_ms=expiry_of(headers) or 0, scope=scope)
         return SubmittedJob(self.watch, JobAddress(topic, receipt.partition, query), decode)
 
     async def request(

@@ -17,12 +17,14 @@ from corgi.client.core.backoff import Backoff
 from corgi.client.results.ids import JobAddress
 from corgi.client.transport.requests import ask_for, info_of, route_of
 from corgi.client.transport.shell import Shell
+from corgi.wire.messages import TopicInfo
 from corgi.wire.outcome_messages import JOBS_MAX, NO_PROGRESS, AwaitJobs, AwaitJobsReply, JobQuery, JobReport
 
 POLL_S = 10.0  # it bounds how long an isolated leader can hide an ending
 GATHER_S = 0.05  # before polls that have ended are renewed, and before new callers are added to many polls
 EAGER_POLLS_MAX = 128
 RETRY_S = (0.05, 2.0)
+COMPANION_WAIT_S = 3.0  # a topic has no results topic while it is being created or deleted
 
 
 class Report(NamedTuple):
@@ -50,24 +52,39 @@ class _Lane(NamedTuple):
 async def ask_about(
     shell: Shell, topic: str, partition: int, queries: Sequence[JobQuery], wait_s: float, *, values: bool = True
 ) -> AwaitJobsReply:
-    """Send one request. Jobs whose topic or partition does not exist are reported as deleted."""
+    """Send one request. Jobs whose topic or partition does not exist are reported as deleted.
+
+    Raises CorgiError "unknown-topic" if only the results topic is missing.
+    """
+    backoff = Backoff(*RETRY_S, shell.chance)
+    waited_s = 0.0
+    info = await _topic_info(shell, topic, cached=True)
+    while info is not None and partition < len(info.groups) and info.settings.results_group:
+        request = AwaitJobs(info.topic, partition, tuple(queries), int(wait_s * 1000), values)
+        timeout_s = wait_s + shell.options.request_timeout_s
+        try:
+            return await ask_for(shell, request, AwaitJobsReply, group=info.groups[partition], timeout_s=timeout_s)
+        except CorgiError as error:
+            if error.code != "unknown-topic":
+                raise
+            info = await _topic_info(shell, topic, cached=False)  # the route may be that of an earlier topic
+            if info is not None and info.topic == request.topic:
+                if waited_s >= COMPANION_WAIT_S:
+                    hint = "create the topic again with results and exist_ok; a mirror must select all three topics"
+                    raise CorgiError(error.code, error.message, hint=hint) from None
+                pause_s = backoff.next()
+                waited_s += pause_s
+                await asyncio.sleep(pause_s)
+    return AwaitJobsReply(OK, "", tuple([JobReport(index, "deleted") for index in range(len(queries))]))
+
+
+async def _topic_info(shell: Shell, topic: str, *, cached: bool) -> TopicInfo | None:
     try:
-        info = (await route_of(shell, topic)).info
-        while partition < len(info.groups) and info.settings.results_group:
-            request = AwaitJobs(info.topic, partition, tuple(queries), int(wait_s * 1000), values)
-            timeout_s = wait_s + shell.options.request_timeout_s
-            try:
-                return await ask_for(shell, request, AwaitJobsReply, group=info.groups[partition], timeout_s=timeout_s)
-            except CorgiError as error:
-                if error.code != "unknown-topic":
-                    raise
-                info = await info_of(shell, topic)  # the cached route may be that of an earlier topic of this name
-                if info.topic == request.topic:
-                    raise
+        return (await route_of(shell, topic)).info if cached else await info_of(shell, topic)
     except CorgiError as error:
         if error.code != "unknown-topic":
             raise
-    return AwaitJobsReply(OK, "", tuple([JobReport(index, "deleted") for index in range(len(queries))]))
+        return None
 
 
 class JobWatch:

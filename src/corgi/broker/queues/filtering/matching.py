@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.filters import Filter, Header
+from corgi.base.job_headers import RETRY_FOR
 
 REMEMBERED_BYTES_MAX = 64 * 1024  # of one partition
 _HEADER_BYTES = 128  # what a remembered header costs besides its value
@@ -34,7 +35,7 @@ class Matcher:
 
     def __init__(self, filters: Mapping[str, Filter]) -> None:
         self.filters = filters
-        self._names = frozenset([condition.header for one in filters.values() for condition in one.conditions])
+        self._names = {RETRY_FOR, *[condition.header for one in filters.values() for condition in one.conditions]}
         self._groups: dict[tuple[Header, ...], list[str]] = {}
         self._remembered_bytes = 0
 
@@ -53,7 +54,8 @@ class Matcher:
                 wanted[group] |= bit
 
     def _match(self, headers: tuple[Header, ...]) -> list[str]:
-        groups = [group for group, one in self.filters.items() if one.matches(headers)]
+        retried_for = (dict(headers).get(RETRY_FOR) or b"").decode(errors="replace")
+        groups = [group for group, one in self.filters.items() if one.matches(headers) or group == retried_for]
         self._groups[headers] = groups
         self._remembered_bytes += sum([_HEADER_BYTES + len(value or b"") for _, value in headers])
         if self._remembered_bytes > REMEMBERED_BYTES_MAX:

@@ -5,6 +5,9 @@ was looked up. Both are in one Paxos group, so a result that is missing then wil
 
 Invariant: a job that is reported as ended can no longer start (``holders``). Until that is certain, a settled job is
 *in doubt*, and is not reported at all, because an earlier leader may have reported its ending.
+
+A job's offset is only a hint. Another message can have it in a new topic or after a restore, and the copy of a dead
+letter continues the job at a later one. A query has an ``expires_ms`` once its offset is known to hold its token.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from corgi.base.ids import Offset
+from corgi.base.incarnation import history_id
 from corgi.base.job_headers import expiry_of
 from corgi.base.job_results import (
     ENDING,
@@ -24,6 +28,8 @@ from corgi.base.job_results import (
     Ending,
     State,
     ending_key,
+    offset_in,
+    offset_key,
     progress_key,
     token_of,
 )
@@ -41,7 +47,7 @@ from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled
 from corgi.state.timer_keys import current_key, own_id
 from corgi.wire.lookup_messages import KeyRecord
-from corgi.wire.outcome_messages import NO_PROGRESS, AwaitJobs, JobQuery, JobReport
+from corgi.wire.outcome_messages import NO_PROGRESS, AwaitJobs, JobQuery, JobReport, scope_of
 
 REPLY_BYTES_MAX = 4 * MIB
 _STORED_STATES: dict[bytes | None, State] = {b"cancelled": "cancelled", b"purged": "purged", b"expired": "expired"}
@@ -77,6 +83,7 @@ class Inquiry:
         unfinished: The jobs that have not ended, with what is known about them.
         timers: The pending timers among them.
         in_doubt: Those among them that are settled or deleted, but whose endings are not final yet.
+        continued: The offsets of the copies to which jobs were followed.
     """
 
     def __init__(
@@ -91,6 +98,7 @@ class Inquiry:
         self.unfinished = dict(enumerate(request.jobs))
         self.timers: dict[int, TimerVersion] = {}
         self.in_doubt: set[int] = set()
+        self.continued: dict[int, int] = {}
         self._host = host
         self._holders = holders
         self._readers = readers
@@ -103,6 +111,11 @@ class Inquiry:
         self._progress: dict[int, bytes | None] = {}
         self._progress_read_to = -1
         self._seen_open: set[int] = set()  # these jobs have ended during this request, if at all
+        history = history_id(host.options.cluster.hex(), host.options.cluster_incarnation or "")
+        self._scope = scope_of(history, part.log.topic)
+        self._foreign = {index for index, job in self.unfinished.items() if job.scope not in ("", self._scope)}
+        for index in self._foreign:
+            self.unfinished[index] = replace(self.unfinished[index], expires_ms=-1)
 
     @property
     def has_news(self) -> bool:
@@ -129,8 +142,12 @@ class Inquiry:
         self._seen_open |= self.unfinished.keys() - settled
         if self._progress_read_to != self._results.end:
             await self._read_progress()
-        if settled:
-            await self._explain(await self._take_results(settled))
+        continued = dict(self.continued)
+        if self._settled().resets:  # a job with a result may have failed since
+            settled = await self._follow_copies(settled)
+        await self._explain(await self._follow_copies(await self._take_results(settled)))
+        if self.continued != continued:
+            await self.refresh()
 
     def reports(self) -> tuple[JobReport, ...]:
         """Return the reports of all jobs or, for a request that has waited, of those with news."""
@@ -182,6 +199,7 @@ class Inquiry:
             if not is_named(timer) and self._group.machine.timers.history.cancelled(timer):
                 self._end(index, "cancelled")
         over = [index for index in over if index in self.unfinished]
+        over = await self._follow_copies(over)
         due_ms = min([self.unfinished[index].due_ms for index in over], default=0)
         over = await self._find_messages(over, max(due_ms - CLOCK_STEP_MS, 0))
         over = await self._take_results(over)
@@ -198,8 +216,27 @@ class Inquiry:
             ending = stored.get(index, Ending("result_expired", _NOT_RECORDED))
             self._end(index, ending.state, error=ending.text)
 
+    async def _follow_copies(self, indexes: list[int]) -> list[int]:
+        """Move jobs to the copies of their dead letters, and return those that have none."""
+        if not indexes:
+            return []
+        keys = [offset_key(self.unfinished[index].token) for index in indexes]
+        records = await self._readers.results.read(self._group.id, self._results, keys, REPLY_BYTES_MAX)
+        offsets = {index: offset_in(one.value, -1) for index, one in zip(indexes, records, strict=False) if one}
+        return [index for index in indexes if not self._continue_at(index, offsets.get(index, -1))]
+
+    def _continue_at(self, index: int, offset: int) -> bool:
+        """Move a job to a message with its token. Return False if that is not a later one."""
+        job = self.unfinished[index]
+        if not job.offset < offset < self._part.log.end:
+            return False
+        self.unfinished[index] = replace(job, offset=offset, expires_ms=-1)
+        if job.offset >= 0:
+            self.continued[index] = offset
+        return True
+
     async def _find_messages(self, indexes: list[int], since_ms: int) -> list[int]:
-        """Learn the offsets of jobs whose timers have ended, and return those that were not found."""
+        """Search for the newest messages of jobs, and return the jobs whose offsets remain as they were."""
         if not indexes:
             return []
         log = self._part.log
@@ -207,10 +244,7 @@ class Inquiry:
         tokens = [job.token for job in jobs.values()]
         first_open = self._settled().next_open(log.start)
         offsets = await self._readers.history.find(self._group, log, tokens, first_open, since_ms)
-        for index, job in jobs.items():
-            if job.token in offsets:
-                self.unfinished[index] = replace(job, offset=offsets[job.token])
-        return [index for index, job in jobs.items() if job.token not in offsets]
+        return [index for index, job in jobs.items() if not self._continue_at(index, offsets.get(job.token, -1))]
 
     async def _is_pending(self, index: int) -> bool:
         """Return whether the job is still a timer. Another job may have taken the name of its timer."""
@@ -233,7 +267,7 @@ class Inquiry:
         return True
 
     async def _read_messages(self) -> None:
-        """Learn the expiry times of new jobs, and end those whose offsets belong to another topic of this name."""
+        """Learn the expiry times of new jobs, and end those whose offsets hold other messages."""
         log, settled = self._part.log, self._settled()
         for index in [index for index, job in self.unfinished.items() if job.offset >= log.end]:
             self._end(index, "deleted")
@@ -247,10 +281,10 @@ class Inquiry:
         messages = await self._readers.messages.find(self._group.id, log, {Offset(one.offset) for one in jobs.values()})
         for index, job in jobs.items():
             message = messages.get(Offset(job.offset))
-            if message is not None and token_of(message.headers) not in (None, job.token):
+            if message is not None and token_of(message.headers) != job.token:
                 self._end(index, "deleted")
             elif message is not None:
-                self.unfinished[index] = replace(job, expires_ms=expiry_of(message.headers) or 0)
+                self.unfinished[index] = replace(job, expires_ms=expiry_of(message.headers) or 0, scope=self._scope)
 
     # Their outcomes
 
@@ -286,13 +320,14 @@ class Inquiry:
             return
         offsets = {index: self.unfinished[index].offset for index in indexes}
         held = self._holders.held(offsets.values())  # first, because a worker adds to the history as it releases a job
+        retention_ms = self._results.settings.retention_ms
+        oldest_ms = 0 if retention_ms == UNLIMITED else self._host.wall_ms() - retention_ms
         known = await self._endings(indexes)
+        await self._revise_old_endings(known, oldest_ms)
         still_settled = set(self._settled_jobs())
         known = {index: ending for index, ending in known.items() if index in still_settled}
         imposed = [offsets[index] for index, ending in known.items() if self._is_imposed(offsets[index], ending)]
         startable = self._holders.revoke(imposed)
-        retention_ms = self._results.settings.retention_ms
-        oldest_ms = 0 if retention_ms == UNLIMITED else self._host.wall_ms() - retention_ms
         for index, ending in known.items():
             if offsets[index] in (startable if ending.is_recorded else held):
                 self.in_doubt.add(index)
@@ -313,13 +348,28 @@ class Inquiry:
         endings = await self._readers.history.endings(self._group, self._part.log, self._consumers, tokens)
         known = {index: endings[job.offset] for index, job in jobs.items()}
         for index, ending in known.items():
-            if not (ending.is_certain or index in self._seen_open):
+            if not (ending.is_certain or index in self._seen_open) or self._may_be_foreign(index, ending):
                 known[index] = ending._replace(state="result_expired", text="")
         stored = await self._stored_endings([index for index, one in known.items() if _is_incomplete(one)])
         for index, ending in stored.items():
             if known[index].state in ("result_expired", ending.state) or not known[index].is_recorded:
                 known[index] = ending
         return known
+
+    def _may_be_foreign(self, index: int, ending: Ending) -> bool:
+        """Return whether an ending may be that of another message, so that the results topic must confirm it."""
+        if ending.is_identified or self.unfinished[index].expires_ms >= 0:
+            return False
+        is_always_stored = ending.state in ("cancelled", "purged")
+        return is_always_stored or index in self._foreign or not self._host.options.original_history
+
+    async def _revise_old_endings(self, known: dict[int, Ending], oldest_ms: int) -> None:
+        """Account for copies that have outlasted the records of their offsets. Open jobs are removed from ``known``."""
+        old = [index for index, ending in known.items() if _may_have_old_letter(ending, oldest_ms)]
+        ended = await self._find_messages(old, self._host.wall_ms())
+        for index in set(old).difference(ended):
+            del known[index]
+        known.update(await self._stored_endings(ended, oldest_ms))
 
     def _is_imposed(self, offset: int, ending: Ending) -> bool:
         """Return whether the job may have ended in this way while a worker had prefetched it."""
@@ -334,13 +384,14 @@ class Inquiry:
         first = results.find(results.start)
         return results.start == 0 or (first < results.count and results.entry(first).max_timestamp < time_ms)
 
-    async def _stored_endings(self, indexes: list[int]) -> dict[int, Ending]:
+    async def _stored_endings(self, indexes: list[int], since_ms: int = 0) -> dict[int, Ending]:
         """Return the endings that the results topic has for jobs that have ended without a result."""
         if not indexes:
             return {}
         keys = [ending_key(self.unfinished[index].token) for index in indexes]
         records = await self._readers.results.read(self._group.id, self._results, keys, REPLY_BYTES_MAX)
-        return {index: _ending_in(one) for index, one in zip(indexes, records, strict=False) if one is not None}
+        stored = zip(indexes, records, strict=False)
+        return {index: _ending_in(one) for index, one in stored if one is not None and one.timestamp >= since_ms}
 
     async def _read_progress(self) -> None:
         self._progress_read_to = self._results.end
@@ -357,6 +408,10 @@ class Inquiry:
 
 def _is_incomplete(ending: Ending) -> bool:
     return not ending.is_recorded or ending.state == "result_expired" or (ending.state == "dead" and not ending.text)
+
+
+def _may_have_old_letter(ending: Ending, oldest_ms: int) -> bool:
+    return ending.state == "result_expired" or (ending.state == "dead" and 0 <= ending.time_ms < oldest_ms)
 
 
 def _ending_in(record: KeyRecord) -> Ending:

@@ -31,7 +31,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline
 from corgi.state.index import PartitionLog
-from corgi.wire.outcome_messages import AwaitJobs, AwaitJobsReply, CancelSubmittedJob, CancelSubmittedJobReply
+from corgi.wire.outcome_messages import AwaitJobs, AwaitJobsReply, CancelSubmittedJob, CancelSubmittedJobReply, JobQuery
 from corgi.wire.steering_messages import CancelJob
 
 AWAITED_MAX = 500_000  # jobs on one node
@@ -95,8 +95,7 @@ class JobOutcomes(Service):
     async def await_jobs(self, client: ClientSession, message: AwaitJobs) -> AwaitJobsReply:
         deadline = Deadline(self._host, message.wait_ms / 1000)
         async with self._led.leading(message.topic, message.partition) as part:
-            holders = Holders(self._led, self._revocations, part)
-            inquiry = Inquiry(self._host, self._readers, holders, part, await self._results_of(client, part), message)
+            inquiry = await self._inquiry(client, part, message)
             self._led.check_own_group(part, part.log.settings.results_group)
             is_known = all(0 <= job.offset < part.log.end for job in message.jobs)
             with self._admitted(len(message.jobs) + REQUEST_WEIGHT):
@@ -109,6 +108,10 @@ class JobOutcomes(Service):
                     await self._await_certainty(inquiry)
             self._expire(part, inquiry)
             return AwaitJobsReply(OK, "", inquiry.reports(), self._has_workers(part))
+
+    async def _inquiry(self, client: ClientSession, part: Partition, request: AwaitJobs) -> Inquiry:
+        holders = Holders(self._led, self._revocations, part)
+        return Inquiry(self._host, self._readers, holders, part, await self._results_of(client, part), request)
 
     async def _await_news(self, client: ClientSession, part: Partition, inquiry: Inquiry, deadline: Deadline) -> None:
         pauses_s = iter(DOUBT_PAUSES_S)
@@ -134,10 +137,12 @@ class JobOutcomes(Service):
 
     @handles(CancelSubmittedJob, permission=_may_cancel, feature=_FEATURE, audit=_audit_cancel)
     async def cancel(self, client: ClientSession, message: CancelSubmittedJob) -> CancelSubmittedJobReply:
-        offset = message.offset
+        request = AwaitJobs(message.topic, message.partition, (JobQuery(message.job, message.offset),), values=False)
         async with self._led.leading(message.topic, message.partition) as part:
-            await self._results_of(client, part)
+            inquiry = await self._inquiry(client, part, request)
             await self._led.barrier(part)
+            await inquiry.refresh()
+            offset = Offset(inquiry.continued.get(0, message.offset))
             record = (await self._readers.messages.find(part.group, part.log, [offset])).get(offset)
         if record is None or job_results.token_of(record.headers) != message.job:
             raise CorgiError("job-over", f"offset {offset} does not hold a submitted job with this ID")

@@ -29,7 +29,7 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.publish.publishing import Publisher
 from corgi.client.results import batch_format
 from corgi.client.results.batch_format import STATES, UNFINISHED, BatchJob, BatchOutcome, Members
-from corgi.client.results.ids import JobAddress
+from corgi.client.results.snapshots import submitted_id
 from corgi.client.results.submitting import route_with_results
 from corgi.client.results.watch import POLL_S, ask_about, is_outage
 from corgi.client.transport.requests import route_of
@@ -46,6 +46,7 @@ REQUESTS_MAX = 4  # of one batch at a time, but at least one for each partition
 YIELD_JOBS = 10_000
 RESAVE_S = 10.0  # unchanged outcomes are saved again, because retention deletes them like results
 ATTEMPTS = 100  # for a callback that cannot be published: about 45 minutes
+_DEAD = STATES.index("dead")
 _STATES_SUFFIX = b"/states"  # of the key of the saved outcomes
 
 
@@ -130,11 +131,30 @@ class BatchCallbacks(ResultRunner):
         ]
         for error in filter(None, await asyncio.gather(*follow, return_exceptions=True)):
             raise error
+        if UNFINISHED not in states and _DEAD in states:
+            await self._check_dead_jobs(job.members, states)
         is_stale = saved is None or states != before or self._shell.wall() - saved.timestamp / 1000 >= RESAVE_S
         if UNFINISHED in states and is_stale:
             results, key = self._targets[message.topic].name, _key(message, _STATES_SUFFIX)
             await self._publisher.publish(results, zlib.compress(states), key=key, partition=message.partition)
         return states
+
+    async def _check_dead_jobs(self, members: Members, states: bytearray) -> None:
+        """Update the states of dead jobs, whose letters may have been retried since."""
+        dead: dict[int, list[tuple[int, int]]] = {}
+        for position, (partition, offset) in enumerate(members.places()):
+            if states[position] == _DEAD:
+                dead.setdefault(partition, []).append((position, offset))
+        for partition, jobs in dead.items():
+            for first in range(0, len(jobs), JOBS_MAX):
+                queries = [members.query(*job) for job in jobs[first : first + JOBS_MAX]]
+                reply = await ask_about(self._shell, members.topic, partition, queries, 0, values=False)
+                for report in reply.reports:
+                    position, _ = jobs[first + report.index]
+                    if report.state in job_results.UNFINISHED:
+                        states[position] = UNFINISHED
+                    elif report.state != "result_expired":
+                        states[position] = STATES.index(cast("job_results.State", report.state))
 
     async def _follow(
         self,
@@ -171,7 +191,7 @@ class BatchCallbacks(ResultRunner):
         try:
             if (callback := job.callback) is not None:
                 batch_format.check_callback_topic(await route_of(self._shell, callback.topic))
-                batch_id = JobAddress(message.topic, message.partition, JobQuery(token, message.offset)).id
+                batch_id = submitted_id(message)
                 headers = [*callback.headers, *batch_format.callback_headers(batch_id, states)]
                 partition = None if callback.partition < 0 else callback.partition
                 results.publish(callback.topic, callback.value, key=callback.key, headers=headers, partition=partition)

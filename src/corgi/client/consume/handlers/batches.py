@@ -24,6 +24,7 @@ from corgi.client.consume.delivered import BlockingDelivered, Delivered, blockin
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
+from corgi.client.consume.handlers.threads import ends_run
 from corgi.client.consume.retry_policy import Rejected, reason_text
 from corgi.client.consume.source import BatchSource, Supply
 from corgi.client.trace.context import follow_trace
@@ -184,7 +185,9 @@ class BatchRunner(HandlerRunner):
             screened = suspects or self._decode is not None or self._monitor.attempts
             if jobs := self._screen(attempt.batch, copies) if screened else list(copies):
                 await self._call(attempt, jobs, None)
-        except (Exception, asyncio.CancelledError) as raised:  # noqa: BLE001 - whatever a handler raises
+        except BaseException as raised:
+            if ends_run(raised):
+                raise
             error = raised
         finally:
             attempt.lease, attempt.copies = None, []

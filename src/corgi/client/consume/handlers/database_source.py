@@ -40,6 +40,7 @@ from corgi.client.consume.delivered import (
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.database_history import DatabaseHistory
 from corgi.client.consume.handlers.runner import HandlerRunner
+from corgi.client.consume.handlers.threads import ends_run
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.retry_policy import error_text
@@ -135,18 +136,20 @@ class DatabaseSource:
         ]
         try:
             await self._store.act(self._identity(unit), unit.owner_epoch, copies, batch[-1].offset + 1)
-        except (HandlerFailedError, asyncio.CancelledError) as failure:
+        except BaseException as failure:
+            if ends_run(failure):
+                raise
+            if isinstance(failure, Exception) and not isinstance(failure, HandlerFailedError):  # from the database
+                task = self._shell.loop.create_task(self._recover(backlog, failure))
+                self._recoveries.add(task)
+                task.add_done_callback(self._recoveries.discard)
+                raise AttemptWithdrawn from None
             error = failure.error if isinstance(failure, HandlerFailedError) else failure
             if len(batch) == 1:
                 raise error from None
             logger.info("%s and %d more: %s; trying each alone", location(first), len(batch) - 1, error_text(error))
             self.withdrawn += 1
             self._roll_back(backlog, self._failures.policy.delay_s(1), batch_size=1)
-            raise AttemptWithdrawn from None
-        except Exception as error:  # noqa: BLE001 - the database's errors are classified in _recover
-            task = self._shell.loop.create_task(self._recover(backlog, error))
-            self._recoveries.add(task)
-            task.add_done_callback(self._recoveries.discard)
             raise AttemptWithdrawn from None
 
     # Source

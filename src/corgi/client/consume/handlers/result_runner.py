@@ -18,6 +18,7 @@ from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.progress import ProgressWriter
 from corgi.client.consume.handlers.results import Results
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions
+from corgi.client.consume.handlers.threads import ends_run
 from corgi.client.consume.result_records import result_record
 from corgi.client.consume.retry_policy import Postponed, Rejected, error_text
 from corgi.client.consume.source import Source
@@ -59,14 +60,15 @@ class ResultRunner(HandlerRunner):
 
     async def _call(self, attempt: Attempt, copy: Any, results: Results | None) -> object:
         """Skip a request that has expired while it was prefetched."""
-        if copy.header(job_results.REQUEST) and (expiry_of(copy.headers) or 0) <= self._shell.wall() * 1000:
+        expires_ms = expiry_of(copy.headers) if copy.header(job_results.REQUEST) else None
+        if expires_ms is not None and expires_ms <= self._shell.wall() * 1000:
             return _NOT_STARTED
         self._hide_token(copy)
         return await super()._call(attempt, copy, results)
 
     def _hide_token(self, copy: Delivered[Any]) -> None:
-        """A handler may pass its headers on, and must not thereby replace or disclose its job's result."""
-        copy.headers = tuple(job_results.without_token(copy.headers))
+        """A handler may log or export its headers, and must not thereby disclose its job's result."""
+        copy.headers = tuple([header for header in copy.headers if header[0] != job_results.TOKEN])
 
     async def _commit(self, message: Delivered[Any], results: Results, returned: object) -> None:
         token = job_results.token_of(message.headers)
@@ -77,6 +79,10 @@ class ResultRunner(HandlerRunner):
             result = self._result(message, token, returned)
         except CorgiError as error:  # another attempt would return the same
             self._refuse(message, Rejected(error.message))
+        except BaseException as error:  # a codec runs the application's code
+            if ends_run(error):
+                raise
+            self._refuse(message, Rejected(f"cannot encode the result: {error_text(error)}"))
         else:
             if self._source.holds(message):
                 message.held.ack_with_result(message, result)
@@ -86,11 +92,6 @@ class ResultRunner(HandlerRunner):
         if is_last and not isinstance(error, Postponed) and self._source.holds(message):
             self._progress.report_error(message, error_text(error))
         super()._fail(message, error)
-
-    def _refuse(self, message: Delivered[Any], error: Exception) -> None:
-        """Fail a job whose handler has returned."""
-        self._handled -= 1
-        self._fail(message, error)
 
     def _result(self, message: Delivered[Any], token: bytes, returned: Any) -> Result:
         headers: list[Header] = []
@@ -105,5 +106,5 @@ class ResultRunner(HandlerRunner):
                 raise CorgiError("codec", f"{text}; run the handler with mq.topic(name).returning(type)")
             value = as_bytes(returned, "job's result") or b""
         else:
-            value = self._codec.encode(returned)
+            value = as_bytes(self._codec.encode(returned), "encoded result") or b""
         return result_record(self._shell, self._targets[message.topic], message.partition, token, value, headers)

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
+from corgi.base.dead_letters import fits
 from corgi.base.errors import CorgiError
+from corgi.base.job_headers import check_job_headers
+from corgi.base.limits import COMMAND_BYTES_MAX
+from corgi.base.records import RecordFields, encode_batch
 from corgi.client.arguments import Headers, as_bytes, header_list, topic_name
 from corgi.client.consume.delivered import Delivered, Result, result_in
 from corgi.client.consume.handlers.placement import Placement
+from corgi.client.consume.result_batches import pack, size_of
+from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key, Value
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
+from corgi.wire.transaction_bounds import PARTITIONS_MAX
 
 Item = Message[bytes] | tuple[Any, ...]
 
@@ -83,7 +91,7 @@ def _not_a_result(item: object) -> CorgiError:
 
 
 async def placed(shell: Shell, placement: Placement, results: Results, cause: Delivered[Any]) -> tuple[Result, ...]:
-    """Choose the results' partitions. Raises "unknown-topic", "unknown-partition" or "invalid-record"."""
+    """Choose the results' partitions. Raises CorgiError for a result that its topic would refuse."""
     results.ended = True
     now = int(shell.wall() * 1000)
     source = shell.core.routing.topics[cause.topic]
@@ -98,5 +106,31 @@ async def placed(shell: Shell, placement: Placement, results: Results, cause: De
         if route.needs_key and key is None:
             raise route.keyless()
         fields = (key, value, with_current_trace([] if headers is None else header_list(headers)) or [], now)
+        _check_record(route, number, fields)
         found.append(result_in(route, number, fields))
+    if len(found) > 1:
+        _check_totals(found)
     return tuple(found)
+
+
+def _check_totals(results: list[Result]) -> None:
+    if len({(result.topic, result.partition) for result in results}) > PARTITIONS_MAX:
+        raise CorgiError("invalid-argument", f"the results of a message may go to at most {PARTITIONS_MAX} partitions")
+    sizes: Counter[int] = Counter()
+    if sum([size_of(result.fields) for result in results]) > COMMAND_BYTES_MAX:  # an upper bound
+        for part in pack(results):
+            sizes[part.group] += len(part.batch)
+    if max(sizes.values(), default=0) > COMMAND_BYTES_MAX:
+        raise CorgiError("record-too-large", f"the results of a message exceed {COMMAND_BYTES_MAX} bytes")
+
+
+def _check_record(route: TopicRoute, partition: int, fields: RecordFields) -> None:
+    """Check a result before the commit, whose refusal would not say which message has caused it."""
+    key, _, headers, _ = fields
+    if route.queues:
+        check_job_headers(headers, route.priorities)
+        if key is not None and route.keyed[key] != partition:
+            raise CorgiError("invalid-record", f"the queue of the key {key[:40]!r} is not in partition {partition}")
+    if not fits(fields, route.batch_bytes_max) and len(encode_batch([fields])) > route.batch_bytes_max:
+        text = f"a result exceeds the limit of {route.batch_bytes_max} bytes of the topic {route.name!r}"
+        raise CorgiError("record-too-large", text)

@@ -27,7 +27,7 @@ from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt
 from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate, observed
 from corgi.client.consume.handlers.placement import Placement
 from corgi.client.consume.handlers.results import Results, placed
-from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads
+from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads, ends_run
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
 from corgi.client.messages import Message
@@ -287,7 +287,9 @@ class HandlerRunner:
             if self._decode is not None:
                 copy.value = decoded_value(self._decode, message)
             returned = await (self._handler(copy) if self._plain_await else self._call(attempt, copy, results))
-        except (Exception, asyncio.CancelledError) as raised:  # noqa: BLE001 - whatever a handler raises
+        except BaseException as raised:
+            if ends_run(raised):
+                raise
             error = raised
         finally:
             attempt.copy = None
@@ -325,8 +327,20 @@ class HandlerRunner:
 
     async def _commit(self, message: Delivered[Any], results: Results, returned: object) -> None:
         """Acknowledge a message atomically with what its handler has published and returned."""
-        results.add(returned)
-        await self._source.commit(message, await placed(self._shell, self._placement, results, message))
+        try:
+            results.add(returned)  # a generator runs the application's code
+            records = await placed(self._shell, self._placement, results, message)
+        except BaseException as error:
+            if ends_run(error) or isinstance(error, asyncio.CancelledError):
+                raise
+            self._refuse(message, error)
+        else:
+            await self._source.commit(message, records)
+
+    def _refuse(self, message: Delivered[Any], error: BaseException) -> None:
+        """Fail an attempt whose handler has returned."""
+        self._handled -= 1
+        self._fail(message, error)
 
     async def _confirm_start(self, message: Delivered[Any]) -> bool:
         """Wait for the leader before a suspect or an at-most-once message starts. Return whether it may."""

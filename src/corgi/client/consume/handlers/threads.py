@@ -30,6 +30,15 @@ class ExitRequest(BaseException):
         self.error = error
 
 
+def ends_run(error: BaseException) -> bool:
+    """Return whether an application's exception asks the process to exit, or Python is closing an abandoned task."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(ends_run, error.exceptions))
+    if isinstance(error, GeneratorExit):  # ``close`` raises a new one in each coroutine, so it has no inner frame
+        return error.__traceback__ is None or error.__traceback__.tb_next is None
+    return isinstance(error, SystemExit | KeyboardInterrupt | ExitRequest)
+
+
 def future_safe(function: Callable[P, T]) -> Callable[P, T]:
     """Wrap an application's function so that an asyncio future can carry every exception that it raises."""
 
@@ -37,8 +46,8 @@ def future_safe(function: Callable[P, T]) -> Callable[P, T]:
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         try:
             return function(*args, **kwargs)
-        except StopIteration as error:
-            raise RuntimeError("the function raised StopIteration") from error
+        except (StopIteration, GeneratorExit) as error:
+            raise RuntimeError(f"the function raised {type(error).__name__}") from error
         except (SystemExit, KeyboardInterrupt) as error:
             raise ExitRequest(error) from None
 

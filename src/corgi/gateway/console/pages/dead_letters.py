@@ -190,7 +190,7 @@ def _report(job: Job) -> str:
     if (failure := job.task.exception()) is not None:
         return f"{text} Then the action failed: {problems.error_of(failure).message}"
     if remaining := job.task.result().remaining:
-        why = "their originals are deleted: publish them again instead" if job.verb == "retry" else _REFUSED
+        why = "their originals are deleted or expired: publish them again instead" if job.verb == "retry" else _REFUSED
         return f"{text} {remaining:,} remain, because {why}."
     return text
 

@@ -1,0 +1,78 @@
+"""The messages that a retry or a replay publishes in place of dead letters (ADR 66).
+
+A copy for the topic's ``results_group`` continues its submitted job: it keeps the token and the partition, and the
+results topic records its offset. Any other copy is a new message.
+
+Invariant: a letter is resolved only after that record is stored, so a repeated call completes an interrupted one.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from corgi.base import dead_letters as letters
+from corgi.base import job_results, levels
+from corgi.base.errors import CorgiError
+from corgi.base.filters import filters_in
+from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR
+from corgi.client.arguments import OwnHeaders
+from corgi.client.messages import Message
+from corgi.client.publish.publishing import Publisher
+from corgi.wire.messages import TopicInfo
+
+logger = logging.getLogger("corgi.client")
+_NOT_COPIED = letters.OWN | job_results.IDENTITY | {EXPIRES_AT}
+
+
+class LetterCopies:
+    """The copies of one call, for the letters of a consumer group. ``level`` is the cluster's feature level."""
+
+    def __init__(self, publisher: Publisher, topic: TopicInfo, group: str, level: int, *, is_retry: bool) -> None:
+        self._publisher = publisher
+        self._topic = topic
+        self._group = group
+        self._filter = filters_in(topic.config).get(group) if is_retry else None
+        self._is_active = level >= levels.CONTINUED_JOBS
+        self._may_record = self._is_active
+
+    def token_of(self, message: Message[bytes]) -> bytes | None:
+        """Return the token of the job that a copy of this message continues, if any."""
+        if self._group != self._topic.settings.results_group:
+            return None
+        return job_results.token_of(message.headers)
+
+    def headers_of(self, original: Message[bytes], letter: Message[bytes]) -> OwnHeaders | None:
+        """Return the headers of a copy, or None if it would not run. The letter may stand in for the original."""
+        dropped = _NOT_COPIED | {letters.UNVERIFIED} if original is letter else _NOT_COPIED
+        headers = OwnHeaders([header for header in original.headers if header[0] not in dropped])
+        if token := self.token_of(original):
+            headers.append((job_results.TOKEN, token))
+        if token and self._is_active:
+            first_offset = original.header(job_results.FIRST_OFFSET) or letter.header(letters.OFFSET)
+            headers.append((job_results.FIRST_OFFSET, first_offset))
+        if self._filter is not None:
+            if self._is_active:
+                headers.append((RETRY_FOR, self._group.encode()))
+            elif not self._filter.matches(headers):
+                return None
+        return headers
+
+    def partition_of(self, letter: Message[bytes]) -> int | None:
+        """Return the partition of a letter's original, if the topic has it."""
+        text = (letter.header(letters.PARTITION) or b"")[:9]
+        return int(text) if text.isdigit() and int(text) < len(self._topic.groups) else None
+
+    async def record(self, headers: OwnHeaders, partition: int, offset: int) -> None:
+        """Record where a stored copy continues its job, if it does."""
+        token = job_results.token_of(headers)
+        if token is None or not self._may_record:
+            return
+        results = job_results.results_topic(self._topic.name, self._topic.config)
+        try:
+            await self._publisher.publish(results, str(offset), key=job_results.offset_key(token), partition=partition)
+        except CorgiError as error:
+            if error.code not in ("permission-denied", "unknown-topic"):
+                raise
+            if self._may_record:
+                logger.warning("the jobs run again, but their state stays dead until they have a result: %s", error)
+            self._may_record = False

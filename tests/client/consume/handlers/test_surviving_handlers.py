@@ -1,0 +1,69 @@
+"""Nothing that a handler returns or raises ends its run, except a request to exit."""
+
+import pytest
+
+import corgi
+from results_support import GROUP, TOPIC, connected
+
+ONCE = {"group": GROUP, "attempts": 1, "until_idle": True}
+
+
+class Unusual(BaseException):
+    pass
+
+
+def failing_results():
+    yield "out", b"x", b"key"
+    raise Unusual
+
+
+def cyclic():
+    tree = {}
+    tree["parent"] = tree
+    return tree
+
+
+async def with_messages(cluster, *, queues):
+    mq = await corgi.connect(cluster.servers)
+    await mq.topics.create(TOPIC, partitions=1, queues=queues)
+    await mq.publish_many(TOPIC, [(b"%d" % number, b"x") for number in range(3)])
+    return mq
+
+
+@pytest.mark.parametrize("queues", [False, True])
+@pytest.mark.parametrize("call", ["run", "run_batches"])
+@pytest.mark.parametrize("error", [Unusual(), GeneratorExit(), BaseExceptionGroup("", [Unusual()])], ids=repr)
+async def test_any_exception_fails_the_attempt(virtual_cluster, queues, call, error):
+    async def handle(_):
+        raise error
+
+    mq = await with_messages(virtual_cluster, queues=queues)
+    assert (await getattr(mq, call)(handle, TOPIC, **ONCE)).dead == 3
+
+
+@pytest.mark.parametrize("queues", [False, True])
+@pytest.mark.parametrize(
+    "result",
+    [
+        lambda: 42,
+        failing_results,
+        lambda: ("missing", b"x"),
+        lambda: ("out", b"without a key"),
+        lambda: ("out", bytes(2_000_000), b"key"),
+        lambda: corgi.Message(topic="out", key=b"key", headers=(("corgi-expires-at", b"soon"),)),
+    ],
+)
+async def test_invalid_exactly_once_result_fails_the_attempt(virtual_cluster, queues, result):
+    mq = await with_messages(virtual_cluster, queues=queues)
+    await mq.topics.create("out", queues=True)
+    totals = await mq.run(lambda _: result(), TOPIC, semantics="exactly_once", **ONCE)
+    assert (totals.handled, totals.dead) == (0, 3)
+
+
+@pytest.mark.parametrize("encode", [None, lambda tree: tree["missing"], lambda tree: tree])
+async def test_unencodable_result_is_a_dead_letter(virtual_cluster, encode):
+    mq = await connected(virtual_cluster)
+    trees = mq.topic(TOPIC, str).returning(corgi.Codec("custom", encode, dict) if encode else dict)
+    job = await trees.submit("x")
+    totals = await trees.run(lambda _: cyclic(), group=GROUP, until_idle=True)
+    assert (totals.failed, (await job.status()).state) == (1, "dead")

@@ -1,0 +1,187 @@
+"""A retry continues its job, any other copy is a new message, and an ID never answers for another message."""
+
+import asyncio
+
+import pytest
+
+import corgi
+from results_support import GROUP, TOPIC, connected, error_of, stored, upper, working
+
+SETTLED = {"cleanup": "settled", "cleanup_groups": [GROUP]}
+CLEANUP_S = 15
+on_every_topic = pytest.mark.parametrize("settings", [{}, SETTLED], ids=["kept", "cleaned"])
+
+
+async def reject_all(mq, reason="broken", group=GROUP):
+    await mq.run(lambda message: message.reject(reason), TOPIC, group=group, until_idle=True)
+
+
+async def acknowledge_all(mq):
+    handled = []
+    await mq.run(handled.append, TOPIC, group=GROUP, until_idle=True)
+    return handled
+
+
+async def state_of(job):
+    return (await job.status()).state
+
+
+async def failed_request(mq):
+    async with working(mq, lambda message: message.reject()):
+        failure = await error_of(mq.request(TOPIC, b"x", headers={"tenant": "shop"}, timeout=2))
+    await asyncio.sleep(3)
+    return mq.job(failure.id)
+
+
+async def test_follow_up_of_a_request_has_no_timeout(virtual_cluster):
+    async def forward(message):
+        assert message.expires is not None
+        await mq.publish("mail", b"", headers=message.headers)
+
+    mq = await connected(virtual_cluster)
+    await mq.topics.create("mail")
+    async with working(mq, forward):
+        await mq.request(TOPIC, b"x", headers={"tenant": "shop"})
+    assert [dict(one.headers) for one in await stored(mq, "mail")] == [{"tenant": b"shop"}]
+
+
+async def test_every_way_of_publishing_removes_the_identity(virtual_cluster):
+    mq = await connected(virtual_cluster)
+    await failed_request(mq)
+    [request] = await stored(mq, TOPIC)
+    await mq.topics.create("mail")
+    await mq.publish("mail", b"", headers=dict(request.headers), delay="1ms")
+    await mq.publish_many("mail", [request])
+    await (await mq.prepare("mail", b"", headers=request.headers, producer="shop")).commit()
+    async with mq.atomic() as tx:
+        tx.publish("mail", b"", headers=request.headers)
+    await asyncio.sleep(1)
+    assert [dict(one.headers) for one in await stored(mq, "mail")] == [{"tenant": b"shop"}] * 4
+    await mq.submit_batch(TOPIC, [request])
+    await mq.submit(TOPIC, b"", headers=request.headers, expires="1h")
+    assert [one.expires is None for one in await stored(mq, TOPIC)] == [False, True, False]
+
+
+@on_every_topic
+@pytest.mark.parametrize("action", ["retry", "replay"])
+@pytest.mark.parametrize("delay", [None, "1ms"])
+async def test_id_follows_the_job(virtual_cluster, settings, action, delay):
+    mq = await connected(virtual_cluster, partitions=3, **settings)
+    job = await mq.submit(TOPIC, b"x", partition=2, delay=delay)
+    await asyncio.sleep(0.1)
+    for reason in ("first", "second"):
+        await reject_all(mq, reason)
+        assert reason in (await job.status()).error
+        await asyncio.sleep(CLEANUP_S)
+        assert await getattr(mq.dead_letters(TOPIC, group=GROUP), action)() == (1, 0)
+        assert await state_of(mq.job(job.id)) == "ready"
+    result = asyncio.create_task(job.result())
+    async with working(mq, upper):
+        assert await result == b"X"
+
+
+@pytest.mark.parametrize("wait_s", [0, 120])
+async def test_retried_job_can_be_cancelled(virtual_cluster, wait_s):
+    mq = await connected(virtual_cluster, results="20s", **SETTLED)
+    job = await mq.submit(TOPIC, b"x")
+    await reject_all(mq)
+    await mq.dead_letters(TOPIC, group=GROUP).retry()
+    await asyncio.sleep(wait_s)
+    assert await state_of(job) == "ready"
+    assert await job.cancel()
+    assert await state_of(job) == "cancelled"
+    assert not await acknowledge_all(mq)
+
+
+@on_every_topic
+async def test_retry_passes_the_filter_but_its_follow_up_does_not(virtual_cluster, settings):
+    mq = await connected(virtual_cluster, **settings)
+    await mq.groups.set_filter(GROUP, TOPIC, {"type": "old"})
+    await mq.publish(TOPIC, b"x", headers={"type": "old"})
+    await reject_all(mq)
+    await mq.groups.set_filter(GROUP, TOPIC, {"type": "new"})
+    await mq.dead_letters(TOPIC, group=GROUP).retry()
+    [message] = await acknowledge_all(mq)
+    await mq.publish(TOPIC, b"y", headers=message.headers)
+    assert not await acknowledge_all(mq)
+
+
+async def test_replay_of_another_group_leaves_the_outcome(virtual_cluster):
+    mq = await connected(virtual_cluster)
+    job = await mq.submit(TOPIC, b"x")
+    await job.cancel()
+    await reject_all(mq, group="audit")
+    await mq.dead_letters(TOPIC, group="audit").replay()
+    assert (await mq.run(upper, TOPIC, group=GROUP, results=True, until_idle=True)).handled == 1
+    assert await state_of(job) == "cancelled"
+
+
+async def test_letter_of_a_request_is_resolved_only_if_it_runs(virtual_cluster):
+    mq = await connected(virtual_cluster)
+    job = await failed_request(mq)
+    letters = mq.dead_letters(TOPIC, group=GROUP)
+    assert await letters.retry() == (0, 1)
+    assert await letters.replay() == (1, 0)
+    async with working(mq, upper):
+        assert await job.result() == b"X"
+
+
+@on_every_topic
+async def test_batch_waits_for_its_retried_job(virtual_cluster, settings):
+    is_repaired = asyncio.Event()
+
+    async def handle(message):
+        if message.value == b"slow":
+            await is_repaired.wait()
+        elif is_retrying:
+            await asyncio.sleep(3)
+        else:
+            message.reject()
+
+    mq = await connected(virtual_cluster, **settings)
+    letters = mq.dead_letters(TOPIC, group=GROUP)
+    is_retrying = False
+    async with working(mq, handle):
+        batch = await mq.submit_batch(TOPIC, [b"broken", b"slow"])
+        await asyncio.sleep(CLEANUP_S)
+        is_retrying = True
+        await letters.retry()
+        is_repaired.set()
+        assert (await batch.result()).failed == {}
+
+
+async def test_retried_batch_keeps_its_id(virtual_cluster):
+    mq = await connected(virtual_cluster)
+    await mq.topics.create("done")
+    batch = await mq.submit_batch(TOPIC, [b"x"], then=corgi.Message(topic="done", value=b""))
+    await mq.run(lambda message: message.reject(), f"{TOPIC}.batches", group=GROUP, until_idle=True)
+    await asyncio.sleep(CLEANUP_S)
+    assert await mq.dead_letters(f"{TOPIC}.batches", group=GROUP).retry() == (1, 0)
+    async with working(mq, upper):
+        await batch.result()
+    assert [one.header("corgi-batch") for one in await stored(mq, "done")] == [batch.id.encode()]
+
+
+@on_every_topic
+@pytest.mark.parametrize("call", ["publish", "submit"])
+async def test_id_ignores_another_message_at_its_offset(virtual_cluster, settings, call):
+    mq = await connected(virtual_cluster, partitions=1, **settings)
+    job = await mq.submit(TOPIC, b"old", expires="1ms")
+    await mq.topics.delete(TOPIC)
+    mq = await connected(virtual_cluster, partitions=1, **settings)
+    await getattr(mq, call)(TOPIC, b"new")
+    handles = job, mq.job(job.id)
+    assert [await state_of(one) for one in handles] == ["deleted"] * 2
+    assert await mq.queues.purge_all(TOPIC, group=GROUP) == 1
+    await asyncio.sleep(CLEANUP_S)
+    assert [await state_of(one) for one in handles] == ["result_expired" if settings else "deleted"] * 2
+
+
+async def test_missing_results_topic_is_named(virtual_cluster):
+    mq = await connected(virtual_cluster)
+    job = await mq.submit(TOPIC, b"x")
+    await mq.topics.delete(f"{TOPIC}.results")
+    for call in (job.status, job.result, job.cancel):
+        error = await error_of(call())
+        assert error.code == "unknown-topic"
+        assert f"{TOPIC}.results" in error.message
