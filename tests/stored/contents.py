@@ -623,7 +623,38 @@ async def _consume_one(mq, topic):
 # Level 8: timed leases that are unordered or a last attempt, and a job that was deleted before its group existed
 
 
+async def _group_config_request(key, version, group, rest):
+    """Send a Kafka request about one group's settings, and return the response."""
+    request = struct.pack(">hhihibh", key, version, 1, 0, 1, 32, len(group)) + group.encode() + rest
+    reader, writer = await asyncio.open_connection(*_kafka_address)
+    with closing(writer):
+        writer.write(len(request).to_bytes(4) + request)
+        async with asyncio.timeout(PATIENCE_S):
+            return await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
+
+
+async def _write_moved_share_settings(mq, name):
+    """Set one with IncrementalAlterConfigs, and then make the group a consumer group."""
+    await _group_config_request(44, 0, name, b"\0\0\0\1\0\x17share.auto.offset.reset\0\0\x10by_duration:PT7H\0")
+    await mq.topics.create(name, partitions=1)
+    await mq.publish(name, b"message")
+    async with mq.subscribe(name, group=name, start="earliest") as messages:
+        await anext(messages)
+
+
+async def _write_continued_job(mq, topic):
+    """Store the copy of a retried job that does not match its filter. Another topic keeps the job's ID."""
+    await mq.topics.create(topic, partitions=1, queues=True, results="3600d", cleanup="settled", cleanup_groups=[GROUP])
+    job = await mq.submit(topic, b"job", key="key")
+    await mq.run(lambda message: message.reject(), topic, group=GROUP, until_idle=True)
+    await mq.groups.set_filter(GROUP, topic, {"type": "other"})
+    await mq.dead_letters(topic, group=GROUP).retry()
+    await mq.topics.create(f"{topic}-id", partitions=1)
+    await mq.publish(f"{topic}-id", job.id)
+
+
 async def write_level_8(mq, prefix):
+    await _write_moved_share_settings(mq, f"{prefix}-both-kinds")
     flagged, trimmed, names = f"{prefix}-flagged", f"{prefix}-trimmed", f"{prefix}-job-names"
     await mq.topics.create(flagged, partitions=1, queues=True)
     await mq.queues.configure(flagged, group=GROUP, key_concurrency=2)
@@ -637,9 +668,12 @@ async def write_level_8(mq, prefix):
     job = await mq.submit(trimmed, b"job", key="key")
     await mq.topics.trim(trimmed, before={0: 1})
     await mq.publish(names, job.id)
+    await _write_continued_job(mq, f"{prefix}-continued")
 
 
 async def check_level_8(mq, prefix):
+    described = await _group_config_request(32, 1, f"{prefix}-both-kinds", struct.pack(">i?", -1, False))
+    assert b"by_duration:PT7H" in described
     flagged = f"{prefix}-flagged"
     receipt, _, job_id = [message.value.decode() async for message in mq.replay(f"{prefix}-job-names")]
     assert (await mq.queues.stats(flagged, group=GROUP)).running == 2
@@ -649,6 +683,8 @@ async def check_level_8(mq, prefix):
     await mq.queues.resume(f"{prefix}-trimmed", group=GROUP)
     await mq.groups.reset(GROUP, f"{prefix}-trimmed", to="latest")
     assert (await mq.job(job_id).status()).state == "expired"
+    [continued] = [message.value.decode() async for message in mq.replay(f"{prefix}-continued-id")]
+    assert (await mq.job(continued).status()).state == "ready"
 
 
 WRITERS = {

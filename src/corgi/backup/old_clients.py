@@ -9,10 +9,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from corgi.base.ids import LeaderEpoch
+from corgi.base.incarnation import LOST_EPOCHS_MAX
 from corgi.broker.consumers.records import StoredClassic, StoredGroup, StoredRoster, decode_record, encode_record
 from corgi.state.machine import Machine
-
-LOST_EPOCHS_MAX = 100_000  # changes of leader that the old history may have had since this state
 
 
 def fence_old_clients(machine: Machine) -> None:

@@ -18,6 +18,7 @@ from corgi.base.limits import FOUNDERS_MAX
 
 UPGRADED = "upgraded-"  # prefix of the id that a cluster of an earlier release acquires at feature level 4
 HISTORY_BYTES = 8
+LOST_EPOCHS_MAX = 100_000  # a restore or a recovery skips this many leader epochs, which the old history may have used
 REPLACED_MAX = 32  # earlier incarnations that a recovered cluster remembers
 
 _Text = Annotated[str, Meta(max_length=64)]

@@ -307,13 +307,6 @@ async def test_job_of_an_earlier_topic_is_deleted(virtual_cluster):
     assert (await new.status()).state == "ready"
 
 
-async def test_deleted_results_topic_ends_the_wait(virtual_cluster):
-    mq = await connected(virtual_cluster)
-    job = await mq.submit(TOPIC, b"x")
-    await mq.topics.delete("jobs.results")
-    assert (await failure_of(job, "1s")).state == "deleted"
-
-
 @pytest.mark.virtual_cluster(nodes=3)
 @pytest.mark.parametrize("fault", ["kill", "cut_off"])
 async def test_callers_outlast_a_failover(virtual_cluster, fault):

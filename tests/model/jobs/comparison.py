@@ -150,8 +150,8 @@ def _compare_status(state, number, status):
         allowed += [ending for ending in caller.endings if ending in ("succeeded", "cancelled")]
     if job and job.timer_id and caller.endings and (job.deleted or state.has("cleanup")):
         allowed = [*allowed, "result_expired"]
-    if allowed == ["deleted"] and state.log and (state.has("cleanup") or any(one.deleted for one in state.log)):
-        allowed.append("result_expired")  # the message that has taken its offset is deleted too
+    if allowed == ["deleted"]:  # the new topic can tell only by a stored message at the job's offset
+        allowed.append("result_expired")
     if status.state not in allowed:
         raise Mismatch(f"a job's status is {status.state} instead of {allowed[0]}", number, caller.endings)
     if status.state == "running" and not caller.endings:

@@ -230,7 +230,8 @@ class JobModel(State, kw_only=True):
 
     def _has_ended_for_batch(self, number):
         """A batch waits again for a dead job that was retried."""
-        return self.view(number, MAIN).settled or bool(set(self.callers[number].endings) - {"dead"})
+        endings = set(self.callers[number].endings)
+        return self.view(number, MAIN).settled if endings == {"dead"} else bool(endings)
 
     def tell_caller(self, number, ending):
         if caller := self.callers.get(number):

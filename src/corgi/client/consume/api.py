@@ -400,7 +400,7 @@ class ConsumerApi(SubmitApi):
 
         Raises:
             CorgiError: `invalid-argument`, `unknown-topic`, `consumer-fenced` if another member has taken over the
-                `instance`, `closed`, or the reason why a handler's results cannot be stored.
+                `instance`, `closed`, or the reason why the cluster refuses valid results, such as `permission-denied`.
         """
         return await run_handler(
             self._shell,

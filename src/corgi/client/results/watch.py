@@ -75,6 +75,8 @@ async def ask_about(
                 pause_s = backoff.next()
                 waited_s += pause_s
                 await asyncio.sleep(pause_s)
+            elif waited_s:  # the deletion has finished
+                break
     return AwaitJobsReply(OK, "", tuple([JobReport(index, "deleted") for index in range(len(queries))]))
 
 

@@ -18,7 +18,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from corgi.base.ids import Offset
-from corgi.base.incarnation import history_id
+from corgi.base.incarnation import LOST_EPOCHS_MAX, history_id
 from corgi.base.job_headers import expiry_of
 from corgi.base.job_results import (
     ENDING,
@@ -361,7 +361,10 @@ class Inquiry:
         if ending.is_identified or self.unfinished[index].expires_ms >= 0:
             return False
         is_always_stored = ending.state in ("cancelled", "purged")
-        return is_always_stored or index in self._foreign or not self._host.options.original_history
+        log = self._part.log
+        epoch_max = log.epoch_at(max(Offset(self.unfinished[index].offset), log.start))
+        may_follow_restore = epoch_max >= LOST_EPOCHS_MAX and not self._host.options.original_history
+        return is_always_stored or may_follow_restore or index in self._foreign
 
     async def _revise_old_endings(self, known: dict[int, Ending], oldest_ms: int) -> None:
         """Account for copies that have outlasted the records of their offsets. Open jobs are removed from ``known``."""
