@@ -6,11 +6,10 @@ The model has no excuse for any of them. With a fix, move the entry's program to
 from collections.abc import Callable
 from typing import NamedTuple
 
-from model.jobs.administration import Alter, DeleteGroup
-from model.jobs.consuming import Finish, Poll, Settle, StartWorker, StopWorker
+from model.jobs.administration import Alter
+from model.jobs.consuming import Finish, StartWorker, StopWorker
 from model.jobs.publishing import KillSubmitter, Publish, PublishMany, SubmitBatch, SubmitManyBatches
-from model.jobs.timing import PutSchedule
-from model.steps import LASTING_FAULTS, During, Fault, Step, Together, Wait
+from model.steps import LASTING_FAULTS, During, Fault, Step, Wait
 
 
 class KnownFailure(NamedTuple):
@@ -25,19 +24,6 @@ class KnownFailure(NamedTuple):
 
 
 KNOWN = {
-    "refused-group-deletion-erases-progress": KnownFailure(
-        DeleteGroup,
-        lambda step, state: any(one.kind == "elsewhere" or one.key for one in state.workers.values()),
-        "a job is ready instead of unlisted",
-        [Publish(1), Poll(), Settle(1), StartWorker(2, "elsewhere"), DeleteGroup()],
-    ),
-    "two-puts-delete-a-schedule": KnownFailure(
-        Together,
-        lambda step, state: state.partitions > 1 and all(isinstance(one, PutSchedule) for one in step.parts()),
-        "wrong schedules",
-        [Together(PutSchedule(1, "a"), PutSchedule(2, "b"))],
-        partitions=3,
-    ),
     "full-disk-stops-reads-and-workers": KnownFailure(
         Fault,
         lambda step, state: step.kind in LASTING_FAULTS,

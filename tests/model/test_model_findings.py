@@ -2,13 +2,14 @@
 
 import pytest
 
-from model.jobs.administration import Alter, Configure, Pause, RecreateTopic, Resume, SetFilter
+from model.jobs.administration import Alter, Configure, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter
 from model.jobs.consuming import Finish, Poll, Settle, StartWorker, StopWorker
 from model.jobs.publishing import FollowUp, Publish, PublishMany, Request
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
 from model.jobs.steering import Cancel, Purge, Reopen, ReplayLetter, RetryLetter
-from model.steps import During, Fault, Wait
+from model.jobs.timing import PutSchedule
+from model.steps import During, Fault, Together, Wait
 
 pytestmark = pytest.mark.long
 
@@ -100,3 +101,11 @@ def test_length_limit_applies_to_returned_jobs():
         Wait(),
         StopWorker(worker=1),
     )
+
+
+def test_refused_group_deletion_keeps_progress():
+    JobRun.check(Publish(1), Poll(), Settle(1), StartWorker(2, "elsewhere"), DeleteGroup())
+
+
+def test_two_puts_leave_a_schedule():
+    JobRun.check(Together(PutSchedule(1, "a"), PutSchedule(2, "b")), partitions=3)

@@ -7,6 +7,7 @@ in a GROUP_AT guard.
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import NamedTuple
 
 from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
@@ -18,6 +19,8 @@ from corgi.base.records import decode_batch, encode_batch
 GROUP_BYTES_MAX = 512 * 1024  # per record
 GROUP_NAME_MAX = 249
 ABSENT = -1  # the version of a group that does not exist
+SETTINGS_PREFIX = "\0settings/"  # of the keys of all records that are not groups
+_FENCE_PREFIX = SETTINGS_PREFIX + "deletion/"
 
 
 class StoredGroup(NamedTuple):
@@ -33,13 +36,22 @@ def encode_group(name: str, body: bytes | None, timestamp_ms: int) -> bytes:
     return encode_batch([(name.encode(), body, (), timestamp_ms)])
 
 
-class ConsumerGroups:
-    """The consumer groups stored in one Paxos group, by name."""
+def fence_key(group: str) -> str:
+    """Return the key of the record that exists while a consumer group is being deleted (level 8)."""
+    return _FENCE_PREFIX + sha256(group.encode()).hexdigest()
 
-    __slots__ = ("by_name",)
+
+class ConsumerGroups:
+    """The consumer groups stored in one Paxos group, by name. ``deletion_fences`` has those with a ``fence_key``."""
+
+    __slots__ = ("by_name", "deletion_fences")
 
     def __init__(self) -> None:
         self.by_name: dict[str, StoredGroup] = {}
+        self.deletion_fences: dict[str, StoredGroup] = {}
+
+    def is_fenced(self, name: str) -> bool:
+        return bool(self.deletion_fences) and fence_key(name) in self.deletion_fences
 
     def version(self, name: str) -> int:
         found = self.by_name.get(name)
@@ -73,6 +85,9 @@ class ConsumerGroups:
             before[name] = self.by_name.get(name)
             if group is None:
                 self.by_name.pop(name, None)
+                self.deletion_fences.pop(name, None)
             else:
                 self.by_name[name] = group
+                if name.startswith(_FENCE_PREFIX):
+                    self.deletion_fences[name] = group
         return before

@@ -17,9 +17,9 @@ from corgi.state.dedup import DedupEntry, Freed, ReservedEntry
 from corgi.state.freeze import check_not_frozen
 from corgi.state.group_state import GroupState
 from corgi.state.outcomes import AppendResult
-from corgi.state.schedules import Deleted, Fired, Schedule
+from corgi.state.schedules import Deleted, Fired, Phase, Schedule, Transition
 
-Record = DedupEntry | Freed | Schedule | Fired | Deleted
+Record = DedupEntry | Freed | Schedule | Fired | Deleted | Transition
 Commit = Callable[[Sequence[AppendResult]], None]
 
 
@@ -32,6 +32,7 @@ class DataRecordKind(IntEnum):
     SCHEDULE_DELETED = 33
     DEDUP_FREED = 34
     RESERVED_ENTRY = 35
+    SCHEDULE_TRANSITION = 36
 
 
 _TYPES: dict[int, type[Record]] = {
@@ -41,10 +42,12 @@ _TYPES: dict[int, type[Record]] = {
     DataRecordKind.SCHEDULE_DELETED: Deleted,
     DataRecordKind.DEDUP_FREED: Freed,
     DataRecordKind.RESERVED_ENTRY: ReservedEntry,
+    DataRecordKind.SCHEDULE_TRANSITION: Transition,
 }
 _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.DEDUP_FREED: levels.FREED_IDS,
     DataRecordKind.RESERVED_ENTRY: levels.RESERVED_DEDUP_IDS,
+    DataRecordKind.SCHEDULE_TRANSITION: levels.SCHEDULE_MOVES,
 }
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
@@ -79,6 +82,11 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
         return partial(_add_entry, state, record)
     if isinstance(record, Freed):
         return lambda _: state.dedup_ids.free(record, state.elapsed_ms)
+    change = _stage_schedule(state, record)
+    return lambda _: change()
+
+
+def _stage_schedule(state: GroupState, record: Schedule | Fired | Deleted | Transition) -> Callable[[], None]:
     if (old := state.schedules.by_key.get((record.topic, record.name))) is not None:
         check_not_frozen(state.partitions, old.topic, old.partition)
     if isinstance(record, Schedule):
@@ -87,12 +95,14 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
             raise CorgiError("partition-not-open")
         if record.owner is not None and state.level < levels.OWNERS:
             record = msgspec.structs.replace(record, owner=None)  # as the replicas of an older release read it
-        change = state.schedules.stage_put(record, state.applied)
-    elif isinstance(record, Fired):
-        change = state.schedules.stage_fired(record)
-    else:
-        change = state.schedules.stage_delete(record)
-    return lambda _: change()
+        if state.level < levels.SCHEDULE_MOVES:
+            record = msgspec.structs.replace(record, generation=0, phase=Phase.ACTIVE)
+        return state.schedules.stage_put(record, state.applied)
+    if isinstance(record, Fired):
+        return state.schedules.stage_fired(record)
+    if isinstance(record, Transition):
+        return state.schedules.stage_transition(record, state.applied)
+    return state.schedules.stage_delete(record)
 
 
 def _add_entry(state: GroupState, entry: DedupEntry, results: Sequence[AppendResult]) -> None:

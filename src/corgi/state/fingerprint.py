@@ -44,7 +44,7 @@ _PROCESS_LOCAL = frozenset(
     | {"_families", "eventful", "partitions_by_group", "was_change"}
 )
 _COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands
-_DERIVED = frozenset({"_full_bytes", "measured", "settings", "filters"})  # cached sizes, and the parsed ``config``
+_DERIVED = frozenset({"_full_bytes", "measured", "settings", "filters", "deletion_fences"})  # caches and indexes
 _OMITTED = _PROCESS_LOCAL | _COMPARED_SEPARATELY | _DERIVED
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
 
@@ -97,9 +97,10 @@ def _plain(thing: object) -> object:
 
 
 def _as_released(thing: object) -> object:
-    """Omit an owner's empty subject, so that a schedule has the fingerprint that it had before feature level 7."""
-    if isinstance(thing, Schedule) and thing.owner is not None and not thing.owner.subject:
-        return *msgspec.structs.astuple(thing)[:-1], (thing.owner.user, thing.owner.version)
+    """Omit the unused fields of feature levels 7 and 8, so that a schedule has the fingerprint that it had before."""
+    if isinstance(thing, Schedule) and not thing.generation and not thing.phase:
+        *fields, owner, _, _ = msgspec.structs.astuple(thing)
+        return *fields, owner if owner is None or owner.subject else (owner.user, owner.version)
     return thing
 
 

@@ -55,7 +55,7 @@ from corgi.state.queue_transactions import QueueTransactions
 from corgi.state.retry_horizon import RetryHorizon
 from corgi.state.schedules import Schedules
 from corgi.state.settled import Settled
-from corgi.state.settled_sets import SettledSets, is_standby
+from corgi.state.settled_sets import SettledSets, check_no_join, is_standby
 from corgi.state.settlement_records import SettledKey
 from corgi.state.store_ownership import NO_STORE_STATE
 from corgi.state.stored_objects import NO_OBJECTS
@@ -514,6 +514,8 @@ class GroupState:
             raise CorgiError("topic-mirrored")
         if log is not None and log.frozen:
             raise CorgiError("topic-frozen")
+        if self.consumer_groups.deletion_fences and self.consumer_groups.is_fenced(key.group):
+            check_no_join(value, self.level)
         after = settled.stage(key, value, log, self.level, self.elapsed_ms, self.queue_transactions)
         before = settled.find(key)
         settled.put(key, after)

@@ -9,6 +9,7 @@ Invariant: each time of a schedule is published at most once.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
+from enum import IntEnum
 from typing import Literal
 
 import msgspec
@@ -26,7 +27,16 @@ Missed = Literal["once", "all", "skip"]
 ScheduleKey = tuple[TopicId, str]
 
 
-class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Phase(IntEnum):
+    """The state of one copy of a schedule (``broker/delays/schedule_moves``). Only an active copy fires."""
+
+    ACTIVE = 0
+    PENDING = 1  # put, and waiting for the times of its predecessor
+    STOPPED = 2  # replaced, and keeping its times for its successor
+    DELETED = 3  # only in a ``Transition``
+
+
+class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """A schedule, and the record that creates or replaces it.
 
     Attributes:
@@ -35,6 +45,7 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False):
         last_ms: The last time that was published, or -1.
         version: The slot in which it was last replaced.
         owner: The user who last put it, from ``levels.OWNERS`` on.
+        generation: Orders the copies in different Paxos groups. It is 0 below ``levels.SCHEDULE_MOVES``.
     """
 
     topic: TopicId
@@ -48,6 +59,19 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_ms: int = -1
     version: int = 0
     owner: Owner | None = None
+    generation: int = 0
+    phase: Phase = Phase.ACTIVE
+
+
+class Transition(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The record that changes the phase of a schedule at ``version``. Only an activation uses the times (level 8)."""
+
+    topic: TopicId
+    name: str
+    version: int
+    phase: Phase
+    next_ms: int = -1
+    last_ms: int = -1
 
 
 class Fired(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -88,7 +112,22 @@ class Schedules:
         self._check_capacity(old, new)
         if old is not None and (old.cron, old.zone) == (new.cron, new.zone):
             new = replace(new, next_ms=old.next_ms)
+        elif old is not None and new.generation and new.last_ms < new.next_ms <= old.last_ms:
+            raise CorgiError("unsettled", "the schedule has fired meanwhile")
+        if old is not None and new.generation:
+            phase = Phase.ACTIVE if old.phase is Phase.ACTIVE else Phase.PENDING
+            new = replace(new, generation=max(old.generation, new.generation), phase=phase)
         return lambda: self._set(key, replace(new, last_ms=old.last_ms if old else -1, version=slot))
+
+    def stage_transition(self, change: Transition, slot: Slot) -> Callable[[], None]:
+        key = change.topic, change.name
+        old = self.by_key.get(key)
+        if old is None or old.version != change.version:
+            raise CorgiError("unsettled", "the schedule has changed meanwhile")
+        new = replace(old, phase=change.phase, version=slot)
+        if change.phase is Phase.ACTIVE:
+            new = replace(new, next_ms=change.next_ms, last_ms=change.last_ms)
+        return lambda: self._set(key, None if change.phase is Phase.DELETED else new)
 
     def stage_fired(self, fired: Fired) -> Callable[[], None]:
         key = fired.topic, fired.name

@@ -23,6 +23,8 @@ from corgi.state.settled import NOTHING, Settled, settle, with_examination, with
 from corgi.state.settlement_records import SettledKey, Settlement, as_applied, lease_runs, leases_by_offset
 
 SETS_MAX = 10_000  # consumer groups of one partition
+# Makes the partition's leader time the sessions of a set. It is refused, since no group was reset so often.
+SESSION_PROBE = Settlement(resets=2**62)
 _BROKER_CAUSES = (Cause.LIMITS, Cause.RETENTION, Cause.EXPIRY, Cause.NOTHING_TO_DELIVER)
 
 
@@ -69,6 +71,12 @@ class Changes:
 def is_standby(log: PartitionLog, level: Level) -> bool:
     """Return whether a mirror copies settled sets into the partition, from another cluster."""
     return log.mirror is not None and level >= levels.STANDBY_JOBS and log.settings.follows_jobs
+
+
+def check_no_join(value: bytes | None, level: Level) -> None:
+    """Raise CorgiError "unsettled" if a record adds a worker, for a consumer group that is being deleted."""
+    if value is not None and level >= levels.DELETION_FENCES and as_applied(value, level).joined:
+        raise CorgiError("unsettled", "the consumer group is being deleted")
 
 
 def can_reopen(settled: Settled, offset: int, log: PartitionLog) -> bool:
@@ -191,6 +199,8 @@ class SettledSets:
         level: Level,
         elapsed_ms: int,
     ) -> Settled:
+        if settlement.resets == SESSION_PROBE.resets:
+            self.changed.occupied[key] = None
         raises_floor = present is not None or level >= levels.LARGE_RETRY_TABLES  # level 2 leaves that of a new set
         if present is None:
             present = self._create(key, settlement, log, level, elapsed_ms)

@@ -169,7 +169,7 @@ class Restorer:
         self.state.schedules.load(schedules)
 
     def _take_groups(self, groups: list[tuple[str, StoredGroup]]) -> None:
-        self.state.consumer_groups.by_name.update(groups)
+        self.state.consumer_groups.commit(dict(groups))
 
     def _take_producer_names(self, names: list[tuple[bytes, str]]) -> None:
         self.state.producer_names.put(names)

@@ -48,12 +48,6 @@ class ChangeSchedule(WireRequest, frozen=True, array_like=True, gc=False):
             super().check_payload(payload)
 
 
-class ChangeScheduleReply(WireMessage, frozen=True, array_like=True, gc=False):
-    TYPE: ClassVar[int] = 237
-    error: int
-    message: str = ""
-
-
 class ListSchedules(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists the schedules of these topics (None: all) that fire next. The read is linearizable."""
 
@@ -90,6 +84,15 @@ class ScheduleInfo(WireMessage, frozen=True, array_like=True, gc=False):
     truncated: bool
     owner: Owner | None = None
     suspended: str = ""
+
+
+class ChangeScheduleReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``schedule`` is the one that was put, if the node has also removed its copies in other partitions (level 8)."""
+
+    TYPE: ClassVar[int] = 237
+    error: int
+    message: str = ""
+    schedule: ScheduleInfo | None = None
 
 
 class ListSchedulesReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -97,7 +97,7 @@ class KindsCluster(Cluster):
         return self.code(self.services.group_configs.configure(GROUP, settings))
 
     def delete(self):
-        return self.code(self.services.groups.changes.delete(GROUP, 5))
+        return self.code(self.services.groups.deletions.delete(GROUP, 5))
 
     def records(self):
         return self.nodes[self.leader()].groups[0].machine.consumer_groups.by_name

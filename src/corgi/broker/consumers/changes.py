@@ -2,14 +2,15 @@
 
 Both first revoke each unit with an OWNER command that has no member and the next owner epoch, and then write the change
 under that epoch. A concurrent transfer makes the change fail, so a unit is never left half changed.
+Every reason for a refusal is checked before the first write. ``deletions`` orders the steps of a deletion.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
@@ -20,34 +21,28 @@ from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.group import ConsumerGroup
-from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
-from corgi.broker.consumers.queries import GroupProgress
+from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, cursor_queries
+from corgi.broker.consumers.queries import CURSORS, GroupProgress, PartitionCursors, SettledIn
 from corgi.broker.consumers.records import share_settings_key
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.standby import check_own_group
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.waits import barrier, stepwise, write
-from corgi.state.commands import Owner
-from corgi.state.consumer_groups import ABSENT
+from corgi.state.commands import Owner, guard_group_at
+from corgi.state.consumer_groups import ABSENT, fence_key
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
+from corgi.state.settled_sets import SESSION_PROBE
 from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 COMMANDS_COST = 3  # step cost of the two commands per unit
-
-
-class Filters(Protocol):
-    """The filters of consumer groups (``broker/topics/filters``)."""
-
-    def topics_of(self, group: str) -> list[str]: ...
-
-    async def remove_all(self, group: str, timeout_ms: int) -> None: ...
 
 
 class _Move(NamedTuple):
@@ -80,7 +75,7 @@ class GroupChanges:
         coordinator: Coordinator,
         classic: ClassicGroups,
         shares: ShareGroups,
-        filters: Filters,
+        queries: Queries,
     ) -> None:
         self._host = host
         self._router = router
@@ -88,7 +83,7 @@ class GroupChanges:
         self._coordinator = coordinator
         self._classic = classic
         self._shares = shares
-        self._filters = filters
+        self._queries = queries
 
     async def delete_if_unused(self, name: str, version: int) -> bool:
         """Delete this version of a group's record and return True, unless the group has members or progress."""
@@ -105,46 +100,35 @@ class GroupChanges:
         await self._forget(term, name, version, SUBMIT_TIMEOUT_S)
         return True
 
-    async def delete(self, name: str, timeout_s: float) -> None:
-        """Delete a group that has no members, along with its cursors, settled sets and filters.
-
-        Raises the errors of ``Coordinator.group``, "group-not-empty", and "unsettled".
-        """
-        if not self._filters.topics_of(name):
-            await self._delete_progress(name, timeout_s)
-            return
-        await self._delete_progress_if_known(name, timeout_s)  # first, so that a refusal leaves the filters
-        await self._filters.remove_all(name, round(timeout_s * 1000))
-        await self._delete_progress_if_known(name, timeout_s)  # the settled sets that they have created meanwhile
-
-    async def _delete_progress_if_known(self, name: str, timeout_s: float) -> None:
-        try:
-            await self._delete_progress(name, timeout_s)
-        except CorgiError as error:
-            if error.code != "unknown-group":
-                raise
-
-    async def _delete_progress(self, name: str, timeout_s: float) -> None:
-        """Delete a group's cursors, settled sets and record."""
-        places = await self._coordinator.query_progress(None, name)
-        self._shares.check_empty(name)
-        group = self._coordinator.group(name, places)
+    def check_deletable(self, name: str, places: GroupProgress) -> None:
+        """Raise "group-not-empty", "unsettled", or the error with which a partition would refuse ``erase``."""
+        group = self._coordinator.find(name)
         term = self._terms.of(name)
-        if group.members:
+        self._shares.check_empty(name)
+        if group is not None and group.members:
             raise CorgiError("group-not-empty", f"the consumer group {name!r} has {len(group.members)} members")
         coordinated = self._classic.find(term, name)
         if coordinated is not None and coordinated.occupied:
             raise CorgiError("group-not-empty", f"Kafka clients are members of the consumer group {name!r}")
-        if group.unsaved or name in term.saving or (coordinated is not None and coordinated.busy):
+        self._check_own(places.settled())
+        self._check_not_frozen([key.topic for _, key in places.settled()])
+        self._check_not_frozen([key.topic for _, key, _ in places.cursors()])
+        check_no_workers(self._host, name, places.sets.rows)
+        _check_unlocked(places.partitions.all())
+        is_unsaved = name in term.saving or (group is not None and group.unsaved)
+        if is_unsaved or (coordinated is not None and coordinated.busy):
             raise CorgiError("unsettled", f"the last member of {name!r} has just left")
         if term.owners.is_transferring(name):
             raise CorgiError("unsettled", f"partitions of {name!r} are being assigned")
+
+    async def erase(self, name: str, places: GroupProgress, fences: Mapping[GroupId, int], timeout_s: float) -> None:
+        """Delete a group's cursors, settled sets and record. A set is deleted only under its version in ``fences``."""
+        term = self._terms.begun(name)
         version = self._terms.version(term, name)  # a later join changes it, except that of a share member
-        settled = places.settled()
-        self._check_own(settled)
         commands: list[Future[Any]] = [barrier(self._host, term.group, timeout_s=timeout_s)]
-        for number, key in settled:
-            commands.append(self._append(number, encode_settlement(key, None, self._host.wall_ms()), timeout_s))
+        for number, key in places.settled():
+            guards = [guard_group_at(fence_key(name), fences[number])] if fences else []
+            commands.append(self._append(number, encode_settlement(key, None, self._host.wall_ms()), timeout_s, guards))
         moves = self._deletion_moves(term, name, places)
         await stepwise(self._host, in_steps(moves, partial(self._move, term, commands, timeout_s)))
         await _all_applied(commands)
@@ -160,6 +144,10 @@ class GroupChanges:
             (self._router.to_write(topic, partition).group, topic, partition, offset)
             for topic, partition, offset in wanted
         ]
+        self._terms.begun(name)
+        asked = cursor_queries(self._router.topics, name, [(topic, partition, 0) for _, topic, partition, _ in offsets])
+        partitions = await self._queries.query(None, CURSORS, asked, timeout_s)
+        partitions.check()
         places = await self._coordinator.query_progress(None, name)
         group = self._coordinator.group(name, places)
         term = self._terms.of(name)
@@ -183,6 +171,9 @@ class GroupChanges:
                 self._host.require_level(lowest, levels.LARGE_RETRY_TABLES, "resetting a consumer group of queues")
             sets = []
         self._check_own([(number, key) for number, key, _ in sets])
+        self._check_not_frozen([topic for _, topic, _, _ in offsets])
+        _check_unlocked(partitions.all())
+        _check_in_range(units, partitions.all())
         barred = [unit for _, unit, _ in units]
         if not group.bar(barred):
             raise CorgiError("unsettled", f"partitions of {name!r} are being assigned")
@@ -240,8 +231,15 @@ class GroupChanges:
             if (topic := self._router.topics.by_id.get(key.topic)) is not None:
                 check_own_group(self._host.groups[number], key, topic.config)
 
-    def _append(self, number: GroupId, batch: bytes, timeout_s: float) -> Future[Outcome]:
-        body = encode_data([(CHECKPOINTS, int(number), batch)])
+    def _check_not_frozen(self, topics: Iterable[TopicId]) -> None:
+        for topic in map(self._router.topics.by_id.get, topics):
+            if topic is not None and topic.settings.is_frozen:
+                raise CorgiError("topic-frozen")
+
+    def _append(
+        self, number: GroupId, batch: bytes, timeout_s: float, guards: Sequence[tuple[int, bytes]] = ()
+    ) -> Future[Outcome]:
+        body = encode_data([(CHECKPOINTS, int(number), batch)], guards)
         return write(self._host, number, CommandKind.DATA, body, timeout_s=timeout_s, fence=Unfenced.REQUEST)
 
     async def _forget(self, term: Term, name: str, version: int, timeout_s: float) -> None:
@@ -250,6 +248,30 @@ class GroupChanges:
         if group is not None and not group.members:
             del term.groups[name]  # if a member has joined since, the record is written again
         self._classic.drop(term, name)
+
+
+def check_no_workers(host: ServiceHost, name: str, sets: Mapping[GroupId, Sequence[SettledIn]]) -> None:
+    """Raise "group-not-empty" if a set has workers. Its leader then times their sessions, so that dead ones expire."""
+    occupied = [(number, one) for number, rows in sets.items() for one in rows if one.workers]
+    for number, one in occupied:
+        probe = encode_settlement(SettledKey(name, one.topic, one.partition), SESSION_PROBE, host.wall_ms())
+        body = encode_data([(CHECKPOINTS, int(number), probe)])
+        host.submit(number, CommandKind.DATA, body, lambda _: None, timeout_s=SUBMIT_TIMEOUT_S, fence=Unfenced.GUARDED)
+    if occupied:
+        raise CorgiError("group-not-empty", f"the consumer group {name!r} still has workers")
+
+
+def _check_unlocked(partitions: Iterable[PartitionCursors]) -> None:
+    if any(one.locked for one in partitions):
+        raise CorgiError("transaction-in-progress", "an open transaction has locked an offset of the consumer group")
+
+
+def _check_in_range(units: Iterable[tuple[GroupId, Unit, Offset]], partitions: Iterable[PartitionCursors]) -> None:
+    ends = {(one.topic, one.partition): one.end for one in partitions}
+    for _, (topic, partition, _), offset in units:
+        end = ends.get((topic, partition), offset)
+        if offset > end:
+            raise CorgiError("offset-out-of-range", f"partition {partition} ends at {end}, before offset {offset}")
 
 
 def _reset_moves(

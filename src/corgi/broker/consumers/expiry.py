@@ -6,6 +6,7 @@ Only the group's record is deleted, and only if it has not changed between two s
 from __future__ import annotations
 
 from corgi.broker.consumers.changes import GroupChanges
+from corgi.broker.consumers.deletions import GroupDeletions
 from corgi.broker.consumers.records import StoredClassic, StoredGroup, decode_record
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.service.host import ServiceHost
@@ -18,15 +19,17 @@ CHECK_S = 0.1  # between two groups
 class GroupExpiry(Service):
     """Runs with the heartbeats, for the groups that this node coordinates."""
 
-    def __init__(self, host: ServiceHost, terms: Terms, changes: GroupChanges) -> None:
+    def __init__(self, host: ServiceHost, terms: Terms, changes: GroupChanges, deletions: GroupDeletions) -> None:
         self._host = host
         self._terms = terms
         self._changes = changes
+        self._deletions = deletions
         self._scan_at = self._check_at = 0.0
         self._versions: dict[str, int] = {}  # of the records, at the last scan
         self._unchanged: list[tuple[str, int, bytes]] = []
 
     def advance(self, now: float) -> None:
+        self._deletions.resume_abandoned()
         if self._unchanged and now >= self._check_at:
             self._check_at = now + CHECK_S
             self._host.driver.spawn(self._check(*self._unchanged.pop()))

@@ -15,7 +15,6 @@ import msgspec
 from corgi.base.ids import GroupId, LeaderEpoch, Offset, TopicId
 from corgi.broker.consumers.protocol import topics_wanted
 from corgi.broker.consumers.records import (
-    SETTINGS_PREFIX,
     StoredClassic,
     StoredGroup,
     StoredRoster,
@@ -26,6 +25,7 @@ from corgi.broker.consumers.records import (
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.queries import QueryResults
+from corgi.state.consumer_groups import SETTINGS_PREFIX
 from corgi.state.coordinators import kept_in
 from corgi.state.cursors import Cursor, CursorKey
 from corgi.state.settlement_records import SettledKey

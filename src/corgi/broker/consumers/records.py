@@ -12,9 +12,9 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from corgi.base.errors import CorgiError
-from corgi.state.consumer_groups import GROUP_NAME_MAX
+from corgi.base.ids import GroupId
+from corgi.state.consumer_groups import GROUP_NAME_MAX, SETTINGS_PREFIX
 
-SETTINGS_PREFIX = "\0settings/"
 _LEVEL_2_MEMBER_FIELDS = 6
 
 
@@ -112,7 +112,15 @@ class StoredRoster(msgspec.Struct, frozen=True, array_like=True, tag=4, tag_fiel
     members: tuple[bytes, ...]
 
 
-Stored = StoredGroup | StoredClassic | StoredShare | StoredRoster
+class StoredDeletion(msgspec.Struct, frozen=True, array_like=True, tag=5, tag_field="format"):
+    """The fence of a consumer group that is being deleted in these ``paxos_groups``, from feature level 8 on."""
+
+    group: str
+    paxos_groups: tuple[GroupId, ...]
+    is_decided: bool = False
+
+
+Stored = StoredGroup | StoredClassic | StoredShare | StoredRoster | StoredDeletion
 
 encode_record = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Stored).decode

@@ -18,10 +18,11 @@ from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import logged_in, on_group
 from corgi.broker.consumers import rules
-from corgi.broker.consumers.changes import Filters, GroupChanges
+from corgi.broker.consumers.changes import GroupChanges
 from corgi.broker.consumers.classic.group import State
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
+from corgi.broker.consumers.deletions import Filters, GroupDeletions
 from corgi.broker.consumers.group import KafkaHeartbeat
 from corgi.broker.consumers.protocol import topics_wanted
 from corgi.broker.consumers.queries import (
@@ -73,7 +74,8 @@ class GroupRequests(Service):
         self._terms = terms
         self._coordinator = coordinator
         self._classic = classic
-        self.changes = GroupChanges(host, router, terms, coordinator, classic, shares, filters)
+        self.changes = GroupChanges(host, router, terms, coordinator, classic, shares, queries)
+        self.deletions = GroupDeletions(host, queries, terms, coordinator, self.changes, filters)
 
     @handles(g.GroupHeartbeat, permission=rules.may_join, messaging=True)
     @handles(KafkaHeartbeat)  # sent only by this node's Kafka API, which has checked the client
@@ -180,7 +182,7 @@ class GroupRequests(Service):
 
     @handles(g.DeleteGroup, permission=on_group(Operation.DELETE), audit=rules.audit_delete)
     async def delete(self, client: ClientSession, message: g.DeleteGroup) -> g.DeleteGroupReply:
-        await self.changes.delete(message.group, timeout_s(message.timeout_ms))
+        await self.deletions.delete(message.group, timeout_s(message.timeout_ms))
         return g.DeleteGroupReply(OK, "")
 
     @handles(g.ResetGroup, permission=rules.may_reset, audit=rules.audit_reset)

@@ -12,18 +12,19 @@ from typing import NamedTuple
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, GroupId, LeaderEpoch, Offset, TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.consumers.changes import check_no_workers
 from corgi.broker.consumers.group_configs import GroupConfigs
 from corgi.broker.consumers.queries import SETTLED
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.service.fence import Unfenced
-from corgi.broker.service.futures import Future
 from corgi.broker.service.group_settings import CONSUMER
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.standby import check_own_group
 from corgi.broker.service.waits import write
-from corgi.state.outcomes import Outcome
+from corgi.state.commands import guard_group_at
+from corgi.state.consumer_groups import ABSENT, fence_key
 from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 CONFIRM_S = 10.0
@@ -80,6 +81,15 @@ class ShareOffsets:
         _, stored = await self._configs.describe(None, (name,))
         return any(not key.startswith(CONSUMER) for key in stored.get(name, ()))
 
+    async def confirm_no_workers(self, name: str, topic: TopicId) -> None:
+        """Raise "group-not-empty" if an SDK worker would make ``reset`` fail in some partition of a topic."""
+        found = self._router.topics.by_id.get(topic)
+        asked = dict.fromkeys(map(GroupId, found.partition_groups() if found else ()), name)
+        results = await self._queries.query(None, SETTLED, asked, CONFIRM_S)
+        results.check()
+        sets = {number: [row for row in rows if row.topic == topic] for number, rows in results.rows.items()}
+        check_no_workers(self._host, name, sets)
+
     async def reset(self, name: str, topic: TopicId, partition: int, start: Offset | None) -> None:
         """Set the start offset, or delete it with None. Raises like ``confirm_empty``, or for an unknown partition."""
         await self._groups.confirm_empty(name)
@@ -87,11 +97,8 @@ class ShareOffsets:
         key = SettledKey(name, topic, partition)
         if (found := self._router.topics.by_id.get(topic)) is not None:
             check_own_group(self._host.groups[number], key, found.config)
-        await self._write(number, key, None)
-        if start is not None:
-            await self._write(number, key, Settlement(start=start))
-
-    def _write(self, number: GroupId, key: SettledKey, settlement: Settlement | None) -> Future[Outcome]:
-        batch = encode_settlement(key, settlement, self._host.wall_ms(), self._host.meta.level)
-        body = encode_data([(CHECKPOINTS, int(number), batch)])
-        return write(self._host, number, CommandKind.DATA, body, timeout_s=CONFIRM_S, fence=Unfenced.REQUEST)
+        records = [None] if start is None else [None, Settlement(start=start)]
+        batches = [encode_settlement(key, one, self._host.wall_ms(), self._host.meta.level) for one in records]
+        not_being_deleted = guard_group_at(fence_key(name), ABSENT)  # a guard also makes the command atomic
+        body = encode_data([(CHECKPOINTS, int(number), batch) for batch in batches], [not_being_deleted])
+        await write(self._host, number, CommandKind.DATA, body, timeout_s=CONFIRM_S, fence=Unfenced.REQUEST)

@@ -199,17 +199,24 @@ class Terms(Service):
         return self.current.get(kept_in(name, self._host.options.groups))
 
     async def attend(self, name: str, client: ClientSession) -> Term:
-        """Return the term once it has begun, after earlier requests. Raises like ``of``, and "overloaded"."""
+        """Return the term once it has begun, after earlier requests. Raises like ``of``, and "overloaded".
+
+        While the group is being deleted it raises "not-leader", which the clients of every protocol retry.
+        """
         term = self.of(name)
-        if term.begun and not term.waiting:
-            return term
+        if not term.begun or term.waiting:
+            await self._wait_for_turn(term, client)
+        if self._host.groups[term.group].machine.consumer_groups.is_fenced(name):
+            raise CorgiError("not-leader", f"the consumer group {name!r} is being deleted")
+        return term
+
+    async def _wait_for_turn(self, term: Term, client: ClientSession) -> None:
         if len(term.waiting) >= WAITING_MAX:
             raise CorgiError("overloaded", "too many consumers are waiting for their coordinator")
         waiting = Waiting(client, Future())
         with self._host.driver.while_connected(client), self._host.driver.only_while(term.refusal):
             term.waiting.append(waiting)
             await waiting.turn
-        return term
 
     def probe(self, term: Term, groups: Collection[GroupId]) -> None:
         """End the term if Paxos groups that failed to answer are stalled. The next term skips them."""

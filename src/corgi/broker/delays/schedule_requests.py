@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from heapq import nsmallest
 from typing import cast
@@ -13,13 +14,14 @@ from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import first_time_ms
 from corgi.base.errors import OK, CorgiError
-from corgi.base.ids import TopicId
+from corgi.base.ids import GroupId, TopicId
 from corgi.base.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
 from corgi.base.records import read_batch
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
+from corgi.broker.delays.schedule_moves import ScheduleMoves, ScheduleName, winner_of
 from corgi.broker.delays.scheduler import Owners
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
@@ -30,7 +32,7 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
-from corgi.broker.service.waits import write
+from corgi.broker.service.waits import Deadline, write
 from corgi.state.data_records import data_record
 from corgi.state.schedules import Deleted, Missed, Schedule
 from corgi.wire import schedule_messages as s
@@ -44,6 +46,7 @@ class ScheduleRequests(Service):
         self._owners = owners
         self._router = router
         self._queries = queries
+        self._moves = ScheduleMoves(host, queries)
 
     @handles(
         s.ChangeSchedule,
@@ -72,6 +75,13 @@ class ScheduleRequests(Service):
                 message.topic, message.name, message.partition, message.cron, message.zone, missed, batch, next_ms,
                 owner=self._owners.owner_for(client, message.topic, level) if level >= levels.OWNERS else None,
             )  # fmt: skip
+        if self._moves.is_available(route.group):
+            deadline = Deadline(self._host, timeout_s(message.timeout_ms))
+            if isinstance(record, Schedule):
+                stored = await self._moves.put(route.group, record, deadline)
+                return s.ChangeScheduleReply(OK, "", self._judged(_info(stored, whole=True)))
+            await self._moves.delete(ScheduleName(message.topic, message.name), deadline)
+            return s.ChangeScheduleReply(OK, "")
         await write(
             self._host,
             route.group,
@@ -94,8 +104,25 @@ class ScheduleRequests(Service):
         query = ScheduleQuery(message.topics, message.name, message.limit)
         schedules = await self._queries.query_all(client, SCHEDULES, query, timeout_s(message.timeout_ms))
         schedules.check()
-        first = nsmallest(message.limit, schedules.all(), key=_order)
+        current = await self._without_replaced(
+            list(schedules.all()), Deadline(self._host, timeout_s(message.timeout_ms))
+        )
+        first = nsmallest(message.limit, current, key=_order)
         return s.ListSchedulesReply(OK, "", tuple(map(self._judged, first)))
+
+    async def _without_replaced(self, found: list[s.ScheduleInfo], deadline: Deadline) -> list[s.ScheduleInfo]:
+        """Keep only the winning copy of each schedule that is moving. Copies from before level 8 all fire, and stay."""
+        winners: dict[tuple[TopicId, str], int] = {}
+        for key, count in Counter([(one.topic, one.name) for one in found]).items():
+            if count > 1 and self._moves.is_available(GroupId(0)):
+                copies = await self._moves.read(ScheduleName(*key), deadline)
+                winner = winner_of(copies)
+                if winner is not None and copies[winner].generation:
+                    winners[key] = copies[winner].partition
+        kept = [one for one in found if winners.get((one.topic, one.name), one.partition) == one.partition]
+        if winners and winners.keys() - {(one.topic, one.name) for one in kept}:
+            raise CorgiError("unsettled", "a schedule has moved while it was listed")
+        return kept
 
     def _judged(self, info: s.ScheduleInfo) -> s.ScheduleInfo:
         why = "" if info.owner is None else self._owners.why_suspended(info.owner, info.topic)
@@ -117,15 +144,19 @@ def _schedules(group: PaxosGroup, query: ScheduleQuery) -> Iterator[s.ScheduleIn
     ]
     whole = bool(query.name) and topics is not None and len(topics) == 1
     for one in nsmallest(query.limit, matching, key=_order):
-        record = read_batch(one.batch, checked=True)[0]
-        key, value, headers = record.key, record.value, tuple(record.headers)
-        truncated = not whole and len(one.batch) > 2 * s.PREVIEW_BYTES
-        if truncated:
-            key, value, headers = key and key[: s.PREVIEW_BYTES], value and value[: s.PREVIEW_BYTES], ()
-        yield s.ScheduleInfo(
-            one.topic, one.partition, one.name, one.cron, one.zone, one.missed, one.next_ms, one.last_ms,
-            key, value, headers, truncated, one.owner,
-        )  # fmt: skip
+        yield _info(one, whole=whole)
+
+
+def _info(one: Schedule, *, whole: bool) -> s.ScheduleInfo:
+    record = read_batch(one.batch, checked=True)[0]
+    key, value, headers = record.key, record.value, tuple(record.headers)
+    truncated = not whole and len(one.batch) > 2 * s.PREVIEW_BYTES
+    if truncated:
+        key, value, headers = key and key[: s.PREVIEW_BYTES], value and value[: s.PREVIEW_BYTES], ()
+    return s.ScheduleInfo(
+        one.topic, one.partition, one.name, one.cron, one.zone, one.missed, one.next_ms, one.last_ms,
+        key, value, headers, truncated, one.owner,
+    )  # fmt: skip
 
 
 def _order(one: Schedule | s.ScheduleInfo) -> tuple[bool, int, TopicId, str]:

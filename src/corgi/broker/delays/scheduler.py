@@ -18,15 +18,18 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
+from corgi.broker.delays.schedule_moves import ScheduleMoves, ScheduleName
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.service.service import Service
+from corgi.broker.service.waits import Deadline, failure_of
 from corgi.state.data_records import data_record
 from corgi.state.outcomes import Outcome
-from corgi.state.schedules import Fired, Schedule, ScheduleKey
+from corgi.state.schedules import Fired, Phase, Schedule, ScheduleKey
 
 SUBMIT_TIMEOUT_S = 5.0
 RETRY_MS = 250
+MOVE_CHECK_MS = 1_000  # a move that has not advanced for this long is completed here
 PAUSED_CHECK_MS = 1_000
 LATE_MS = 60_000  # with missed="skip", a time that is later than this is not published
 FIRED_PER_TURN = 25  # evaluating an expression takes up to a millisecond
@@ -59,7 +62,8 @@ class Scheduler(Service):
     ``_due`` has the time of each schedule that is not in flight. Heap entries that differ from it are stale.
     """
 
-    def __init__(self, host: ServiceHost, owners: Owners) -> None:
+    def __init__(self, host: ServiceHost, owners: Owners, moves: ScheduleMoves) -> None:
+        self._moves = moves
         self._host = host
         self._owners = owners
         self._noted_at = float("-inf")
@@ -117,7 +121,7 @@ class Scheduler(Service):
         schedule = (
             group.machine.schedules.by_key.get(key.schedule) if group.is_serving and group.replica.leading else None
         )
-        if schedule is None or schedule.next_ms < 0:
+        if schedule is None or (schedule.next_ms < 0 and schedule.phase is Phase.ACTIVE):
             return None
         return None if group.machine.partitions[schedule.topic, schedule.partition].dormant else schedule
 
@@ -126,6 +130,8 @@ class Scheduler(Service):
         if schedule is None or key in self._in_flight:
             return
         at_ms = max(schedule.next_ms, not_before_ms)
+        if schedule.phase is not Phase.ACTIVE:
+            at_ms = self._host.timekeeper.confirmed_ms() + MOVE_CHECK_MS
         if self._due.get(key) != at_ms:
             self._due[key] = at_ms
             heappush(self.heap, _Due(at_ms, key))
@@ -138,6 +144,9 @@ class Scheduler(Service):
     def _fire(self, key: _Key, now_ms: int) -> None:
         schedule, group = self._led(key), self._host.groups[key.group]
         if schedule is None or not group.is_serving:
+            return
+        if schedule.phase is not Phase.ACTIVE:
+            self._host.driver.spawn(self._complete_move(key))
             return
         if schedule.next_ms > now_ms or group.machine.backups.paused:
             self._plan(key, now_ms + PAUSED_CHECK_MS)
@@ -168,6 +177,11 @@ class Scheduler(Service):
         body = encode_data([(schedule.topic, schedule.partition, batch)] if batch else [], records=[data_record(fired)])
         self._in_flight.add(key)
         self._host.submit(group.id, CommandKind.DATA, body, decided, timeout_s=SUBMIT_TIMEOUT_S)
+
+    async def _complete_move(self, key: _Key) -> None:
+        """It is not counted as in flight, so that moves which wait for a Paxos group delay no other schedule."""
+        await failure_of(self._moves.complete(ScheduleName(*key.schedule), Deadline(self._host, SUBMIT_TIMEOUT_S)))
+        self._plan(key)
 
     def _note_suspended(self, group: GroupId, text: str) -> None:
         now = self._host.clock.now()

@@ -25,6 +25,7 @@ from corgi.broker.delays.early import EarlyRelease
 from corgi.broker.delays.release import Release
 from corgi.broker.delays.replanning import Replanning
 from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
+from corgi.broker.delays.schedule_moves import SCHEDULE_COPIES, ScheduleMoves
 from corgi.broker.delays.schedule_requests import SCHEDULES, ScheduleRequests
 from corgi.broker.delays.scheduler import Scheduler
 from corgi.broker.delays.splitting import Splitter
@@ -136,6 +137,7 @@ KINDS: tuple[QueryKind[Any, Any], ...] = (
     PUBLISHED,
     HOLDER,
     SCHEDULES,
+    SCHEDULE_COPIES,
     OPENED,
     BACKLOGS,
     SIZES,
@@ -293,7 +295,7 @@ class Services:
         cancellations = Cancellations(node, self.led_partitions, self.revocations, self.end_notices)
         history = JobHistory(node, self.traces.indexes, node.values.read)
         readers = Readers(lookup, NewestMessages(self.key_indexes, self.delivering), history)
-        self.scheduler = Scheduler(node, self.users)
+        self.scheduler = Scheduler(node, self.users, ScheduleMoves(node, self.queries))
         self.replanning = Replanning(node)
         self.deduplication = Deduplication(node, self.router, self.queries)
         self.key_lookups = KeyLookups(node, self.router, self.key_indexes, self.delivering)
@@ -351,7 +353,7 @@ class Services:
             self.classic,
             self.coordinator,
             self.groups,
-            GroupExpiry(node, self.terms, self.groups.changes),
+            GroupExpiry(node, self.terms, self.groups.changes, self.groups.deletions),
             Commits(node, self.router),
             FindTogetherService(node, self.router, self.producer_names, node.values.read),
             self.traces,

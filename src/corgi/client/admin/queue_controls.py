@@ -144,9 +144,22 @@ class GroupQueues:
         )  # fmt: skip
 
     async def change(self, change: ControlChange) -> None:
+        """Change the controls. If calls race, the one that partition 0 has applied last wins in all partitions."""
         route = self._route
         check_change(msgspec.structs.replace(change, partitions=route.partitions))
-        partitions = range(route.partitions) if change.key is None else [route.keyed[change.key]]
+        partitions = list(range(route.partitions)) if change.key is None else [route.keyed[change.key]]
+        await self._change_in(partitions, change)
+        if len(partitions) == 1:
+            return
+        names = [*change.limits] if change.paused is None else [*change.limits, "paused"]
+        while partitions:
+            stored = [reply.controls or NO_CONTROLS for reply in await self._count(paused_keys=False)]
+            values = [{name: getattr(controls, name) for name in names} for controls in stored]
+            partitions = [partition for partition, found in enumerate(values) if found != values[0]]
+            await self._change_in(partitions, ControlChange(**values[0]))
+
+    async def _change_in(self, partitions: Iterable[int], change: ControlChange) -> None:
+        route = self._route
         requests = [q.ControlQueues(route.topic, partition, self._group, change, self._by) for partition in partitions]
         await asyncio.gather(*[self._ask(request, q.ControlQueuesReply) for request in requests])
 

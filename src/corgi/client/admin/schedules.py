@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Literal
@@ -24,6 +25,7 @@ from corgi.client.transport.shell import Shell
 from corgi.wire import schedule_messages as s
 
 Missed = Literal["once", "all", "skip"]
+REPUT_STEP_S = 0.05  # for each number of a Paxos group, so that racing puts are repeated one after the other
 
 
 class Schedule(msgspec.Struct, frozen=True):
@@ -116,12 +118,14 @@ class Schedules:
         partition = route.keyed[name.encode() if key is None else key]
         request = s.ChangeSchedule(route.topic, partition, name, len(batch), cron, zone, missed)
         request.check()
-        await ask_for(self._shell, request, s.ChangeScheduleReply, group=int(route.groups[partition]), payload=(batch,))
-        found = await self._find(topic, name, s.LISTED_MAX)
-        for moved in [one for one in found if one.partition != partition]:  # its key has changed
-            if route.groups[moved.partition] != route.groups[partition]:
-                await self._delete(moved)
-        return _only([one for one in found if one.partition == partition] or found, name)
+        group = int(route.groups[partition])
+        while True:
+            reply = await ask_for(self._shell, request, s.ChangeScheduleReply, group=group, payload=(batch,))
+            if reply.schedule is not None:
+                return _schedule(reply.schedule, topic)
+            if found := await self._delete_moved(name, topic, group):
+                return found[0]
+            await asyncio.sleep(REPUT_STEP_S * (group + 1))
 
     async def get(self, name: str, topic: str | None = None) -> Schedule:
         """Return a schedule with its whole message. `topic` is needed only if several topics use the name.
@@ -144,8 +148,8 @@ class Schedules:
         s.check_schedule_name(name)
         found = await self._find(topic, name, s.LISTED_MAX)
         _only(found, name)
-        for schedule in found:
-            await self._delete(schedule)
+        await self._delete(found[0])
+        await self._delete_copies(found[1:])
 
     async def fire(self, name: str, topic: str | None = None) -> Receipt:
         """Publish a schedule's message once, now. Its times do not change. The arguments are those of `get`.
@@ -163,6 +167,27 @@ class Schedules:
             schedule.topic, schedule.value, key=schedule.key, headers=headers, partition=schedule.partition
         )
 
+    async def _delete_moved(self, name: str, topic: str, group: int) -> Sequence[Schedule]:
+        """Delete a schedule in the other Paxos groups, which nodes below feature level 8 leave to the client.
+
+        Return what remains. That is nothing if two puts have deleted each other's schedule.
+        """
+        found = await self._find(topic, name, s.LISTED_MAX)
+        groups = (await route_of(self._shell, topic)).groups
+        moved = [one for one in found if groups[one.partition] != group]
+        if len(moved) in (0, len(found)):
+            return found
+        await self._delete_copies(moved)
+        return await self._find(topic, name, s.LISTED_MAX)
+
+    async def _delete_copies(self, copies: Sequence[Schedule]) -> None:
+        for copy in copies:
+            try:
+                await self._delete(copy)
+            except CorgiError as error:
+                if error.code != "unknown-schedule":
+                    raise
+
     async def _delete(self, schedule: Schedule) -> None:
         route = await route_of(self._shell, schedule.topic)
         await ask_for(
@@ -176,15 +201,14 @@ class Schedules:
         found = (await ask_for(self._shell, request, s.ListSchedulesReply)).schedules
         if topic is None and found:
             names = {TopicId(one.id): one.name for one in await Topics(self._shell).list()}
-        return [
-            Schedule(
-                one.name, names[one.topic], one.partition, one.cron, one.zone, one.missed, _time(one.next_ms),
-                _time(one.last_ms), one.key, one.value, one.headers, one.truncated,
-                one.owner.user if one.owner else None, one.suspended or None,
-            )
-            for one in found
-            if one.topic in names
-        ]  # fmt: skip
+        return [_schedule(one, names[one.topic]) for one in found if one.topic in names]
+
+
+def _schedule(one: s.ScheduleInfo, topic: str) -> Schedule:
+    return Schedule(
+        one.name, topic, one.partition, one.cron, one.zone, one.missed, _time(one.next_ms), _time(one.last_ms),
+        one.key, one.value, one.headers, one.truncated, one.owner.user if one.owner else None, one.suspended or None,
+    )  # fmt: skip
 
 
 def _only(found: Sequence[Schedule], name: str) -> Schedule:

@@ -447,6 +447,8 @@ class Topics:
             if type(offset) is not int or (offset < 0 and not isinstance(before, str)):
                 raise CorgiError("invalid-argument", f"an offset must be 0 or more, not {offset!r}")
             by_group.setdefault(info.groups[partition], []).append((info.topic, partition, offset))
+        if len(wanted) > 1 and not isinstance(before, str):
+            await self._check_not_past_end(info, wanted)
         asked = [
             self._trim_some(places[at : at + OFFSETS_AT_ONCE], group, timeout_s)
             for group, places in by_group.items()
@@ -456,6 +458,14 @@ class Topics:
         for part in await asyncio.gather(*asked):
             found.update(part)
         return dict(sorted(found.items()))
+
+    async def _check_not_past_end(self, info: TopicInfo, offsets: Mapping[int, int]) -> None:
+        """Refuse a whole trim, of which the nodes would refuse only single partitions."""
+        ends = await self._offsets(info, list(offsets), END)
+        for (partition, offset), end in zip(offsets.items(), ends, strict=True):
+            if offset > end:
+                text = f"partition {partition} of {info.name!r} ends at {end}, before offset {offset}"
+                raise CorgiError("offset-out-of-range", text)
 
     async def nodes(self) -> Sequence[NodeDescription]:
         """Return the nodes of the cluster, sorted by id."""

@@ -53,8 +53,11 @@ async def _delete(call: Call[Request], name: str) -> Topic:
     if topic is None or refused:
         return Topic(name, error=refused or Code.UNKNOWN_TOPIC_OR_PARTITION)
     number = TopicId(topic.topic)
-    reset = partial(call.context.services.share_offsets.reset, call.request.group, number)
-    failures = await results_of(call, range(topic.partitions), lambda partition: failure_of(reset(partition, None)))
+    offsets = call.context.services.share_offsets
+    reset = partial(offsets.reset, call.request.group, number)
+    failures = [await failure_of(offsets.confirm_no_workers(call.request.group, number))]
+    if not any(failures):
+        failures += await results_of(call, range(topic.partitions), lambda one: failure_of(reset(one, None)))
     for failure in filter(None, failures):
         return Topic(name, call.context.uuid_of(number), share_group_code_of(failure.kind.number), failure.message)
     return Topic(name, call.context.uuid_of(number), Code.NONE)
