@@ -4,8 +4,9 @@ import pytest
 
 from model import known_failures, shrinking
 from model.steps import Fault
+from model.streams.rules import OUTPUTS
 from model.streams.run import StreamRun
-from model.streams.steps import Publish
+from model.streams.steps import JoinShareMember, Publish, StartWorker, StopWorker
 
 
 def check_seed(seed, **choices):
@@ -30,3 +31,9 @@ def test_former_leader_forgets_its_chunking_progress():
     publishing = [Publish(number) for number in range(1, 9)]
     faults = [Fault("isolate", node) for node in (1, 2, 3)]
     StreamRun.check(*publishing, *faults, features=["chunks", "three_nodes"])
+
+
+@pytest.mark.long
+def test_share_member_before_beside_and_after_a_worker():
+    share = JoinShareMember()
+    StreamRun.check(share, StartWorker(1), share, JoinShareMember(OUTPUTS), Publish(2), StopWorker(1), share)

@@ -3,9 +3,11 @@
 import asyncio
 from contextlib import suppress
 
-from model.states import Refusal
+import corgi
+from model.states import Mismatch, Refusal, expect
 from model.steps import SHORT_S, Step, pick
-from model.streams.rules import GROUPS, TOPIC, Group, Message, Progress
+from model.streams.rules import GROUPS, OUTPUTS, TOPIC, Group, Message, Progress
+from model.streams.shares import share_member
 from model.streams.workers import Member
 
 KINDS = ("run", "run", "pattern", "exactly_once", "exactly_once", "batches", "subscription")
@@ -122,6 +124,36 @@ class KillWorker(StopWorker):
 
     async def perform(self, run, state):
         run.members.pop(self.worker).kill()
+
+
+class JoinShareMember(_GroupStep):
+    """Let a Kafka share consumer join and leave. Of two kinds of member on one topic, the second is refused."""
+
+    can_overlap = False
+
+    topic: str = TOPIC
+
+    @staticmethod
+    def draw_arguments(chance, group, run):
+        return (chance.choice((TOPIC, TOPIC, OUTPUTS)),)
+
+    def apply(self, state):
+        workers = len(state.groups[self.group].orders)
+        if workers and self.topic == TOPIC:
+            return Refusal("inconsistent-protocol")
+        return workers + 1
+
+    async def perform(self, run, state):
+        async with share_member(run.site, self.group, self.topic):
+            try:
+                async with asyncio.timeout(REBALANCE_S), run.mq.subscribe(self.topic, group=self.group) as messages:
+                    async for _ in messages:
+                        pass
+            except TimeoutError:
+                raise Mismatch("a subscription joins beside a share consumer", self.topic) from None
+            except corgi.CorgiError as error:
+                expect("refusal beside a share consumer", error.code, "inconsistent-protocol")
+            return len((await run.mq.groups.describe(self.group)).members)
 
 
 class Finish(_GroupStep):
@@ -247,7 +279,10 @@ class AddPartition(Step):
         await run.mq.topics.alter(TOPIC, partitions=self.count)
 
 
-STEPS = (Publish, StartWorker, StopWorker, KillWorker, Finish, Reset, DeleteGroup, SetFilter, Trim, AddPartition)
+STEPS = (
+    Publish, StartWorker, StopWorker, KillWorker, Finish, Reset, DeleteGroup, SetFilter, Trim, AddPartition,
+    JoinShareMember,
+)  # fmt: skip
 
 
 def _publish(target, message):

@@ -103,6 +103,8 @@ class GroupConfigs:
         if not home.is_serving:
             if not self._requested.get(name):
                 self._host.driver.spawn(self._query_settings(name))
+        elif cached is None and name not in home.machine.consumer_groups.by_name:
+            return _DEFAULTS
         elif cached is None or cached.versions != tuple(map(home.machine.consumer_groups.version, _share_keys(name))):
             return self._cache(name, list(SHARES.rows(home, _share_keys(name))))
         return _DEFAULTS if cached is None else cached.settings
@@ -202,7 +204,10 @@ class GroupConfigs:
 
     def _cache(self, name: str, records: list[ShareRecord | None]) -> ShareSettings:
         stored = _merged(records)
-        cached = _Cached(tuple(map(_version, records)), settings_of(stored) if stored else _DEFAULTS)
+        if not stored:
+            self._cached.forget(name)
+            return _DEFAULTS
+        cached = _Cached(tuple(map(_version, records)), settings_of(stored))
         self._cached.put(name, cached)
         return cached.settings
 
