@@ -502,7 +502,7 @@ def _partition_for(route: TopicRoute, letter: DeadLetter, key: bytes | None) -> 
 
 def _smallest_batch(fields: RecordFields, bytes_max: int) -> bytes | None:
     """Encode one record, compressed if necessary. Return None if it exceeds the limit with every codec."""
-    for codec in ("none", "zstd", "gzip"):
+    for codec in ("none", "gzip", "zstd"):
         if len(batch := encode_batch([fields], codec=codec)) <= bytes_max:
             return batch
     return None
