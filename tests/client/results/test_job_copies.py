@@ -1,11 +1,17 @@
 """A retry continues its job, any other copy is a new message, and an ID never answers for another message."""
 
 import asyncio
+import subprocess
+import sys
+from contextlib import AsyncExitStack
 
 import pytest
 
 import corgi
+from backup.backup_support import RestoredCluster
+from corgi.base import levels
 from results_support import GROUP, TOPIC, connected, error_of, stored, upper, working
+from waiting import PATIENCE_S
 
 SETTLED = {"cleanup": "settled", "cleanup_groups": [GROUP]}
 CLEANUP_S = 15
@@ -174,7 +180,40 @@ async def test_id_ignores_another_message_at_its_offset(virtual_cluster, setting
     assert [await state_of(one) for one in handles] == ["deleted"] * 2
     assert await mq.queues.purge_all(TOPIC, group=GROUP) == 1
     await asyncio.sleep(CLEANUP_S)
-    assert [await state_of(one) for one in handles] == ["result_expired" if settings else "deleted"] * 2
+    assert [await state_of(one) for one in handles] == ["deleted", "result_expired" if settings else "deleted"]
+
+
+@pytest.mark.long
+async def test_job_that_a_restore_has_lost_gets_no_other_ending(real_mq, servers, tmp_path):
+    await real_mq.topics.create(TOPIC, partitions=1, queues=True, keyless=True, results="1h")
+    kept = await real_mq.submit(TOPIC, b"kept")
+    await acknowledge_all(real_mq)
+    await real_mq.topics.trim(TOPIC, before={0: 1})
+    backup = [sys.executable, "-m", "corgi", "backup", tmp_path / "store", "--cluster", servers]
+    await asyncio.to_thread(subprocess.run, backup, check=True, capture_output=True, timeout=PATIENCE_S)
+    lost = await real_mq.submit(TOPIC, b"lost")
+    async with AsyncExitStack() as stack:
+        restored = RestoredCluster(tmp_path / "new", tmp_path / "store", nodes=1, groups=2)
+        await asyncio.to_thread(stack.enter_context, restored)
+        mq = await stack.enter_async_context(corgi.connect(restored.native))
+        assert await state_of(mq.job(kept.id)) == "no_result"
+        new = await mq.submit(TOPIC, b"new")
+        assert await state_of(mq.job(lost.id)) == "deleted"
+        await acknowledge_all(mq)
+        await mq.topics.trim(TOPIC, before={0: 2})
+        assert await state_of(mq.job(lost.id)) == "result_expired"
+        assert await state_of(new) == "no_result"
+
+
+async def test_filtered_letter_remains_at_an_older_level(virtual_cluster, monkeypatch):
+    monkeypatch.setattr(levels, "CONTINUED_JOBS", levels.NEWEST + 1)
+    mq = await connected(virtual_cluster, **SETTLED)
+    for kind in ("old", "new"):
+        await mq.submit(TOPIC, kind, headers={"type": kind})
+    await reject_all(mq)
+    await mq.groups.set_filter(GROUP, TOPIC, {"type": "new"})
+    assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 1)
+    assert not await stored(mq, f"{TOPIC}.results")
 
 
 async def test_missing_results_topic_is_named(virtual_cluster):

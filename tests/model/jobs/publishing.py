@@ -307,7 +307,7 @@ class SubmitBatch(_Several):
 
     def apply(self, state):
         numbers = [job.number for job in self.jobs()]
-        state.callers |= {number: Caller() for number in numbers}
+        state.callers |= {number: Caller(has_only_id=True) for number in numbers}
         state.batches[-self.first] = Batch(numbers)
         super().apply(state)
 

@@ -82,6 +82,7 @@ class Caller(msgspec.Struct):
     endings: list[str] = []  # several if an operator has run the job again
     gives_up_at: float = inf
     is_request: bool = False
+    has_only_id: bool = False  # and not the handle that a submit returns
     progress: int | None = None
 
 

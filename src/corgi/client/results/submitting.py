@@ -7,6 +7,8 @@ import logging
 from collections.abc import Callable
 from typing import TypedDict, TypeVar, cast
 
+from msgspec.structs import replace
+
 from corgi.base import job_results
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import check_job_options, expiry_of
@@ -99,8 +101,7 @@ class Submitter:
         )  # fmt: skip
         if receipt.offset < 0:
             raise CorgiError("outcome-unknown", "the job was stored, but its offset was not reported")
-        scope = scope_of(self._shell.core.routing.history, route.topic)
-        query = JobQuery(token, receipt.offset, expires_ms=expiry_of(headers) or 0, scope=scope)
+        query = JobQuery(token, receipt.offset, expires_ms=expiry_of(headers) or 0, scope=self._scope(topic))
         return SubmittedJob(self.watch, JobAddress(topic, receipt.partition, query), decode)
 
     async def request(
@@ -119,6 +120,12 @@ class Submitter:
         except (CorgiError, asyncio.CancelledError):
             self.watch.finish_later(_withdraw(submitting))
             raise
+
+    def _scope(self, topic: str) -> str:
+        """Return the scope of a job that has just been stored."""
+        routing = self._shell.core.routing
+        route = routing.topics.get(topic)
+        return "" if route is None else scope_of(routing.history, route.topic)
 
     async def _await_reply(self, submitting: asyncio.Task[SubmittedJob[R]], deadline: float, timeout_s: float) -> R:
         try:
@@ -165,7 +172,7 @@ class Submitter:
         )  # fmt: skip
         timer = cast("Timer", published)
         _, partition, name = timer_parts(timer.id)
-        query = JobQuery(job_results.token_of(headers) or b"", timer=name, due_ms=timer.due)
+        query = JobQuery(job_results.token_of(headers) or b"", timer=name, due_ms=timer.due, scope=self._scope(topic))
         return SubmittedJob(self.watch, JobAddress(topic, partition, query), decode)
 
     async def _submit_once(
@@ -187,7 +194,7 @@ class Submitter:
                 0.0 if timeout is None else seconds(timeout, "timeout"),
             )  # fmt: skip
             query = JobQuery(reply.token.hex().encode(), reply.offset, reply.timer, max(reply.due_ms, 0))
-            address = JobAddress(topic, partition, query)
+            address = JobAddress(topic, partition, replace(query, scope=self._scope(topic)))
             if not query.token:  # a timer's name was in use, and only that timer has the first job's token
                 holder = await current_query(self._shell, address)
                 if holder is None:

@@ -111,8 +111,8 @@ class Inquiry:
         self._progress: dict[int, bytes | None] = {}
         self._progress_read_to = -1
         self._seen_open: set[int] = set()  # these jobs have ended during this request, if at all
-        history = history_id(host.options.cluster.hex(), host.options.cluster_incarnation or "")
-        self._scope = scope_of(history, part.log.topic)
+        self._history = history_id(host.options.cluster.hex(), host.options.cluster_incarnation or "")
+        self._scope = scope_of(self._history, part.log.topic)
         self._foreign = {index for index, job in self.unfinished.items() if job.scope not in ("", self._scope)}
         for index in self._foreign:
             self.unfinished[index] = replace(self.unfinished[index], expires_ms=-1)
@@ -184,7 +184,9 @@ class Inquiry:
         return "retrying" if job.offset in self._settled().tries else "ready"
 
     def _end(self, index: int, state: str, *, error: str = "", value: bytes | None = None) -> None:
-        del self.unfinished[index]
+        job = self.unfinished.pop(index)
+        if state == "result_expired" and job.scope != self._scope and job.scope.startswith(self._history):
+            state, error = "deleted", ""  # it was in an earlier topic of this name
         self._ended[index] = JobReport(index, state, None, value, error)
 
     # Finding the jobs
