@@ -653,7 +653,17 @@ async def _write_continued_job(mq, topic):
     await mq.publish(f"{topic}-id", job.id)
 
 
+async def _write_moved_schedule(mq, topic):
+    """Move a schedule to another partition, and delete a consumer group of its topic."""
+    await mq.topics.create(topic, partitions=2, queues=True)
+    for key in ("a", "d"):
+        await mq.schedules.put("moved", topic, b"report", key=key, cron="0 3 29 2 *")
+    await mq.queues.pause(topic, group=topic)
+    await mq.groups.delete(topic)
+
+
 async def write_level_8(mq, prefix):
+    await _write_moved_schedule(mq, f"{prefix}-moved")
     await _write_moved_share_settings(mq, f"{prefix}-both-kinds")
     flagged, trimmed, names = f"{prefix}-flagged", f"{prefix}-trimmed", f"{prefix}-job-names"
     await mq.topics.create(flagged, partitions=1, queues=True)
@@ -672,6 +682,8 @@ async def write_level_8(mq, prefix):
 
 
 async def check_level_8(mq, prefix):
+    assert [one.key for one in await mq.schedules.list(f"{prefix}-moved")] == [b"d"]
+    assert f"{prefix}-moved" not in [one.name for one in await mq.groups.list()]
     described = await _group_config_request(32, 1, f"{prefix}-both-kinds", struct.pack(">i?", -1, False))
     assert b"by_duration:PT7H" in described
     flagged = f"{prefix}-flagged"

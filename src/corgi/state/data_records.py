@@ -57,7 +57,8 @@ _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
 
 def data_record(record: Record) -> tuple[int, bytes]:
     """Return a record in the form that ``encode_data`` takes."""
-    return _KINDS[type(record)], msgspec.msgpack.encode(record)
+    stored = record.stored_fields() if isinstance(record, Schedule) else record
+    return _KINDS[type(record)], msgspec.msgpack.encode(stored)
 
 
 def request_entry(entry: DedupEntry, level: Level) -> tuple[int, bytes]:

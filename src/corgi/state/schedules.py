@@ -36,7 +36,7 @@ class Phase(IntEnum):
     DELETED = 3  # only in a ``Transition``
 
 
-class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
+class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A schedule, and the record that creates or replaces it.
 
     Attributes:
@@ -61,6 +61,11 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defa
     owner: Owner | None = None
     generation: int = 0
     phase: Phase = Phase.ACTIVE
+
+    def stored_fields(self) -> tuple[object, ...]:
+        """Return what to encode. The fields of feature level 8 are omitted unless they are used."""
+        fields = msgspec.structs.astuple(self)
+        return fields if self.generation or self.phase else fields[:-2]
 
 
 class Transition(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -253,7 +253,8 @@ def _record_sections(scalars: Scalars) -> Iterator[Section]:
     for section in scalars.dedup_ids.sections():
         yield SectionKind.DEDUP_IDS, [_encode(section)]
     for first in range(0, len(scalars.schedules), SCHEDULES_PER_SECTION):
-        yield SectionKind.SCHEDULES, [_encode(scalars.schedules[first : first + SCHEDULES_PER_SECTION])]
+        schedules = scalars.schedules[first : first + SCHEDULES_PER_SECTION]
+        yield SectionKind.SCHEDULES, [_encode([one.stored_fields() for one in schedules])]
 
 
 def _name_sections(names: list[tuple[bytes, str]]) -> Iterator[Section]:

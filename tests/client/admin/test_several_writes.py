@@ -5,7 +5,9 @@ from contextlib import contextmanager
 from functools import cache, partial
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 from several_writes import (
     CALLS,
@@ -25,8 +27,13 @@ from several_writes import (
 import corgi
 from corgi.base import levels
 from corgi.base.command import CommandKind
+from corgi.broker.consumers.changes import GroupChanges
 from corgi.broker.replication.submitter import Submitter
-from corgi.state.schedules import Phase
+from corgi.broker.service.futures import Future
+from corgi.kafka.apis import delete_share_group_offsets
+from corgi.kafka.errors import Code
+from corgi.state.data_records import data_record
+from corgi.state.schedules import Phase, Schedule
 from virtual_cluster import VirtualCluster
 
 RECOVERY_S = 2.5
@@ -61,6 +68,13 @@ class Scene:
         await asyncio.sleep(0.5)
         self.allowed = None
         return task
+
+    async def on_node(self, function):
+        """Return the result of a coroutine function that takes the node, as a Kafka request does."""
+        process, started = self.cluster.nodes.process_of(1), []
+        process.call(lambda: started.append(process.node.driver.start(function(process.node))))
+        await asyncio.sleep(0.2)
+        return started[0].result()
 
     def release(self):
         for write in self.held:
@@ -233,6 +247,36 @@ def test_refusal_lets_the_sessions_of_dead_workers_expire():
         scene.cluster.run(check(scene))
 
 
+def test_share_offset_is_altered_with_one_write():
+    def alter(node):
+        return node.services.share_offsets.reset(GROUP, node.meta.topics.get("jobs").topic, 0, 1)
+
+    async def check(scene):
+        assert await (await scene.interrupt(lambda _: scene.on_node(alter), 1)) is None
+        assert await progress(scene.mq) == [0, 0, 1, 0, {}]
+
+    with prepared(queue) as scene:
+        scene.cluster.run(check(scene))
+
+
+def test_reader_of_one_partition_keeps_all_share_offsets():
+    def delete(node):
+        context = SimpleNamespace(node=node, services=node.services, topic=node.meta.topics.get, uuid_of=bytes)
+        call = SimpleNamespace(context=context, request=SimpleNamespace(group=GROUP), refusal=lambda *_: 0)
+        return delete_share_group_offsets._delete(call, "jobs")
+
+    async def check(scene):
+        before = await progress(scene.mq)
+        async with scene.mq.queue("jobs", KEYS[0], group=GROUP) as reader:
+            await scene.mq.publish("jobs", b"", key=KEYS[0], headers={"task": "x"})
+            await anext(reader)
+            assert (await scene.on_node(delete)).error == Code.NON_EMPTY_GROUP
+            assert await progress(scene.mq) == before
+
+    with prepared(used_group) as scene:
+        scene.cluster.run(check(scene))
+
+
 def test_refused_deletion_changes_nothing_below_level_8(monkeypatch):
     monkeypatch.setattr(levels, "DELETION_FENCES", levels.NEWEST + 1)
     test_refusal_changes_nothing("groups.delete")
@@ -240,16 +284,16 @@ def test_refused_deletion_changes_nothing_below_level_8(monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.virtual_cluster(nodes=3)
-async def test_successor_completes_a_deletion(virtual_cluster):
+async def test_successor_completes_a_deletion(virtual_cluster, monkeypatch):
     mq = await corgi.connect(virtual_cluster.servers)
     await used_group(mq)
     (summary,) = await mq.groups.list()
     client = await corgi.connect(virtual_cluster.servers)
-    task = asyncio.create_task(client.groups.delete(GROUP))
-    topics = virtual_cluster.nodes.process_of(summary.coordinator).node.meta.topics
-    version = topics.get("jobs").version
-    while topics.get("jobs").version == version:  # noqa: ASYNC110 - until the filter is removed, in virtual time
-        await asyncio.sleep(0.0001)
+    stalled = Future()
+    with monkeypatch.context() as patch:
+        patch.setattr(GroupChanges, "erase", lambda *_: stalled)  # it stops after the decision
+        task = asyncio.create_task(client.groups.delete(GROUP))
+        await asyncio.sleep(1)
     task.cancel()
     client._shell.kill()
     virtual_cluster.cut_off(summary.coordinator)
@@ -257,6 +301,7 @@ async def test_successor_completes_a_deletion(virtual_cluster):
     assert await mq.groups.list() == []
     await mq.run(ignore, "jobs", group=GROUP, until_idle=True)
     virtual_cluster.heal()
+    virtual_cluster.nodes.process_of(summary.coordinator).call(stalled.finish)
     await asyncio.sleep(5)
     assert await progress(mq) == [0, 0, 1, 1, {}]
 
@@ -269,6 +314,11 @@ async def test_two_puts_leave_one_schedule(virtual_cluster, monkeypatch, needed_
     for _ in range(5):
         await asyncio.gather(*[put(mq, key) for key in KEYS])
         assert len(*await schedules(mq)) == 1
+
+
+def test_schedule_below_level_8_has_the_released_fields():
+    _, body = data_record(Schedule(1, "report", 0, "@daily", "UTC", "once", b"", next_ms=1))
+    assert len(msgspec.msgpack.decode(body)) == 11
 
 
 def put_ticks(mq, key, cron="* * * * * *"):

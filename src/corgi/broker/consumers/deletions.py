@@ -33,7 +33,7 @@ from corgi.broker.consumers.records import StoredDeletion, decode_record, encode
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future, all_done
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.waits import barrier, failure_of, write
 from corgi.state.commands import guard_group_at
@@ -98,13 +98,11 @@ class GroupDeletions:
                 raise failure
             await self._complete(term, deletion, timeout_s)
 
-    def resume_abandoned(self) -> None:
+    def resume_abandoned(self, group: PaxosGroup) -> None:
         """Complete or undo the deletions that were interrupted. ``GroupExpiry`` calls this with each patrol."""
-        for group in self._host.groups:
-            if group.machine.consumer_groups.deletion_fences and group.replica.leading:
-                for version, body in list(group.machine.consumer_groups.deletion_fences.values()):
-                    if isinstance(deletion := decode_record(body), StoredDeletion):
-                        self._host.driver.spawn(self._resume(group.id, deletion, version))
+        for version, body in list(group.machine.consumer_groups.deletion_fences.values()):
+            if isinstance(deletion := decode_record(body), StoredDeletion):
+                self._host.driver.spawn(self._resume(group.id, deletion, version))
 
     def _paxos_groups(self, term: Term, name: str, places: GroupProgress) -> tuple[GroupId, ...]:
         """Return the Paxos groups to fence. A filter can create a settled set in any partition of its topic."""

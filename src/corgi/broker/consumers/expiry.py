@@ -29,7 +29,9 @@ class GroupExpiry(Service):
         self._unchanged: list[tuple[str, int, bytes]] = []
 
     def advance(self, now: float) -> None:
-        self._deletions.resume_abandoned()
+        for group in self._host.groups:
+            if group.machine.consumer_groups.deletion_fences and group.replica.leading:
+                self._deletions.resume_abandoned(group)
         if self._unchanged and now >= self._check_at:
             self._check_at = now + CHECK_S
             self._host.driver.spawn(self._check(*self._unchanged.pop()))
