@@ -112,6 +112,19 @@ async def test_retry_passes_the_filter_but_its_follow_up_does_not(virtual_cluste
     assert not await acknowledge_all(mq)
 
 
+@on_every_topic
+@pytest.mark.parametrize("call", ["publish", "submit"])
+async def test_concurrent_retries_both_resolve_their_letters(virtual_cluster, settings, call):
+    mq = await connected(virtual_cluster, partitions=1, **settings)
+    for value in (b"a", b"b"):
+        await getattr(mq, call)(TOPIC, value)
+    await reject_all(mq)
+    retry = mq.dead_letters(TOPIC, group=GROUP).retry
+    both = await asyncio.gather(retry(lambda one: one.value == b"a"), retry(lambda one: one.value == b"b"))
+    assert both == [(1, 0), (1, 0)]
+    assert sorted(one.value for one in await acknowledge_all(mq)) == [b"a", b"b"]
+
+
 async def test_replay_of_another_group_leaves_the_outcome(virtual_cluster):
     mq = await connected(virtual_cluster)
     job = await mq.submit(TOPIC, b"x")
@@ -193,7 +206,7 @@ async def test_job_that_a_restore_has_lost_gets_no_other_ending(real_mq, servers
     await asyncio.to_thread(subprocess.run, backup, check=True, capture_output=True, timeout=PATIENCE_S)
     lost = await real_mq.submit(TOPIC, b"lost")
     async with AsyncExitStack() as stack:
-        restored = RestoredCluster(tmp_path / "new", tmp_path / "store", nodes=1, groups=2)
+        restored = RestoredCluster(tmp_path / "new", tmp_path / "store", nodes=1, groups=4)
         await asyncio.to_thread(stack.enter_context, restored)
         mq = await stack.enter_async_context(corgi.connect(restored.native))
         assert await state_of(mq.job(kept.id)) == "no_result"

@@ -133,8 +133,7 @@ def _compare_outcomes(state, outcomes):
 
 def _compare_status(state, number, status):
     caller = state.callers[number]
-    reopened = [one for one, _ in state.unsettled(MAIN) if one.continued_by == number]
-    job = reopened[0] if reopened else state.job(number)
+    job = state.job(number)
     view = job and job.views[MAIN]
     if job is None:
         allowed = caller.endings[-1:] or ["delayed"]
@@ -150,6 +149,9 @@ def _compare_status(state, number, status):
         allowed += [ending for ending in caller.endings if ending in ("succeeded", "cancelled")]
     if job and job.timer_id and caller.endings and (job.deleted or state.has("cleanup")):
         allowed = [*allowed, "result_expired"]
+    for earlier, reopened in state.unsettled(MAIN):
+        if earlier.continued_by == number:  # the job has two messages
+            allowed += listed_states(state, reopened)
     if allowed == ["deleted"]:  # the new topic can tell only by a stored message at the job's offset
         allowed.append("result_expired")
     if status.state not in allowed:

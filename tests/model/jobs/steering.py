@@ -203,6 +203,8 @@ class _LetterStep(GroupStep):
     def applies(self, state):
         if not super().applies(state) or self.job not in state.groups[self.group].letters:
             return False
+        if self.group == MAIN and state.job(self.job).continued_by:  # the job would have two copies at once
+            return False
         values = [state.job(number).value for number in state.groups[self.group].letters]
         return values.count(state.job(self.job).value) == 1
 

@@ -301,28 +301,50 @@ class DeadLetters:
             yield chunk
 
     async def _resolve(self, action: _Action, bytes_max: int, select: Selection | None) -> Resolution:
+        done = [await self._resolve_partition(one, action, bytes_max, select) for one in await self._cursors()]
+        return Resolution(sum(one.resolved for one in done), sum(one.remaining for one in done))
+
+    async def _resolve_partition(
+        self, cursors: LetterCursors, action: _Action, bytes_max: int, select: Selection | None
+    ) -> Resolution:
+        """Start again if another operation commits first, because this one may have acted on its chunk already."""
+        first = cursors.first
         resolved = 0
-        remaining = 0
-        for cursors in await self._cursors():
+        while True:
+            remaining = 0
             progress = _progress(cursors)
             stored = list(cursors.slices)
-            async for chunk in self._chunks(cursors.first, progress, bytes_max):
-                chosen = chunk if select is None else [letter for letter in chunk if select(letter)]
-                if not chosen:
-                    continue
-                if not _can_record(progress, chosen):
-                    remaining += len(chosen)
-                    continue
-                async with self._blocks.block("", "60s") as tx:
-                    failed = {letter.offset for letter in await action(chosen, tx)}
-                    for letter in chosen:
-                        if letter.offset not in failed:
-                            progress.done(letter.offset)
-                    await self._checkpoint(tx, progress, stored)
-                resolved += len(chosen) - len(failed)
-                self._resolved += len(chosen) - len(failed)
-                remaining += len(failed)
-        return Resolution(resolved, remaining)
+            try:
+                async for chunk in self._chunks(first, progress, bytes_max):
+                    chosen = chunk if select is None else [letter for letter in chunk if select(letter)]
+                    count = await self._resolve_chunk(chosen, action, progress, stored)
+                    resolved += count
+                    self._resolved += count
+                    remaining += len(chosen) - count
+            except CorgiError as error:
+                if error.code != "checkpoint-moved":
+                    raise
+                [cursors] = await letter_cursors(self._shell, self._group, first.topic, [first.partition])
+                if cursors.first.version <= stored[0].version:
+                    raise
+            else:
+                return Resolution(resolved, remaining)
+
+    async def _resolve_chunk(
+        self, chosen: Sequence[DeadLetter], action: _Action, progress: Progress, stored: list[CursorInfo]
+    ) -> int:
+        """Return how many letters were resolved. ``stored`` is updated after the commit."""
+        if not chosen or not _can_record(progress, chosen):
+            return 0
+        updated = list(stored)
+        async with self._blocks.block("", "60s") as tx:
+            failed = {letter.offset for letter in await action(chosen, tx)}
+            for letter in chosen:
+                if letter.offset not in failed:
+                    progress.done(letter.offset)
+            await self._checkpoint(tx, progress, updated)
+        stored[:] = updated
+        return len(chosen) - len(failed)
 
     async def _checkpoint(self, tx: Atomic, progress: Progress, stored: list[CursorInfo]) -> None:
         """Add the progress to a transaction. ``stored`` has the cursors by slice, and is updated."""
@@ -334,7 +356,7 @@ class DeadLetters:
             cursor = stored[number]
             if number and own_ranges == cursor.ranges:
                 continue
-            # The version makes a concurrent operation fail instead of resolving a letter twice.
+            # The version makes a concurrent commit fail instead of resolving a letter twice.
             tx.checkpoint(
                 self._bookkeeper, self._dead_topic, cursor.partition, 0 if number else offset,
                 version=cursor.version, slice=number, owner_epoch=cursor.owner_epoch, member=cursor.member,
