@@ -8,8 +8,8 @@ from model.jobs.publishing import FollowUp, Publish, PublishMany, Request
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
 from model.jobs.steering import Cancel, Purge, Reopen, ReplayLetter, RetryLetter
-from model.jobs.timing import PutSchedule
-from model.steps import During, Fault, Together, Wait
+from model.jobs.timing import FireTimer, PutSchedule
+from model.steps import LONG_S, During, Fault, Together, Wait
 
 pytestmark = pytest.mark.long
 
@@ -79,6 +79,17 @@ def test_status_is_not_that_of_another_message():
 
 def test_cyclic_result_does_not_end_the_worker():
     JobRun.check(StartWorker(1, "typed"), Publish(2, submit=True), Finish(2, "cyclic"), features=["results"])
+
+
+def test_delayed_job_that_expires_into_a_dead_letter_stays_dead():
+    JobRun.check(
+        Publish(job=1, submit=True, delay_s=LONG_S),
+        FireTimer(job=1),
+        Publish(job=2, expires=True),
+        Alter(setting="queue_messages_max", value=1),
+        Wait(),
+        features=["cleanup", "expiry_letters", "results"],
+    )
 
 
 def test_length_limit_applies_to_reopened_jobs():

@@ -95,10 +95,15 @@ class EndNotices:
         *,
         running: Container[int] = (),
         bulk: bool = False,
+        error: bytes = b"",
     ) -> None:
-        """Write the notices of stored jobs, if they are wanted. Workers may still run those in ``running``."""
+        """Write the notices of stored jobs, if they are wanted.
+
+        Workers may still run those in ``running``. Jobs that become dead letters have an ``error``.
+        """
         if self.are_wanted(log.topic, group):
-            await self._copy_messages(home, log, group, sorted(offsets), reason, running=running, bulk=bulk)
+            writer = _Writer(self._host, log.topic, group, reason, bulk=bulk, error=error)
+            await self._copy_messages(home, log, sorted(offsets), writer, running=running)
 
     async def write_portion(
         self, home: GroupId, log: PartitionLog, group: str, ranges: Ranges, settled: Settled, reason: str
@@ -109,7 +114,8 @@ class EndNotices:
         unsettled = chain.from_iterable(starmap(settled.open_in, ranges))
         offsets = list(islice(unsettled, PORTION_MESSAGES_MAX))
         following = next(unsettled, None)
-        stop = await self._copy_messages(home, log, group, offsets, reason, bytes_max=PORTION_BYTES)
+        writer = _Writer(self._host, log.topic, group, reason, bulk=False)
+        stop = await self._copy_messages(home, log, offsets, writer, bytes_max=PORTION_BYTES)
         if stop is None:
             stop = following
         if stop is None:
@@ -154,17 +160,14 @@ class EndNotices:
         self,
         home: GroupId,
         log: PartitionLog,
-        group: str,
         offsets: Sequence[int],
-        reason: str,
+        writer: _Writer,
         *,
         bytes_max: int | None = None,
         running: Container[int] = (),
-        bulk: bool = False,
     ) -> int | None:
         """Return the first offset that was left out because of ``bytes_max``, if any."""
         reader = JobReader(self._host, self._read, home, log)
-        writer = _Writer(self._host, log.topic, group, reason, bulk=bulk)
         for offset in offsets:
             if bytes_max is not None and writer.total_bytes >= bytes_max:
                 await writer.flush()
@@ -180,7 +183,9 @@ class EndNotices:
 class _Writer:
     """Collects the notices of one topic's jobs into commands. ``group`` is None for timers."""
 
-    def __init__(self, host: ServiceHost, topic: TopicId, group: str | None, reason: str, *, bulk: bool) -> None:
+    def __init__(
+        self, host: ServiceHost, topic: TopicId, group: str | None, reason: str, *, bulk: bool, error: bytes = b""
+    ) -> None:
         self.source = host.meta.topics.by_id[topic]
         self.total_bytes = 0
         self._notices = _notices_for(host.meta, self.source, group)
@@ -188,6 +193,7 @@ class _Writer:
         self._bulk = bulk
         self._host = host
         self._reason = reason
+        self._error = error
         self._for_notices: list[RecordFields] = []
         self._for_results: dict[int, list[RecordFields]] = {}  # by partition
         self._count = 0
@@ -200,7 +206,8 @@ class _Writer:
         _, _, headers, _ = job
         if self._results is not None and (token := job_results.token_of(headers)) is not None:
             state = self._reason if due_ms is None else CANCELLED  # as in the history of timers
-            ending = job_results.ending_key(token), b"", [(job_results.ENDING, state.encode())], now_ms
+            marks = [] if self._error else [(job_results.ENDING, state.encode())]
+            ending = job_results.ending_key(token), self._error, marks, now_ms
             self._for_results.setdefault(partition, []).append(ending)
         if self._notices is None:
             self.total_bytes += dead_letters.size_of(job)

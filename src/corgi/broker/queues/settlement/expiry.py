@@ -58,7 +58,9 @@ class Expiry:
 
     async def _notify_and_settle(self, work: GroupConsumers, offsets: Sequence[Offset], notified: set[Offset]) -> None:
         part = work.part
-        notices = self._notices.write_for_messages(part.group, part.log, work.name, set(offsets) - notified, EXPIRED)
+        why = REASON if part.log.settings.queue_dead_letters else b""
+        new = set(offsets) - notified
+        notices = self._notices.write_for_messages(part.group, part.log, work.name, new, EXPIRED, error=why)
         error = await error_number_of(notices)
         if error or part.ended:
             self._written(work, offsets, error)

@@ -344,7 +344,7 @@ class Limits(Service):
     ) -> None:
         part = work.part
         notices = self._notices.write_for_messages(
-            part.group, part.log, work.name, set(offsets) - checks.notified, EXPIRED_NOTICE
+            part.group, part.log, work.name, set(offsets) - checks.notified, EXPIRED_NOTICE, error=why
         )
         if error := await error_number_of(notices):
             done(error)
