@@ -389,8 +389,10 @@ class LedPartitions(Service):
     def _attend_last_attempts(self) -> None:
         """Start dispatchers for the leases of last attempts, whose dead letters must not wait for a consumer."""
         unattended, self._unattended = self._unattended, {}
+        led = {group.id: group for group in self._host.groups if group.replica.leading}
         for key, number in unattended.items():
-            group = self._host.groups[number]
+            if (group := led.get(number)) is None:
+                continue
             settled = group.machine.settled.find(key)
             if settled is not None and settled.tries.has_last_attempts():
                 self._start_timeouts(group, key)

@@ -68,8 +68,8 @@ def leave_the_source_open() -> tuple[object, str, Callable[..., Any]]:
 
 
 def copy_no_waits() -> tuple[object, str, Callable[..., Any]]:
-    retry_rows = job_changes._retry_rows
-    return job_changes, "_retry_rows", lambda entries, _elapsed_ms: retry_rows(entries, 2**50)
+    retries = job_changes._retries
+    return job_changes, "_retries", lambda group, cleared, entries, _ms: retries(group, cleared, entries, 2**50)
 
 
 def _ignoring(kind: type) -> tuple[object, str, Callable[..., Any]]:
