@@ -69,6 +69,7 @@ class LeakCheck:
 
     async def verify(self):
         try:
+            await self._pass(HOUR_S)  # new leaders stop waiting for workers
             await self._pass(DAY_S)  # sessions, leases and transactions end
             await self._delete_groups()
             await self._delete_topics()

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from steering_support import G, fail_over, offsets_in, topic_with
 
+import corgi
 from corgi import Verdict
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.client.admin.queues import purge_with_leases
@@ -94,3 +95,19 @@ async def test_last_attempt_is_dead_after_its_dispatcher_was_rebuilt(mq, name, v
         await asyncio.sleep(1)
     await asyncio.sleep(20)
     assert f"{name}.dead.g" in [topic.name for topic in await mq.topics.list()]
+
+
+async def test_session_of_a_worker_that_died_with_its_leader_ends(mq, name, virtual_cluster):
+    await topic_with(mq, name, ("a", b"job"))
+    client = await corgi.connect(virtual_cluster.servers)
+    worker = asyncio.create_task(client.run(lambda _: None, name, **G))
+    await asyncio.sleep(1)
+    for node in virtual_cluster.nodes.up():
+        virtual_cluster.nodes.kill(node)
+    client._shell.kill()
+    worker.cancel()
+    await asyncio.gather(worker, client.close(), return_exceptions=True)
+    virtual_cluster.nodes.start_all()
+    await asyncio.sleep(100)
+    await mq.groups.delete("g")
+    assert await mq.groups.list() == []
