@@ -19,6 +19,8 @@ THOROUGH_EVERY = 5
 FIRST_PAUSE_S = 0.15  # workers report their starts every 100 ms
 PAUSE_MAX_S = 2.0
 DRAWS_MAX = 200  # for one step
+THEMED_SHARE = 0.3  # of the seeds
+THEME_WEIGHT = 14
 # The share of the seeds that have each feature of the cluster.
 SITE_FEATURES = {"three_nodes": 0.15, "small_limits": 0.5, "chunks": 0.3, "objects": 0.15}
 
@@ -43,6 +45,7 @@ class Run(ABC):
     model = None  # a subclass of State
     features = ()
     step_kinds = ()
+    themes = ((),)  # features and kinds of step that belong together, but would rarely meet by chance
     repeated_call_errors = ()  # the refusals of a call whose first attempt has succeeded unnoticed
 
     def __init__(self, program, make_site=VirtualSite):
@@ -89,15 +92,23 @@ class Run(ABC):
         def chance_of(name):  # a new feature or step does not change the choice of the others
             return Random(f"{seed}/{name}")
 
+        theme = cls.theme_of(seed)
         shares = SITE_FEATURES | dict.fromkeys(cls.features, 0.5)
+        shares |= {name: 1.0 for name in shares if name in theme}
         features = {name for name, share in shares.items() if name in forced or chance_of(name).random() < share}
         partitions = chance_of("partitions").choice((1, 1, 2, 3))
         run = cls(Program(seed, frozenset(features - set(without)), partitions), make_site)
         kinds = [kind for kind in cls.step_kinds if kind.__name__ not in without]
         run._weights = {kind: chance_of(kind.__name__).choice(kind.weights) for kind in kinds}
+        run._weights |= {kind: THEME_WEIGHT for kind in kinds if kind.__name__ in theme}
         run._weights |= {kind: 2 * max(kind.weights) for kind in kinds if kind.__name__ in forced}
         run._execute(itertools.chain(opening, run._random_steps(chance_of("steps"), length, avoids)))
         return run
+
+    @classmethod
+    def theme_of(cls, seed):
+        chance = Random(f"{seed}/theme")
+        return chance.choice(cls.themes) if chance.random() < THEMED_SHARE else ()
 
     @property
     def executed(self):

@@ -25,6 +25,16 @@ class JobRun(Run):
     step_kinds = (
         *COMMON_STEPS, *publishing.STEPS, *timing.STEPS, *consuming.STEPS, *steering.STEPS, *administration.STEPS,
     )  # fmt: skip
+    themes = (
+        ("PutSchedule", "DeleteSchedule", "Together"),
+        ("DeleteGroup", "StartWorker", "StopWorker", "Cancel"),
+        ("results", "Request", "FollowUp", "StartWorker", "Wait"),
+        ("results", "small_limits", "quick_handlers", "SubmitBatch", "SubmitManyBatches", "StartWorker"),
+        ("keyless", "quick_handlers", "few_slots", "PublishMany", "StartWorker", "StopWorker"),
+        ("small_batches", "Alter", "StartWorker", "Finish"),
+        ("results", "delays", "FireTimer", "RetryLetter", "ReplayLetter", "StartWorker"),
+        ("Poll", "Purge", "PurgeAll", "Fault"),
+    )
     repeated_call_errors = ("job-over", "timer-over", "unknown-schedule", "unknown-group")
 
     async def set_up(self):
