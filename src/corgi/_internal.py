@@ -4,6 +4,7 @@
 """
 
 from corgi.base.job_headers import RETRY_OF
+from corgi.client.admin.dead_letters import replay_copies
 from corgi.client.admin.job_fates import Fate, fates_of, is_replaced, was_run_now
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, retries_of
 from corgi.client.admin.mirrors import consumer_groups
@@ -73,6 +74,7 @@ __all__ = [
     "provider_timeout_s",
     "receive_leases",
     "renew_login",
+    "replay_copies",
     "request_json",
     "retries_of",
     "seconds",

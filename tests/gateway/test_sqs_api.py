@@ -367,6 +367,19 @@ def test_the_trace_header_covers_entries_without_their_own(
     assert traces == {"plain": expected, "own": "Root=own"}
 
 
+def test_a_move_continues_submitted_jobs(site: Site) -> None:
+    mq, dead = site.mq, site.queue()
+    settings = {"cleanup": "settled", "cleanup_groups": ["sqs"], "redrive_topic": dead.name, "redrive_attempts": 1}
+    site.run(mq.topics.create("submitted", partitions=3, queues=True, keyless=True, results="1h", **settings))
+    jobs = [site.run(mq.submit("submitted", b"x", partition=partition)) for partition in range(3)]
+    site.run(mq.run(lambda message: message.reject(), "submitted", group="sqs", until_idle=True))
+    site.sqs.start_message_move_task(SourceArn=dead.arn)
+    task_of(site, dead, "COMPLETED")
+    assert [site.run(job.status()).state for job in jobs] == ["ready"] * 3
+    site.run(mq.run(lambda _: b"done", "submitted", group="sqs", results=True, until_idle=True))
+    assert [site.run(job.result()) for job in jobs] == [b"done"] * 3
+
+
 def test_the_trace_header_survives_a_dead_letter_queue_and_a_move(site: Site, http: httpx.Client) -> None:
     queue, dead, _ = dead_lettered(site, 0)
     http.post(queue.url, data={"Action": "SendMessage", "MessageBody": "x"}, headers={"x-amzn-trace-id": TRACE})

@@ -6,7 +6,7 @@ The model has no excuse for any of them. With a fix, move the entry's program to
 from collections.abc import Callable
 from typing import NamedTuple
 
-from model.jobs.administration import Alter, RecreateTopic, SetFilter
+from model.jobs.administration import Alter
 from model.jobs.consuming import Finish, StartWorker, StopWorker
 from model.jobs.publishing import KillSubmitter, Publish, PublishMany, SubmitBatch, SubmitManyBatches
 from model.steps import LASTING_FAULTS, During, Fault, Step, Wait
@@ -24,13 +24,6 @@ class KnownFailure(NamedTuple):
 
 
 KNOWN = {
-    "stored-id-gets-the-ending-of-a-deleted-message": KnownFailure(
-        RecreateTopic,
-        lambda step, state: any(caller.has_only_id for caller in state.callers.values()),
-        "a job's status is filtered instead of deleted",
-        [SubmitBatch(1), RecreateTopic(), SetFilter("y"), Publish(2, expires=True), Wait()],
-        ("results", "cleanup"),
-    ),
     "full-disk-stops-reads-and-workers": KnownFailure(
         Fault,
         lambda step, state: step.kind in LASTING_FAULTS,

@@ -4,7 +4,7 @@ import pytest
 
 from model.jobs.administration import Alter, Configure, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter
 from model.jobs.consuming import Finish, Poll, Settle, StartWorker, StopWorker
-from model.jobs.publishing import FollowUp, Publish, PublishMany, Request
+from model.jobs.publishing import FollowUp, Publish, PublishMany, Request, SubmitBatch
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
 from model.jobs.steering import Cancel, Purge, Reopen, ReplayLetter, RetryLetter
@@ -120,3 +120,13 @@ def test_refused_group_deletion_keeps_progress():
 
 def test_two_puts_leave_a_schedule():
     JobRun.check(Together(PutSchedule(1, "a"), PutSchedule(2, "b")), partitions=3)
+
+
+def test_stored_id_gets_no_ending_of_a_deleted_message():
+    steps = SubmitBatch(1), RecreateTopic(), SetFilter("y"), Publish(2, expires=True), Wait()
+    JobRun.check(*steps, features=["results", "cleanup"])
+
+
+def test_id_in_a_topic_that_reuses_a_name():
+    steps = Publish(1), RecreateTopic(), SetFilter("y"), SubmitBatch(2), Publish(9, expires=True), Wait()
+    JobRun.check(*steps, features=["results", "cleanup"])

@@ -653,6 +653,18 @@ async def _write_continued_job(mq, topic):
     await mq.publish(f"{topic}-id", job.id)
 
 
+async def _write_reused_name(mq, topic):
+    """Delete a message at the offset of an earlier topic's job. Another topic keeps that job's ID."""
+    await mq.topics.create(topic, partitions=1, queues=True, results="3600d")
+    job = await mq.submit(topic, b"job", key="key")
+    await mq.topics.delete(topic)
+    await mq.topics.create(topic, partitions=1, queues=True, results="3600d")
+    await mq.publish(topic, b"other", key="key")
+    await mq.topics.trim(topic, before={0: 1})
+    await mq.topics.create(f"{topic}-id", partitions=1)
+    await mq.publish(f"{topic}-id", job.id)
+
+
 async def _write_moved_schedule(mq, topic):
     """Move a schedule to another partition, and delete a consumer group of its topic."""
     await mq.topics.create(topic, partitions=2, queues=True)
@@ -679,6 +691,7 @@ async def write_level_8(mq, prefix):
     await mq.topics.trim(trimmed, before={0: 1})
     await mq.publish(names, job.id)
     await _write_continued_job(mq, f"{prefix}-continued")
+    await _write_reused_name(mq, f"{prefix}-reused")
 
 
 async def check_level_8(mq, prefix):
@@ -695,6 +708,8 @@ async def check_level_8(mq, prefix):
     await mq.queues.resume(f"{prefix}-trimmed", group=GROUP)
     await mq.groups.reset(GROUP, f"{prefix}-trimmed", to="latest")
     assert (await mq.job(job_id).status()).state == "expired"
+    [earlier] = [message.value.decode() async for message in mq.replay(f"{prefix}-reused-id")]
+    assert (await mq.job(earlier).status()).state == "result_expired"
     [continued] = [message.value.decode() async for message in mq.replay(f"{prefix}-continued-id")]
     assert (await mq.job(continued).status()).state == "ready"
 

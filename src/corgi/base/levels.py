@@ -118,6 +118,7 @@ LEASE_FLAGS = Level(8)  # a timed lease records whether it is a last attempt, an
 SHARE_SETTINGS = Level(8)  # `__groups` keeps share settings beside the record of a consumer group with that name
 DELETION_NOTES = Level(8)  # a trace note can record the deletion of jobs whose consumer group does not exist
 CONTINUED_JOBS = Level(8)  # the copy of a dead letter can pass a filter, and the results topic records its offset
+REUSED_NAMES = Level(8)  # a topic with results records whether it has the name of a deleted one
 DELETION_FENCES = Level(8)  # `__groups` records the deletion of a consumer group, which workers cannot join meanwhile
 SCHEDULE_MOVES = Level(8)  # the nodes move a schedule between Paxos groups, with its times
 

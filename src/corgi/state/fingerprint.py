@@ -46,6 +46,7 @@ _PROCESS_LOCAL = frozenset(
 _COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands
 _DERIVED = frozenset({"_full_bytes", "measured", "settings", "filters", "deletion_fences"})  # caches and indexes
 _OMITTED = _PROCESS_LOCAL | _COMPARED_SEPARATELY | _DERIVED
+_OMITTED_IF_EMPTY = frozenset({"deleted_names"})  # so that the states of earlier releases keep their fingerprints
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
@@ -93,6 +94,7 @@ def _plain(thing: object) -> object:
         case dict():
             return [(key, _plain(value)) for key, value in sorted(thing.items())]
     names = vars(thing) if hasattr(thing, "__dict__") else type(thing).__slots__  # type: ignore[attr-defined]
+    names = [name for name in names if name not in _OMITTED_IF_EMPTY or getattr(thing, name)]
     return {name: _field(name, getattr(thing, name)) for name in names if name not in _OMITTED}
 
 

@@ -375,6 +375,7 @@ class GroupState:
         if self.topics is not None and other.topics is not None:
             gone = [name for name in self.topics.by_name if name not in other.topics.by_name]
             self.topics.commit({**dict.fromkeys(gone), **other.topics.by_name}, other.topics.end)
+            self.topics.deleted_names = other.topics.deleted_names
         self.dropped = []
 
     def leave(self) -> None:
@@ -491,7 +492,15 @@ class GroupState:
             return lambda: (self.nodes.commit(nodes), topics.commit({}, end_before))
         changes, end = topics.stage(batch, base_offset, self.level)
         before = topics.commit(changes, end)
-        return lambda: topics.commit(before, end_before)
+        names_before = topics.deleted_names
+        if self.level >= levels.REUSED_NAMES:
+            topics.remember_deleted(before)
+
+        def undo() -> None:
+            topics.commit(before, end_before)
+            topics.deleted_names = names_before
+
+        return undo
 
     def _move_cursor(self, batch: Buffer, _base_offset: Offset) -> Undo:
         record_key, value = read_checkpoint(batch)

@@ -81,6 +81,7 @@ class Scalars(NamedTuple):
     nodes: View
     windows: list[tuple[int, int, list[Outcome]]]
     topics: list[Topic]
+    deleted_names: tuple[int, ...]
     cursors: list[tuple[CursorKey, Cursor]]
     coordinators: list[CoordinatorTerm]
     settled: list[tuple[SettledKey, Settled]]
@@ -127,6 +128,7 @@ class Capture:
             machine.nodes.view,
             [(window.origin, window.resolved, list(window.outcomes.values())) for window in machine.windows.values()],
             list(topics.by_name.values()) if topics else [],
+            topics.deleted_names if topics else (),
             list(machine.cursors.items()),
             list(machine.cursors.coordinators.by_home.values()),
             list(machine.settled.items()),
@@ -172,6 +174,8 @@ class Capture:
         topics = self._scalars.topics
         for first in range(0, len(topics), PIECE):
             yield SectionKind.TOPICS, [_encode(topics[first : first + PIECE])]
+        if self._scalars.deleted_names:
+            yield SectionKind.DELETED_NAMES, [_encode(self._scalars.deleted_names)]
         cursors = self._scalars.cursors
         for first in range(0, len(cursors), PIECE):
             yield SectionKind.CURSORS, [_encode(cursors[first : first + PIECE])]

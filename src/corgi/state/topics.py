@@ -35,6 +35,7 @@ from corgi.state.commands import Unsigned32
 from corgi.state.settings import check_level, check_partition_count, check_settings
 
 TOPIC_ID_END = 2**32
+DELETED_NAMES_MAX = 10_000
 _ANCHOR_END = 2**31
 
 
@@ -69,6 +70,8 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
 
     For a name like that of a dead-letter or retry topic, ``source`` is the topic whose letters it holds, or "" if it is
     an ordinary topic. It is None for all other names, and for topics created below ``levels.OWNERS``.
+
+    ``reuses_name`` is set if it has results, and the IDs of an earlier topic's jobs may name its offsets.
     """
 
     name: str
@@ -81,6 +84,7 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
     first: int = 0
     source: str | None = None
     placed: tuple[GroupId, ...] | msgspec.UnsetType = msgspec.UNSET
+    reuses_name: bool | msgspec.UnsetType = msgspec.UNSET
 
     @cached_property
     def settings(self) -> ParsedSettings:
@@ -149,15 +153,19 @@ def encode_topic_record(name: str, record: TopicRecord | None, timestamp_ms: int
 
 
 class Topics:
-    """All topics, by name and by id. ``end`` is the offset in `__meta/0` up to which this view is current."""
+    """All topics, by name and by id. ``end`` is the offset in `__meta/0` up to which this view is current.
 
-    __slots__ = ("_families", "_watches", "by_id", "by_name", "end", "groups", "partitions_by_group")
+    ``deleted_names`` has the checksums of the names of deleted topics with results, oldest first. A catalog has none.
+    """
+
+    __slots__ = ("_families", "_watches", "by_id", "by_name", "deleted_names", "end", "groups", "partitions_by_group")
 
     def __init__(self, groups: int) -> None:
         self.groups = groups
         self._watches: list[dict[TopicId, str]] = []
         self.by_name: dict[str, Topic] = {}
         self.by_id: dict[TopicId, Topic] = {}
+        self.deleted_names: tuple[int, ...] = ()
         self.end = Offset(0)
         self.partitions_by_group: Counter[GroupId] = Counter()
         self._families: dict[Family, dict[TopicId, Topic]] = {}
@@ -223,8 +231,23 @@ class Topics:
             topic = _changed(name, present, value, Offset(offset), level)
             if topic is not None and value is not None and level >= levels.ADDED_GROUPS:
                 topic = self._placed(topic, value.placed, changes)
+            if topic is not None and self._reuses_name(topic, present):
+                topic = replace(topic, reuses_name=True)
             changes[name] = topic
         return changes, Offset(base_offset + len(records))
+
+    def _reuses_name(self, topic: Topic, present: Topic | None) -> bool:
+        if present is not None:
+            return bool(present.reuses_name)
+        return bool(topic.settings.results_group) and crc32c.crc32c(topic.name.encode()) in self.deleted_names
+
+    def remember_deleted(self, before: Changes) -> None:
+        """Update ``deleted_names`` with the result of ``commit``."""
+        for name, topic in before.items():
+            if topic is not None and topic.settings.results_group and name not in self.by_name:
+                checksum = crc32c.crc32c(name.encode())
+                others = [one for one in self.deleted_names if one != checksum]
+                self.deleted_names = (*others, checksum)[-DELETED_NAMES_MAX:]
 
     def _placed(self, topic: Topic, proposed: tuple[GroupId, ...], staged: Changes) -> Topic:
         """Return the topic with its partitions in their family's Paxos groups, and new ones in the proposed groups.

@@ -121,3 +121,24 @@ class CancelSubmittedJobReply(WireMessage, frozen=True, array_like=True, gc=Fals
     TYPE: ClassVar[int] = 449
     error: int
     message: str = ""
+
+
+class ContinueJob(WireRequest, frozen=True, array_like=True, gc=False):
+    """Records that the copy of a dead letter at ``offset`` continues the job with the token ``job``."""
+
+    TYPE: ClassVar[int] = 322
+    topic: TopicId
+    partition: int
+    offset: Offset
+    job: bytes
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the offset", self.offset, 0, I64 - 1)
+        check_range("the length of a job's token", len(self.job), TOKEN_CHARACTERS, TOKEN_CHARACTERS)
+
+
+class ContinueJobReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 450
+    error: int
+    message: str = ""

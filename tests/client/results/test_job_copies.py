@@ -6,11 +6,13 @@ import sys
 from contextlib import AsyncExitStack
 
 import pytest
+from aiokafka import AIOKafkaProducer
 
 import corgi
 from backup.backup_support import RestoredCluster
 from corgi.base import levels
-from results_support import GROUP, TOPIC, connected, error_of, stored, upper, working
+from corgi.testing.embedded import Broker
+from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, working
 from waiting import PATIENCE_S
 
 SETTLED = {"cleanup": "settled", "cleanup_groups": [GROUP]}
@@ -135,8 +137,32 @@ async def test_replay_of_another_group_leaves_the_outcome(virtual_cluster):
     assert await state_of(job) == "cancelled"
 
 
-async def test_letter_of_a_request_is_resolved_only_if_it_runs(virtual_cluster):
-    mq = await connected(virtual_cluster)
+@on_every_topic
+async def test_retry_keeps_the_expiry_time(virtual_cluster, settings):
+    mq = await connected(virtual_cluster, **settings)
+    job = await mq.submit(TOPIC, b"x", expires="10s")
+    await reject_all(mq)
+    assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 0)
+    assert (await failure_of(job)).state == "expired"
+
+
+@pytest.mark.parametrize("wait_s", [0, CLEANUP_S])
+async def test_retry_beside_another_cleanup_group_resolves_only_what_runs(virtual_cluster, wait_s):
+    settings = {**SETTLED, "cleanup_groups": [GROUP, "audit"], "results_group": GROUP}
+    mq = await connected(virtual_cluster, partitions=1, **settings)
+    await mq.publish(TOPIC, b"holds the start of the log")
+    await mq.leases.receive(TOPIC, group="audit", lease="1h")
+    await mq.publish_many(TOPIC, [bytes(500_000)] * 8)
+    await reject_all(mq)
+    async with working(mq, lambda _: None, group="audit", results=False):
+        await asyncio.sleep(wait_s)
+    resolved, _ = await mq.dead_letters(TOPIC, group=GROUP).retry()
+    assert len(await acknowledge_all(mq)) == resolved
+
+
+@on_every_topic
+async def test_letter_of_a_request_is_resolved_only_if_it_runs(virtual_cluster, settings):
+    mq = await connected(virtual_cluster, **settings)
     job = await failed_request(mq)
     letters = mq.dead_letters(TOPIC, group=GROUP)
     assert await letters.retry() == (0, 1)
@@ -237,3 +263,57 @@ async def test_missing_results_topic_is_named(virtual_cluster):
         error = await error_of(call())
         assert error.code == "unknown-topic"
         assert f"{TOPIC}.results" in error.message
+
+
+async def test_stored_id_gets_no_ending_of_a_deleted_message(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1, **SETTLED)
+    old = await mq.submit(TOPIC, b"old")
+    await mq.topics.delete(TOPIC)
+    mq = await connected(virtual_cluster, partitions=1, **SETTLED)
+    new = await mq.submit(TOPIC, b"new", dedup_id="new")
+    await acknowledge_all(mq)
+    await asyncio.sleep(CLEANUP_S)
+    assert await state_of(mq.job(old.id)) == "result_expired"
+    assert await state_of(new) == "no_result"
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_jobs_with_one_offset_in_one_request(virtual_cluster, order):
+    mq = await connected(virtual_cluster, partitions=1)
+    old = await mq.submit(TOPIC, b"old")
+    await mq.topics.delete(TOPIC)
+    mq = await connected(virtual_cluster, partitions=1)
+    new = await mq.submit(TOPIC, b"new")
+    await reject_all(mq)
+    failures = await asyncio.gather(*[failure_of(mq.job(one.id)) for one in [old, new][::order]])
+    assert [one.state for one in failures] == ["deleted", "dead"][::order]
+
+
+@pytest.mark.long
+async def test_job_follows_a_retry_without_rights_on_its_group():
+    login = {"password": "the password of an operator"}
+    async with (
+        Broker(groups=1, admin_password="secret") as broker,
+        corgi.connect(broker.servers, user="admin", password="secret") as mq,
+    ):
+        await mq.topics.create(TOPIC, partitions=1, queues=True, keyless=True, results="1h", **SETTLED)
+        job = await mq.submit(TOPIC, b"x")
+        await reject_all(mq)
+        await mq.users.add("ops", publish=TOPIC, consume=f"{TOPIC}.dead.{GROUP}", groups=f"{GROUP}.replay", **login)
+        async with corgi.connect(broker.servers, user="ops", **login) as operator:
+            assert await operator.dead_letters(TOPIC, group=GROUP).retry() == (1, 0)
+        assert await state_of(job) == "ready"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [{}, {"compression_type": "gzip", "enable_idempotence": True}])
+async def test_kafka_producer_can_pass_headers_on(options):
+    async with Broker(groups=1, kafka=True) as broker, corgi.connect(broker.servers) as mq:
+        await mq.topics.create(TOPIC, partitions=1, queues=True, keyless=True, results="1h")
+        async with working(mq, upper):
+            await mq.request(TOPIC, b"x", headers={"tenant": "shop"})
+        [request] = await stored(mq, TOPIC)
+        async with AIOKafkaProducer(bootstrap_servers=broker.kafka_servers, **options) as producer:
+            for _ in range(2):
+                await producer.send_and_wait(TOPIC, bytes(1000), headers=list(request.headers))
+        assert [dict(one.headers) for one in await stored(mq, TOPIC)][1:] == [{"tenant": b"shop"}] * 2

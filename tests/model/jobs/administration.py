@@ -217,6 +217,7 @@ class RecreateTopic(Step):
         for table in (state.log, state.timers, state.prepared, state.schedules, state.dedup_ids, state.batches):
             table.clear()
         state.settings.clear()
+        state.reuses_name = True
         state.groups = {name: Group() for name in state.groups}
 
     async def perform(self, run, state):

@@ -9,6 +9,8 @@ from model.states import Mismatch, expect
 
 UNLISTED = "unlisted"
 
+_ONLY_IN_HISTORY = ("filtered", "skipped", "no_result", "expired")  # no record with a token confirms these endings
+
 
 def compare(seen, state):
     """Raise Mismatch unless an observation agrees with a state."""
@@ -153,6 +155,9 @@ def _compare_status(state, number, status):
         if earlier.continued_by == number:  # the job has two messages
             allowed += listed_states(state, reopened)
     if allowed == ["deleted"]:  # the new topic can tell only by a stored message at the job's offset
+        allowed.append("result_expired")
+    may_be_deleted = job and (job.deleted or state.has("cleanup"))
+    if state.reuses_name and caller.has_only_id and may_be_deleted and allowed[0] in _ONLY_IN_HISTORY:
         allowed.append("result_expired")
     if status.state not in allowed:
         raise Mismatch(f"a job's status is {status.state} instead of {allowed[0]}", number, caller.endings)

@@ -39,6 +39,7 @@ class JobModel(State, kw_only=True):
     groups: dict[str, Group] = field(default_factory=dict)
     workers: dict[int, Worker] = field(default_factory=dict)
     callers: dict[int, Caller] = field(default_factory=dict)
+    reuses_name: bool = False  # an earlier topic had the same one
     batches: dict[int, Batch] = field(default_factory=dict)
     outputs: list[int] = field(default_factory=list)
     settings: dict[str, int] = field(default_factory=dict)

@@ -242,8 +242,11 @@ class RetryLetter(_LetterStep):
     def apply(self, state):
         job = state.job(self.job)
         if state.has("cleanup"):  # it is published again
+            if job.expires <= state.now:
+                return 0
             state.log.remove(job)
-            job = Job(job.number, job.value, job.key, job.kind, job.priority, stored_at=state.step_began)
+            job = Job(job.number, job.value, job.key, job.kind, job.priority, expires=job.expires)
+            job.stored_at = state.step_began
             job.views[self.group] = View()
             job.retried_for = self.group if state.groups[self.group].filter else ""
             state.log.append(job)

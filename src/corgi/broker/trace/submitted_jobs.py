@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from functools import partial
 from typing import TypeVar
 
@@ -48,17 +48,20 @@ class JobHistory:
         self._read = read
 
     async def endings(
-        self, group: PaxosGroup, log: PartitionLog, consumers: str, tokens: Mapping[int, bytes]
-    ) -> dict[int, Ending]:
-        """Return how the settled jobs at these offsets have ended in a consumer group."""
-        offsets = sorted(tokens)
-        endings: dict[int, Ending] = {}
-        while len(endings) < len(offsets):
+        self, group: PaxosGroup, log: PartitionLog, consumers: str, jobs: Collection[tuple[int, bytes]]
+    ) -> dict[tuple[int, bytes], Ending]:
+        """Return how settled jobs have ended in a consumer group, by offset and token. IDs can share an offset."""
+        tokens: dict[int, list[bytes]] = {}
+        for offset, token in sorted(jobs):
+            tokens.setdefault(offset, []).append(token)
+        endings: dict[tuple[int, bytes], Ending] = {}
+        while tokens:
             assembly = Assembly(self._host, self._indexes, lambda *_: [], group, log)
-            for one in await self._run(group, log, assembly.run(offsets[len(endings) :][:TRACED_MAX])):
-                ending = _ending_of(one, consumers, tokens[one.trace.offset], log)
+            for one in await self._run(group, log, assembly.run(list(tokens)[:TRACED_MAX])):
                 is_identified = one.job_token is not None or one.trace.record is not None
-                endings[one.trace.offset] = ending._replace(is_identified=is_identified)
+                for token in tokens.pop(one.trace.offset):
+                    ending = _ending_of(one, consumers, token, log)
+                    endings[one.trace.offset, token] = ending._replace(is_identified=is_identified)
         return endings
 
     async def find(

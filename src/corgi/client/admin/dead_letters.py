@@ -243,7 +243,7 @@ class DeadLetters:
 
     async def _copy(self, select: Selection | None, *, is_retry: bool, trust: bool) -> Resolution:
         topic = await info_of(self._shell, self._topic)
-        copies = LetterCopies(self._publisher, topic, self._group, self._shell.core.routing.level, is_retry=is_retry)
+        copies = LetterCopies(self._shell, topic, self._group, is_retry=is_retry)
         if (redriven := await self._redriven()) is not None:
             return await self._resolve_redriven(redriven, select, copies)
         route = await route_of(self._shell, self._topic)
@@ -434,6 +434,11 @@ class DeadLetters:
         stored = {(one.partition, one.offset): one for one in await self._topics.read(topic, sorted(valid))}
         pairs = [(letter, stored.get(places[letter.offset])) for letter in some]
         return {letter.offset: one for letter, one in pairs if one is not None and _is_copy(letter, one)}
+
+
+async def replay_copies(of: DeadLetters) -> LetterCopies:
+    """Return the rules of a replay, for a gateway that publishes the copies itself."""
+    return LetterCopies(of._shell, await info_of(of._shell, of._topic), of._group, is_retry=False)
 
 
 async def _in_order(resolve: _Resolver, chunk: Sequence[DeadLetter]) -> list[DeadLetter]:

@@ -1,39 +1,43 @@
 """The messages that a retry or a replay publishes in place of dead letters (ADR 66).
 
 A copy for the topic's ``results_group`` continues its submitted job: it keeps the token and the partition, and the
-results topic records its offset. Any other copy is a new message.
+results topic records its offset. Any other copy is a new message. Only a retry keeps the expiry time.
 
 Invariant: a letter is resolved only after that record is stored, so a repeated call completes an interrupted one.
 """
 
 from __future__ import annotations
 
-import logging
+from collections.abc import Sequence
 
 from corgi.base import dead_letters as letters
 from corgi.base import job_results, levels
 from corgi.base.errors import CorgiError
 from corgi.base.filters import filters_in
-from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR
+from corgi.base.ids import Offset
+from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR, expiry_of
+from corgi.base.records import Header
 from corgi.client.arguments import OwnHeaders
 from corgi.client.messages import Message
-from corgi.client.publish.publishing import Publisher
+from corgi.client.transport.requests import ask_for
+from corgi.client.transport.shell import Shell
 from corgi.wire.messages import TopicInfo
+from corgi.wire.outcome_messages import ContinueJob, ContinueJobReply
 
-logger = logging.getLogger("corgi.client")
-_NOT_COPIED = letters.OWN | job_results.IDENTITY | {EXPIRES_AT}
+_NOT_REPLAYED = letters.OWN | job_results.IDENTITY | {EXPIRES_AT}
+_NOT_RETRIED = _NOT_REPLAYED - {EXPIRES_AT, job_results.REQUEST}
 
 
 class LetterCopies:
-    """The copies of one call, for the letters of a consumer group. ``level`` is the cluster's feature level."""
+    """The copies of one call, for the letters of a consumer group."""
 
-    def __init__(self, publisher: Publisher, topic: TopicInfo, group: str, level: int, *, is_retry: bool) -> None:
-        self._publisher = publisher
+    def __init__(self, shell: Shell, topic: TopicInfo, group: str, *, is_retry: bool) -> None:
+        self._shell = shell
         self._topic = topic
         self._group = group
         self._filter = filters_in(topic.config).get(group) if is_retry else None
-        self._is_active = level >= levels.CONTINUED_JOBS
-        self._may_record = self._is_active
+        self._is_active = shell.core.routing.level >= levels.CONTINUED_JOBS
+        self._dropped = _NOT_RETRIED if is_retry else _NOT_REPLAYED
 
     def token_of(self, message: Message[bytes]) -> bytes | None:
         """Return the token of the job that a copy of this message continues, if any."""
@@ -43,8 +47,11 @@ class LetterCopies:
 
     def headers_of(self, original: Message[bytes], letter: Message[bytes]) -> OwnHeaders | None:
         """Return the headers of a copy, or None if it would not run. The letter may stand in for the original."""
-        dropped = _NOT_COPIED | {letters.UNVERIFIED} if original is letter else _NOT_COPIED
+        dropped = self._dropped | {letters.UNVERIFIED} if original is letter else self._dropped
         headers = OwnHeaders([header for header in original.headers if header[0] not in dropped])
+        expires_ms = expiry_of(headers)
+        if expires_ms is not None and expires_ms <= self._shell.wall() * 1000:
+            return None
         if token := self.token_of(original):
             headers.append((job_results.TOKEN, token))
         if token and self._is_active:
@@ -62,17 +69,14 @@ class LetterCopies:
         text = (letter.header(letters.PARTITION) or b"")[:9]
         return int(text) if text.isdigit() and int(text) < len(self._topic.groups) else None
 
-    async def record(self, headers: OwnHeaders, partition: int, offset: int) -> None:
+    async def record(self, headers: Sequence[Header], partition: int, offset: int) -> None:
         """Record where a stored copy continues its job, if it does."""
         token = job_results.token_of(headers)
-        if token is None or not self._may_record:
+        if token is None or not self._is_active:
             return
-        results = job_results.results_topic(self._topic.name, self._topic.config)
+        request = ContinueJob(self._topic.topic, partition, Offset(offset), token)
         try:
-            await self._publisher.publish(results, str(offset), key=job_results.offset_key(token), partition=partition)
+            await ask_for(self._shell, request, ContinueJobReply, group=self._topic.groups[partition])
         except CorgiError as error:
-            if error.code not in ("permission-denied", "unknown-topic"):
+            if error.code != "unknown-topic":  # without a results topic, a job has no state
                 raise
-            if self._may_record:
-                logger.warning("the jobs run again, but their state stays dead until they have a result: %s", error)
-            self._may_record = False

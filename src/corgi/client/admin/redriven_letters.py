@@ -91,7 +91,7 @@ class RedrivenLetters:
         async def publish(some: Sequence[Message[bytes]]) -> None:
             for letter in some:
                 if (headers := copies.headers_of(letter, letter)) is None:
-                    return
+                    continue
                 try:
                     receipt = await self._publisher.publish(
                         self._source, letter.value, key=letter.key if source.needs_key else letter.key or None,

@@ -20,10 +20,11 @@ from typing import Any
 
 import msgspec
 
-from corgi import Corgi, Leased, Message, Verdict
-from corgi._internal import count_messages
+from corgi import Corgi, Leased, Message, Receipt, Verdict
+from corgi._internal import count_messages, replay_copies
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
+from corgi.base.job_results import token_of
 from corgi.base.origin_headers import DEDUP_ID
 from corgi.gateway.problems import logger
 from corgi.gateway.sqs import records
@@ -232,7 +233,7 @@ class _Run:
                     raise invalid(f"The queue {queue.name!r} was deleted while the task was running.")
             found = await self._skip_unmovable(found)
             stored = [False] * len(found)
-            published = await self._publish([_copy(one.message, self._task.destination) for one in found])
+            published = await self._publish([one.message for one in found], self._task.destination)
             stored = [not isinstance(one, CorgiError) for one in published]
         finally:
             verdicts = [
@@ -276,11 +277,11 @@ class _Run:
                 await self._begin_step()
                 page = await letters.page(after=after, limit=self._step_limit())
                 own = [one for one in page.items if one.topic == self._source.name]  # the policy may have changed
-                copies = [_copy(one, origin.name) for one in own if one.key in self._blocked_groups]
-                published = await self._publish(copies)
-                for copy, outcome in zip(copies, published, strict=True):
+                blocked = [one for one in own if one.key in self._blocked_groups]
+                published = await self._publish(blocked, origin.name)
+                for letter, outcome in zip(blocked, published, strict=True):
                     if not isinstance(outcome, CorgiError):
-                        copied.add(copy.dedup_id)
+                        copied.add(_copy_id(letter))
                 _raise_first(published)
                 if len(copied) >= UNDELETED_MAX:
                     await delete_copied()
@@ -289,9 +290,22 @@ class _Run:
         finally:
             await delete_copied()
 
-    async def _publish(self, copies: Sequence[Outgoing]) -> list[Published]:
+    async def _publish(self, letters: Sequence[Message[bytes]], destination: str) -> list[Published]:
         """Publish copies, and count them towards the progress and the rate."""
+        copies = [_copy(one, destination) for one in letters]
+        sources = {_target_of(one, "") for one in letters if token_of(one.headers)} & {one.topic for one in copies}
+        replays = {name: await replay_copies(self._mq.dead_letters(name, group=GROUP)) for name in sources}
+        continued = {}  # the submitted jobs that return to their own queue
+        for index, (letter, copy) in enumerate(zip(letters, copies, strict=True)):
+            replay = replays.get(copy.topic) if copy.topic == _target_of(letter, "") else None
+            if replay is not None and replay.token_of(letter):
+                headers = replay.headers_of(Message(headers=tuple(copy.headers)), letter) or ()
+                copies[index] = copy._replace(headers=headers, partition=replay.partition_of(letter))
+                continued[index] = replay
         published = await publish_in_order(self._mq, copies, int(time() * 1000))
+        for index, replay in continued.items():
+            if isinstance(receipt := published[index], Receipt):
+                await replay.record(copies[index].headers, receipt.partition, receipt.offset)
         self._task.moved += sum(not isinstance(one, CorgiError) for one in published)
         if self._task.rate:
             self._next_step_at += len(copies) / self._task.rate

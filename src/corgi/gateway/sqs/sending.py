@@ -35,6 +35,7 @@ class Outgoing(NamedTuple):
     dedup_id: str | None = None
     dedup_s: int | None = None
     delay_s: int = 0
+    partition: int | None = None
 
 
 Published = Receipt | Timer | CorgiError
@@ -199,7 +200,7 @@ async def _publish(mq: Corgi, message: Outgoing, now_ms: int) -> Published:
     try:
         published: Receipt | Timer = await mq.publish(
             message.topic, message.value, key=message.key, headers=message.headers, timestamp=now_ms,
-            dedup_id=message.dedup_id, dedup_for=message.dedup_s, **options,
+            dedup_id=message.dedup_id, dedup_for=message.dedup_s, partition=message.partition, **options,
         )  # fmt: skip
     except CorgiError as error:
         return error

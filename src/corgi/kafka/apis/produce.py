@@ -1,6 +1,6 @@
 """Produce (0), versions 3 to 12. It is advertised from 0, or old librdkafka would assume there is no compression.
 
-The messages are decoded and encoded without the generic codec, and batches reach the node unchanged. Both acks=1 and
+The messages are decoded and encoded without the generic codec, and few batches are encoded again. Both acks=1 and
 acks=all wait for the quorum. With acks=0 there is no response, and an error closes the connection. Any replica accepts
 a write and forwards it to the leader, so stale metadata never fails one. Each partition has its own result.
 
@@ -46,6 +46,7 @@ from corgi.kafka import joins
 from corgi.kafka.api import Api, Call, error_of
 from corgi.kafka.context import KafkaContext
 from corgi.kafka.errors import Code, code_of
+from corgi.kafka.forwarded_jobs import as_new_jobs
 from corgi.kafka.hints import Hints
 from corgi.kafka.primitives import Reader, put_count, put_text
 from corgi.kafka.transactional import unless_timed_out
@@ -310,6 +311,8 @@ def handle(call: Call[Request]) -> None:
             result = _Result(partition, group, error)
             results.append(result)
             if not error and topic is not None and batch is not None:
+                if topic.settings.queues:
+                    batch = as_new_jobs(batch, topic)
                 batches.append(_Batch(topic.topic, partition, batch, result, topic.settings.uses_append_time))
         topics.append((name, results))
     pending = _Pending(call, topics)
@@ -332,6 +335,8 @@ def _handle_single(call: Call[Request]) -> bool:
         return False
     if not session.caller.unchecked and not _is_plainly_permitted(call, name, data):
         return False
+    if topic.settings.queues:
+        data = as_new_jobs(data, topic)
 
     def answered(reply: Message, _payload: Sequence[Buffer]) -> None:
         append_time = topic.settings.uses_append_time

@@ -12,7 +12,7 @@ letter continues the job at a later one. A query has an ``expires_ms`` once its 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -58,8 +58,8 @@ class History(Protocol):
     """See ``trace.submitted_jobs.JobHistory``."""
 
     async def endings(
-        self, group: PaxosGroup, log: PartitionLog, consumers: str, tokens: Mapping[int, bytes]
-    ) -> dict[int, Ending]: ...
+        self, group: PaxosGroup, log: PartitionLog, consumers: str, jobs: Collection[tuple[int, bytes]]
+    ) -> dict[tuple[int, bytes], Ending]: ...
 
     async def find(
         self, group: PaxosGroup, log: PartitionLog, tokens: Collection[bytes], first_open: int, since_ms: int
@@ -346,9 +346,9 @@ class Inquiry:
     async def _endings(self, indexes: list[int]) -> dict[int, Ending]:
         """Return the endings of settled jobs from the history or, where that is not enough, from the results topic."""
         jobs = {index: self.unfinished[index] for index in indexes}
-        tokens = {job.offset: job.token for job in jobs.values()}
-        endings = await self._readers.history.endings(self._group, self._part.log, self._consumers, tokens)
-        known = {index: endings[job.offset] for index, job in jobs.items()}
+        places = {(job.offset, job.token) for job in jobs.values()}
+        endings = await self._readers.history.endings(self._group, self._part.log, self._consumers, places)
+        known = {index: endings[job.offset, job.token] for index, job in jobs.items()}
         for index, ending in known.items():
             if not (ending.is_certain or index in self._seen_open) or self._may_be_foreign(index, ending):
                 known[index] = ending._replace(state="result_expired", text="")
@@ -360,13 +360,16 @@ class Inquiry:
 
     def _may_be_foreign(self, index: int, ending: Ending) -> bool:
         """Return whether an ending may be that of another message, so that the results topic must confirm it."""
-        if ending.is_identified or self.unfinished[index].expires_ms >= 0:
+        job = self.unfinished[index]
+        if ending.is_identified or job.expires_ms >= 0 or job.scope == self._scope:
             return False
         is_always_stored = ending.state in ("cancelled", "purged")
         log = self._part.log
-        epoch_max = log.epoch_at(max(Offset(self.unfinished[index].offset), log.start))
+        epoch_max = log.epoch_at(max(Offset(job.offset), log.start))
         may_follow_restore = epoch_max >= LOST_EPOCHS_MAX and not self._host.options.original_history
-        return is_always_stored or may_follow_restore or index in self._foreign
+        topic = self._host.meta.topics.by_id.get(log.topic)
+        reuses_name = topic is None or bool(topic.reuses_name)
+        return is_always_stored or may_follow_restore or reuses_name or index in self._foreign
 
     async def _revise_old_endings(self, known: dict[int, Ending], oldest_ms: int) -> None:
         """Account for copies that have outlasted the records of their offsets. Open jobs are removed from ``known``."""

@@ -1,7 +1,7 @@
-"""The service that answers ``AwaitJobs`` and ``CancelSubmittedJob`` on the leader of a partition.
+"""The service that answers ``AwaitJobs``, ``CancelSubmittedJob`` and ``ContinueJob`` on the leader of a partition.
 
 A job's token is random, and proves that the caller has submitted the job or was given its ID. So the right to publish
-is enough for both requests.
+is enough for these requests.
 
 Invariant: only a barrier lets a request conclude that a job does not exist or has not ended.
 """
@@ -13,9 +13,11 @@ from contextlib import contextmanager
 
 from corgi.auth.access import Kind, Operation
 from corgi.base import job_results, levels
-from corgi.base.errors import OK, CorgiError
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.errors import OK, CorgiError, error_from_number
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
+from corgi.base.records import encode_batch
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.entries import Entry, NameOf, detail
@@ -25,13 +27,22 @@ from corgi.broker.queues.outcomes.reports import Inquiry, Readers
 from corgi.broker.queues.outcomes.watch import Watch
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.revocations import Revocations
+from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
 from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
-from corgi.broker.service.waits import Deadline
+from corgi.broker.service.waits import Deadline, submit
 from corgi.state.index import PartitionLog
-from corgi.wire.outcome_messages import AwaitJobs, AwaitJobsReply, CancelSubmittedJob, CancelSubmittedJobReply, JobQuery
+from corgi.wire.outcome_messages import (
+    AwaitJobs,
+    AwaitJobsReply,
+    CancelSubmittedJob,
+    CancelSubmittedJobReply,
+    ContinueJob,
+    ContinueJobReply,
+    JobQuery,
+)
 from corgi.wire.steering_messages import CancelJob
 
 AWAITED_MAX = 500_000  # jobs on one node
@@ -41,6 +52,7 @@ PROGRESS_S = 0.1  # between checks for new progress
 EXPIRY_S = 1.0  # between checks of an expired job that a worker still holds
 DOUBT_PAUSES_S = (0.01, 0.03, 0.1, 0.3, 1.0)  # between checks of the jobs in doubt; a long poll repeats the last one
 _FEATURE = Feature(levels.JOB_RESULTS, "job results", at_leader=True)
+_CONTINUING = Feature(levels.CONTINUED_JOBS, "continuing a job", at_leader=True)
 
 Cancel = Callable[[ClientSession, CancelJob], Awaitable[object]]
 
@@ -58,7 +70,7 @@ def _may_await(check: Check, message: AwaitJobs, _: memoryview) -> None:
         check.manages(message.topic)
 
 
-def _may_cancel(check: Check, message: CancelSubmittedJob, _: memoryview) -> None:
+def _may_steer(check: Check, message: CancelSubmittedJob | ContinueJob, _: memoryview) -> None:
     check.manages(message.topic)
 
 
@@ -67,7 +79,7 @@ def _audit_cancel(request: CancelSubmittedJob, name_of: NameOf) -> Entry:
 
 
 class JobOutcomes(Service):
-    """Serves AwaitJobs and CancelSubmittedJob. ``cancel`` handles a ``CancelJob``."""
+    """Serves AwaitJobs, CancelSubmittedJob and ContinueJob. ``cancel`` handles a ``CancelJob``."""
 
     def __init__(
         self,
@@ -135,7 +147,7 @@ class JobOutcomes(Service):
         if inquiry.in_doubt:
             raise CorgiError("unsettled", "a worker that may hold the job has not answered yet")
 
-    @handles(CancelSubmittedJob, permission=_may_cancel, feature=_FEATURE, audit=_audit_cancel)
+    @handles(CancelSubmittedJob, permission=_may_steer, feature=_FEATURE, audit=_audit_cancel)
     async def cancel(self, client: ClientSession, message: CancelSubmittedJob) -> CancelSubmittedJobReply:
         request = AwaitJobs(message.topic, message.partition, (JobQuery(message.job, message.offset),), values=False)
         async with self._led.leading(message.topic, message.partition) as part:
@@ -151,6 +163,22 @@ class JobOutcomes(Service):
             client, CancelJob(message.topic, message.partition, group, offset, message.token, message.by)
         )
         return CancelSubmittedJobReply(OK)
+
+    @handles(ContinueJob, permission=_may_steer, feature=_CONTINUING, messaging=True)
+    async def continue_job(self, client: ClientSession, message: ContinueJob) -> ContinueJobReply:
+        """Write the record for the caller, who may lack the right to write results."""
+        record = job_results.offset_key(message.job), b"%d" % message.offset, (), self._host.wall_ms()
+        async with self._led.leading(message.topic, message.partition) as part:
+            results = await self._results_of(client, part)
+            if results.settings.is_following:
+                raise CorgiError("topic-frozen")
+            body = encode_data([(results.topic, results.partition, encode_batch([record]))])
+            outcome = await submit(
+                self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot
+            )
+        if error := outcome.error or outcome.appends[0].error:
+            raise error_from_number(error, outcome.detail)
+        return ContinueJobReply(OK)
 
     def values_applied(self, group: PaxosGroup) -> None:
         if group.id in self._watches:
