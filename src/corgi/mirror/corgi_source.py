@@ -238,8 +238,8 @@ class CorgiSource:
         return found
 
     async def groups(self) -> Groups:
-        listed = await self._mq.groups.list()
-        return Groups(sorted(group.name for group in listed if group.kind != "share"), [])
+        """A share group can have offsets too, from members of another kind."""
+        return Groups(sorted(group.name for group in await self._mq.groups.list()), [])
 
     async def cursors(self, group: str, *, stable: bool) -> list[tuple[Place, CopiedCursor]]:
         names = {info.topic: name for name, info in self._infos.items()}

@@ -204,6 +204,17 @@ def test_group_with_share_settings_does_not_expire(kind):
     cluster.check_settings()
 
 
+@each_owner
+def test_progress_of_former_share_members_is_no_lag(kind):
+    cluster = KindsCluster()
+    assert cluster.join("share", "orders") == ""
+    cluster.leave("share")
+    assert cluster.code(cluster.services.share_offsets.reset(GROUP, cluster.orders, 0, 0)) == ""
+    assert cluster.call(g.DescribeGroup(GROUP)).settled
+    assert cluster.join(kind, "orders") == ""
+    assert not cluster.call(g.DescribeGroup(GROUP)).settled
+
+
 def test_older_level_gets_no_new_record(monkeypatch):
     monkeypatch.setattr(levels, "SHARE_SETTINGS", levels.NEWEST + 1)
     cluster = KindsCluster()

@@ -120,12 +120,15 @@ class GroupRequests(Service):
     def _describe(self, name: str, places: GroupProgress) -> tuple[g.DescribeGroupReply, Collection[g.Unit]]:
         """Return the description without cursors, and the units whose cursors must be added."""
         now = self._host.clock.now()
-        settled = tuple(map(_settled_info, places.sets.all()))
+        subscribed = self._terms.begun(name).subscribed_topics(name)
+        topics = filter(None, map(self._router.topics.by_name.get, subscribed))
+        taken_over = {topic.topic for topic in topics if not topic.settings.queues}  # from any share consumers
+        settled = tuple([_settled_info(row) for row in places.sets.all() if row.topic not in taken_over])
         if not self._shares.has_members(name):
             return self._without_shares(name, places, settled, now)
         sharing = self._sharing(self._shares.find(name), settled, now)
-        if not self._terms.begun(name).subscribed_topics(name):
-            return sharing, ()
+        if not subscribed:
+            return sharing, _units_without_sets(places)
         described, units = self._without_shares(name, places, settled, now)
         return replace(described, members=described.members + sharing.members, settled=settled), units
 
@@ -139,7 +142,7 @@ class GroupRequests(Service):
         group = self._coordinator.group(name, places)
         if settled and not group.members and not group.units:
             state = "stable" if any(one.workers for one in settled) else "empty"
-            return g.DescribeGroupReply(OK, "", state, kind="queues", settled=settled), ()
+            return g.DescribeGroupReply(OK, "", state, kind="queues", settled=settled), _units_without_sets(places)
         members = [
             g.MemberInfo(
                 name, member.stored.instance, member.stored.client, member.stored.topics,
@@ -251,9 +254,9 @@ class GroupRequests(Service):
             recorded = row.recorded
             leader = self._host.groups[kept_in(name, self._host.options.groups)].replica.route()
             if recorded is not None and recorded.kind in ("native", "classic"):
-                summaries[name] = g.GroupSummary(
-                    name, recorded.members, recorded.topics, recorded.slices, leader, recorded.kind
-                )
+                members = recorded.members or len(workers.get(name, ()))
+                topics = tuple(sorted({*recorded.topics, *settling.get(name, ())}))
+                summaries[name] = g.GroupSummary(name, members, topics, recorded.slices, leader, recorded.kind)
                 return
             share_members = self._shares.member_count(name)
             kind = "queues" if name in settling else "native"
@@ -271,6 +274,12 @@ class GroupRequests(Service):
 def _units(results: QueryResults[PartitionCursors]) -> list[g.Unit]:
     """Return the units that have a cursor."""
     return [(row.topic, row.partition, slice_) for row in results.all() for slice_ in row.cursors]
+
+
+def _units_without_sets(places: GroupProgress) -> list[g.Unit]:
+    """Like ``_units``, without the topics in which queue workers or share consumers have taken over."""
+    topics = {row.topic for row in places.sets.all()}
+    return [unit for unit in _units(places.partitions) if unit[0] not in topics]
 
 
 def _settled_info(row: SettledIn) -> g.SettledInfo:
