@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
 from corgi.base.dead_letters import fits
 from corgi.base.errors import CorgiError
+from corgi.base.ids import FIRST_USER_TOPIC
 from corgi.base.job_headers import check_job_headers
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.records import RecordFields, encode_batch
@@ -24,6 +26,8 @@ from corgi.client.transport.shell import Shell
 from corgi.wire.transaction_bounds import PARTITIONS_MAX
 
 Item = Message[bytes] | tuple[Any, ...]
+LOOKUP_PAUSE_S = 0.5
+_INVALID = ("invalid-argument", "invalid-record", "record-too-large", "unknown-partition", "unknown-topic")
 
 
 class Results:
@@ -97,7 +101,7 @@ async def placed(shell: Shell, placement: Placement, results: Results, cause: De
     source = shell.core.routing.topics[cause.topic]
     found = []
     for topic, key, value, headers, partition in results.items:
-        route = shell.core.routing.topics.get(topic) or await route_of(shell, topic)
+        route = shell.core.routing.topics.get(topic) or await _look_up(shell, topic)
         number = placement.partition(source, cause.partition, route, key) if partition is None else partition
         if not 0 <= number < route.partitions:
             raise CorgiError(
@@ -111,6 +115,22 @@ async def placed(shell: Shell, placement: Placement, results: Results, cause: De
     if len(found) > 1:
         _check_totals(found)
     return tuple(found)
+
+
+def is_invalid_result(error: Exception) -> bool:
+    """Return whether an error of ``placed`` is the handler's fault, unlike a missing permission or a closed client."""
+    return not isinstance(error, CorgiError) or error.code in _INVALID
+
+
+async def _look_up(shell: Shell, topic: str) -> TopicRoute:
+    """Wait through an outage, which must not use the message's attempts."""
+    while True:
+        try:
+            return await route_of(shell, topic)
+        except CorgiError as error:
+            if not error.retryable:
+                raise
+        await asyncio.sleep(LOOKUP_PAUSE_S)
 
 
 def _check_totals(results: list[Result]) -> None:
@@ -127,6 +147,8 @@ def _check_totals(results: list[Result]) -> None:
 def _check_record(route: TopicRoute, partition: int, fields: RecordFields) -> None:
     """Check a result before the commit, whose refusal would not say which message has caused it."""
     key, _, headers, _ = fields
+    if route.topic < FIRST_USER_TOPIC:
+        raise CorgiError("invalid-argument", f"a result cannot go to the system topic {route.name!r}")
     if route.queues:
         check_job_headers(headers, route.priorities)
         if key is not None and route.keyed[key] != partition:

@@ -26,7 +26,7 @@ from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt
 from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate, observed
 from corgi.client.consume.handlers.placement import Placement
-from corgi.client.consume.handlers.results import Results, placed
+from corgi.client.consume.handlers.results import Results, is_invalid_result, placed
 from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads, ends_run
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
@@ -329,9 +329,15 @@ class HandlerRunner:
         """Acknowledge a message atomically with what its handler has published and returned."""
         try:
             results.add(returned)  # a generator runs the application's code
-            records = await placed(self._shell, self._placement, results, message)
         except BaseException as error:
-            if ends_run(error) or isinstance(error, asyncio.CancelledError):
+            if ends_run(error):
+                raise
+            self._refuse(message, error)
+            return
+        try:
+            records = await placed(self._shell, self._placement, results, message)
+        except Exception as error:
+            if not is_invalid_result(error):
                 raise
             self._refuse(message, error)
         else:
