@@ -82,6 +82,7 @@ def test_retry_of_an_ignored_result(backend, stores_errors, state):
     assert backend.get_state("task") == state
 
 
+@pytest.mark.skipif(not hasattr(Request, "_retry_worker_lost"), reason="needs Celery 5.7")
 def test_retry_of_a_lost_process_precedes_the_next_attempt(backend, after_publish):
     task = backend.app.task(flaky, bind=True, shared=False)
     after_publish.append(lambda: run(task, "PROGRESS", retries=1))

@@ -340,6 +340,29 @@ async def test_taskiq_error_does_not_replace_the_result_of_its_retry(servers):
         assert (await sent.get_result()).return_value is True
 
 
+async def test_taskiq_error_is_not_stored_for_another_task(servers):
+    from taskiq import SimpleRetryMiddleware
+
+    saved = []
+
+    class Alerting(SimpleRetryMiddleware):
+        async def on_error(self, message, result, exception):
+            await alert.kicker().with_task_id("alert").with_labels(delay=3600).kiq()
+
+        def post_save(self, message, result):
+            saved.append(result)
+
+    async def failing():
+        raise ValueError
+
+    broker = taskiq_broker(servers, "alerting").with_middlewares(Alerting(no_result_on_retry=False))
+    alert = broker.register_task(lambda: None, "alert")
+    sent = await broker.register_task(failing, "task").kiq()
+    async with taskiq_worker(broker):
+        await eventually(lambda: saved)
+        assert (await sent.is_ready(), await broker.result_backend.is_result_ready("alert")) == (True, False)
+
+
 async def test_taskiq_raises_its_own_errors(nowhere):
     from taskiq.exceptions import ResultGetError, SendTaskError, TaskiqError
 

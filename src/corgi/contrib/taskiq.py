@@ -233,7 +233,7 @@ class _Deliveries(TaskiqMiddleware):
     async def pre_send(self, message: TaskiqMessage) -> TaskiqMessage:
         """Store an attempt's error before its retry is sent. Afterwards it could replace the retry's result."""
         backend = self.broker.result_backend
-        result = private.retried_result() if current_task.get() is not None else None
+        result = private.retried_result(message.task_id) if current_task.get() is not None else None
         if result is not None and isinstance(backend, CorgiResultBackend):
             try:
                 await backend.set_result(message.task_id, result)

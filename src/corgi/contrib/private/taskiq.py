@@ -26,11 +26,13 @@ def pool_size() -> int:
     return 0 if frame is None else int(getattr(frame.f_locals["self"].executor, "_max_workers", 0))
 
 
-def retried_result() -> TaskiqResult[Any] | None:
-    """Return the result of the attempt that the calling middleware retries, if Taskiq will store it."""
+def retried_result(task_id: str) -> TaskiqResult[Any] | None:
+    """Return the result of this task's attempt, if the calling middleware retries it and Taskiq will store it."""
     frame = inspect.currentframe()
     while frame is not None and frame.f_code.co_name != "on_error":
         frame = frame.f_back
     if frame is None or getattr(frame.f_locals.get("self"), "no_result_on_retry", True):
+        return None
+    if getattr(frame.f_locals.get("message"), "task_id", None) != task_id:  # it sends another task
         return None
     return frame.f_locals.get("result")
