@@ -92,6 +92,8 @@ class CopiedSchedule(_Item, frozen=True, tag=5):
     owner: Annotated[str, Meta(max_length=256)] = ""
     owner_version: _Offset = 0
     subject: Annotated[str, Meta(max_length=256)] = ""  # as in ``Owner``
+    generation: _Offset = 0  # the highest one wins among the copies of a schedule (level 8)
+    is_moving: bool = False  # it must not fire before a promoted standby has completed the move (level 8)
 
 
 class DedupRows(_Item, frozen=True, tag=6):

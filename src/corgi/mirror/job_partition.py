@@ -165,9 +165,10 @@ class JobPartition:
 
     @property
     def may_move_schedule(self) -> bool:
-        """Whether a schedule may have to be added or deleted, which is all that a partition sees of a move."""
+        """Whether a schedule may have to be added, stopped or deleted, as it is in a move."""
         changes = [item for item in self.successors.values() if isinstance(item, CopiedSchedule)]
-        return self.read_at is None or any(not one.batch or one.name not in self.next_runs for one in changes)
+        moved = [one for one in changes if one.is_moving or not one.batch or one.name not in self.next_runs]
+        return self.read_at is None or bool(moved)
 
     def note_copied(self, item: Item) -> None:
         """Record that the copy has a timer or a schedule."""

@@ -31,7 +31,7 @@ from corgi.state.mirror_state import EarlyJobs, MirrorState
 from corgi.state.mirrored import follow_start
 from corgi.state.outcomes import AppendResult
 from corgi.state.retry_table import Try
-from corgi.state.schedules import Schedule
+from corgi.state.schedules import Phase, Schedule
 from corgi.state.settled import Settled
 from corgi.state.settlement_records import SettledKey
 from corgi.state.timer_keys import is_topic_key, partition_key
@@ -203,9 +203,10 @@ def _copy_schedule(state: GroupState, log: PartitionLog, item: CopiedSchedule) -
         state.schedules.discard(log.topic, log.partition, item.name)
         return
     owner = Owner(item.owner, item.owner_version, item.subject) if item.owner else None
+    phase = Phase.PENDING if item.is_moving else Phase.ACTIVE  # not stopped, since its successor may never arrive
     schedule = Schedule(
         log.topic, item.name, log.partition, item.cron, item.zone, item.missed, item.batch, item.next_ms, item.last_ms,
-        state.applied, owner,
+        state.applied, owner, item.generation, phase,
     )  # fmt: skip
     state.schedules.copy(schedule)
 

@@ -34,7 +34,7 @@ from corgi.broker.service.steps import STEP
 from corgi.broker.service.timer_messages import TimerMessages
 from corgi.delivery.values import Values
 from corgi.state.job_changes import NOTHING, JobVersion, NewTimer, capture, changes, copied_timer
-from corgi.state.schedules import Schedule
+from corgi.state.schedules import Phase, Schedule
 from corgi.wire.job_state_messages import ReadJobState, ReadJobStateReply
 
 FEEDS_MAX = 1_024
@@ -217,8 +217,9 @@ class JobReads(Service):
         subject = "" if one.owner is None else one.owner.subject
         active = one.owner is not None and not self._why_suspended(one.owner, one.topic)
         return CopiedSchedule(
-            one.name, one.batch, one.cron, one.zone, one.missed, one.next_ms, one.last_ms, owner, int(active), subject
-        )
+            one.name, one.batch, one.cron, one.zone, one.missed, one.next_ms, one.last_ms, owner, int(active), subject,
+            generation=0 if one.phase is Phase.STOPPED else one.generation, is_moving=one.phase is not Phase.ACTIVE,
+        )  # fmt: skip
 
     def _send(self, feed: _Feed, page: _Page) -> None:
         """The end offsets are the latest, so they include the message of a timer that fired while it was read."""

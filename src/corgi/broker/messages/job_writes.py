@@ -116,6 +116,8 @@ class JobWrites(Service):
             raise CorgiError("invalid-argument", "a schedule needs an uncompressed batch of one message")
         if level < levels.OWNER_SUBJECTS:
             item = replace(item, subject="")
+        if level < levels.SCHEDULE_MOVES:
+            item = replace(item, generation=0, is_moving=False)
         if item.owner and not item.owner_version:
             return item  # suspended
         # Only an administrator may let a schedule publish on behalf of another user.
