@@ -23,6 +23,7 @@ NATIVE_VERSION = 2
 LIMITS_VERSION = 2  # the first version whose clients know the too-many-* errors
 REPLY_OFFSET = 128  # between the types of a request and of its reply
 USUAL_REPLY = 0
+FOLLOWING_DELETIONS_MAX = 16
 NO_REPLY = -1
 CREDIT_MAX = 2**40  # bytes; far above any real window
 CONFIG_KEYS_MAX = 64
@@ -326,16 +327,22 @@ class AlterTopic(WireRequest, frozen=True, array_like=True, gc=False):
 
 
 class DeleteTopic(WireRequest, frozen=True, array_like=True, gc=False):
-    """With ``copy``, only the topic with that id is deleted, and only while it follows a mirror."""
+    """With ``copy``, only the topic with that id is deleted, and only while it follows a mirror.
+
+    The caller must also have the right to delete the topics in ``followed_by``, which it will delete next.
+    """
 
     TYPE: ClassVar[int] = 10
     REPLY_TYPE: ClassVar[int] = 136  # TopicReply
     name: str
     timeout_ms: int = 10_000
     copy: int = 0
+    followed_by: tuple[str, ...] = ()
 
     def check(self) -> None:
-        check_text("topic name", self.name)
+        check_range("followed_by", len(self.followed_by), 0, FOLLOWING_DELETIONS_MAX)
+        for name in (self.name, *self.followed_by):
+            check_text("topic name", name)
         check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
 
 

@@ -8,6 +8,8 @@ from aiokafka import AIOKafkaProducer
 from aiokafka.errors import TopicAuthorizationFailedError
 
 import corgi
+from corgi.auth.access import Kind, Operation, Rule
+from corgi.client.admin.users import _change, _rule_edits
 from corgi.client.transport.requests import ask_for
 from corgi.testing.embedded import Broker
 from corgi.wire.messages import CreateTopic, DeleteTopic, TopicReply
@@ -43,6 +45,8 @@ async def test_companions_of_an_earlier_topic_give_no_results(virtual_cluster):
     await ask_for(mq._shell, DeleteTopic(TOPIC), TopicReply)  # as an earlier release does
     refusal = await error_of(mq.topics.create(TOPIC, partitions=2, queues=True, results="1h"))
     assert "left from an earlier topic" in refusal.message
+    assert TOPIC not in await names(mq)
+    await ask_for(mq._shell, CreateTopic(TOPIC, 2, {"queues": "true", "results_group": GROUP}), TopicReply)
     job = await mq.submit(TOPIC, b"x", key="key")
     assert (await error_of(job.status())).code == "invalid-argument"
 
@@ -143,6 +147,30 @@ async def test_roles_of_callers_and_workers():
             worker.job(id_).cancel(),
         ]
         assert [(await error_of(call)).code for call in forbidden] == ["permission-denied"] * len(forbidden)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("denied", "topic"),
+    [(Operation.DELETE, name) for name in (TOPIC, "jobs.results", "jobs.batches")] + [(Operation.DESCRIBE, "mail")],
+)
+async def test_partial_rights_change_no_topic(denied, topic):
+    async with (
+        Broker(groups=1, admin_password="secret") as broker,
+        corgi.connect(broker.servers, user="admin", password="secret") as admin,
+    ):
+        await admin.topics.create(TOPIC, queues=True, results="1h")
+        await admin.users.add("ann")
+        rules = [Rule("ann", True, Operation.ALL, Kind.TOPIC, "*"), Rule("ann", False, denied, Kind.TOPIC, topic)]
+        await _change(admin._shell, *_rule_edits("grant", rules))
+        before = await names(admin)
+        async with corgi.connect(broker.servers, token=(await admin.tokens.create("ann")).secret) as mq:
+            if denied is Operation.DELETE:
+                refusal = await error_of(mq.topics.delete(TOPIC))
+            else:
+                refusal = await error_of(mq.topics.create(topic, queues=True, results="1h"))
+        assert refusal.code == "permission-denied"
+        assert await names(admin) == before
 
 
 @pytest.mark.long

@@ -77,7 +77,8 @@ def may_alter(check: Check, message: m.AlterTopic, _: memoryview) -> None:
 
 
 def may_delete(check: Check, message: m.DeleteTopic, _: memoryview) -> None:
-    check.topic(Operation.DELETE, message.name)
+    for name in (message.name, *message.followed_by):
+        check.topic(Operation.DELETE, name)
 
 
 def visible_topics(check: Check, reply: m.MetadataReply) -> m.MetadataReply:

@@ -136,9 +136,7 @@ class Topics:
         """Create a topic and then its companions. With ``exist_ok``, this completes an interrupted creation."""
         name = message.name
         message = replace(message, config=result_topics.with_results(name, message.config))
-        for info in (await self._metadata(None)).topics:  # a request by name would be denied before the topic exists
-            if info.name in result_topics.companion_names(name) and not source_of(info.name, info.config):
-                raise CorgiError("topic-exists", f"results need the name {info.name!r}, which another topic has")
+        await self._check_companions(message)
         topic = await self._create(message, exist_ok=exist_ok)
         if not topic.config.get("results_group"):
             hint = "results can only be enabled when a topic is created"
@@ -150,6 +148,21 @@ class Topics:
                 text = f"{companion!r} is left from an earlier topic named {name!r}"
                 raise CorgiError("topic-exists", text, hint="delete it, and repeat this call with exist_ok=True")
         return topic
+
+    async def _check_companions(self, message: CreateTopic) -> None:
+        """Raise the error with which a companion would be refused after its topic has been created."""
+        name = message.name
+        (topic,) = (await self._metadata((name,))).topics
+        if topic.error and error_from_number(topic.error).code == "permission-denied":
+            raise CorgiError("permission-denied", f"creating {name!r} with results needs Create and Describe on it")
+        for info in (await self._metadata(None)).topics:  # a request by name would be denied before the topic exists
+            if info.name not in result_topics.companion_names(name):
+                continue
+            if not source_of(info.name, info.config):
+                raise CorgiError("topic-exists", f"results need the name {info.name!r}, which another topic has")
+            if topic.error and len(info.groups) != message.partitions:
+                text = f"{info.name!r} is left from an earlier topic named {name!r}"
+                raise CorgiError("topic-exists", text, hint="delete it, and repeat this call")
 
     async def _create(self, message: CreateTopic, *, exist_ok: bool) -> TopicDescription:
         timeout_s = message.timeout_ms / 1000
@@ -363,9 +376,9 @@ class Topics:
         """
         topic_name(name)
         timeout_s = seconds(timeout, "timeout")
-        companions = await self._companions_of(name)
-        for one in (*companions, name):  # the right to delete a companion ends with its topic
-            await self._delete(one, timeout_s)
+        names = (*await self._companions_of(name), name)  # the right to delete a companion ends with its topic
+        for at, one in enumerate(names):
+            await self._delete(one, timeout_s, names[at + 1 :])
 
     async def _companions_of(self, name: str) -> Sequence[str]:
         infos = (await self._metadata((name,))).topics
@@ -374,9 +387,9 @@ class Topics:
         infos = (await self._metadata(result_topics.companion_names(name))).topics
         return [info.name for info in infos if not info.error and source_of(info.name, info.config)]
 
-    async def _delete(self, name: str, timeout_s: float) -> None:
+    async def _delete(self, name: str, timeout_s: float, followed_by: tuple[str, ...] = ()) -> None:
         try:
-            await self._administer(DeleteTopic(name, int(timeout_s * 1000)), timeout_s)
+            await self._administer(DeleteTopic(name, int(timeout_s * 1000), followed_by=followed_by), timeout_s)
         except _RepeatedError as repeated:
             if repeated.error.code != "unknown-topic":
                 raise repeated.error from None
