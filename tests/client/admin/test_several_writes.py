@@ -215,6 +215,49 @@ def test_join_during_a_deletion_finds_all_progress_or_none(topic):
     assert outcomes == {("group-not-empty", 0, 4, 1), (None, 2, 2, 0)}
 
 
+@pytest.mark.long
+def test_repeated_deletion_is_refused_only_if_nothing_was_deleted():
+    async def check(scene, task):
+        scene.cluster.nodes.kill(1)
+        scene.cluster.nodes.start(1)
+        worker = scene.cluster.spawn(join(scene))
+        scene.cluster.stall(RECOVERY_S + 2)
+        await worker
+        if await task == "group-not-empty":
+            assert (await progress(scene.mq))[:4] == [1, 1, 1, 1]
+
+    async def join(scene):
+        await start_worker(await scene.connect())
+
+    after_each_write(used_group, CALLS["groups.delete"].call, check)
+
+
+@pytest.mark.long
+def test_reset_during_a_deletion_applies_to_all_partitions_or_none():
+    async def check(scene, task):
+        reset = asyncio.create_task(code_of((await scene.connect()).groups.reset(GROUP, "jobs", 1)))
+        await asyncio.sleep(0.5)
+        scene.release()
+        assert await task is None
+        assert await reset in (None, "unknown-group")
+        assert await progress(scene.mq) == [0, 0, 0, 0, {}]
+
+    after_each_write(used_group, CALLS["groups.delete"].call, check)
+
+
+@pytest.mark.long
+def test_freeze_during_a_deletion_reports_what_was_deleted():
+    async def check(scene, task):
+        freezing = asyncio.create_task(freeze(await scene.connect()))
+        await asyncio.sleep(0.5)
+        scene.release()
+        await freezing
+        if await task == "topic-frozen":
+            assert (await progress(scene.mq))[:4] == [1, 1, 1, 1]
+
+    after_each_write(used_group, CALLS["groups.delete"].call, check)
+
+
 @pytest.mark.parametrize("topic", ["jobs", "events"])
 async def test_frozen_topic_refuses_a_whole_deletion(virtual_cluster, topic):
     mq = await corgi.connect(virtual_cluster.servers)
@@ -280,6 +323,20 @@ def test_reader_of_one_partition_keeps_all_share_offsets():
 def test_refused_deletion_changes_nothing_below_level_8(monkeypatch):
     monkeypatch.setattr(levels, "DELETION_FENCES", levels.NEWEST + 1)
     test_refusal_changes_nothing("groups.delete")
+
+
+@pytest.mark.long
+def test_half_deletion_below_level_8_is_not_reported_as_a_refusal(monkeypatch):
+    async def check(scene, task):
+        worker = asyncio.create_task((await scene.connect()).run(ignore, "jobs", group=GROUP))
+        await asyncio.sleep(0.5)
+        scene.release()
+        if await task == "group-not-empty":
+            assert (await progress(scene.mq))[:4] == [1, 1, 1, 1]
+        worker.cancel()
+
+    monkeypatch.setattr(levels, "DELETION_FENCES", levels.NEWEST + 1)
+    after_each_write(used_group, CALLS["groups.delete"].call, check)
 
 
 @pytest.mark.long

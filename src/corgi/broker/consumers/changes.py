@@ -149,6 +149,7 @@ class GroupChanges:
         partitions = await self._queries.query(None, CURSORS, asked, timeout_s)
         partitions.check()
         places = await self._coordinator.query_progress(None, name)
+        self._terms.check_not_fenced(name)
         group = self._coordinator.group(name, places)
         term = self._terms.of(name)
         coordinated = self._classic.find(term, name)

@@ -75,20 +75,20 @@ class GroupDeletions:
     async def delete(self, name: str, timeout_s: float) -> None:
         """Delete a group that has no members, along with its cursors, settled sets and filters.
 
-        Raises the errors of ``Coordinator.group`` and ``GroupChanges.check_deletable``.
+        Raises the errors of ``Coordinator.group`` and ``GroupChanges.check_deletable``, and "outcome-unknown".
         """
         places = await self._coordinator.query_progress(None, name)
         if occupied := [number for number, rows in places.sets.rows.items() if any(one.workers for one in rows)]:
             places.sets.rows.update((await self._progress(name, occupied, timeout_s)).sets.rows)  # they may have left
+        self._terms.check_not_fenced(name)
         self._changes.check_deletable(name, places)
         term = self._terms.begun(name)
-        if self._terms.version(term, fence_key(name)) != ABSENT:
-            raise CorgiError("unsettled", f"the consumer group {name!r} is being deleted")
         if not self._filters.topics_of(name):
             self._coordinator.group(name, places)
         deletion = StoredDeletion(name, self._paxos_groups(term, name, places))
         if any(self._host.groups[number].level < levels.DELETION_FENCES for number in deletion.paxos_groups):
-            await self._delete_unfenced(name, places, timeout_s)
+            with _past_refusal(name):
+                await self._delete_unfenced(name, places, timeout_s)
             return
         with self._attending(term.group, name):
             fences: Fences = {}
@@ -96,7 +96,8 @@ class GroupDeletions:
             if failure is not None:
                 await failure_of(self._lift_all(term, name, fences, timeout_s))
                 raise failure
-            await self._complete(term, deletion, timeout_s)
+            with _past_refusal(name):
+                await self._complete(term, deletion, timeout_s)
 
     def resume_abandoned(self, group: PaxosGroup) -> None:
         """Complete or undo the deletions that were interrupted. ``GroupExpiry`` calls this with each patrol."""
@@ -204,3 +205,13 @@ class GroupDeletions:
             places = await self._coordinator.query_progress(None, name)  # the filters may have created sets again
             self._changes.check_deletable(name, places)
             await self._changes.erase(name, places, {}, timeout_s)
+
+
+@contextmanager
+def _past_refusal(name: str) -> Iterator[None]:
+    """Replace errors by those with an unknown outcome, because a refusal promises that nothing was deleted."""
+    try:
+        yield
+    except CorgiError as error:
+        text = f"the consumer group {name!r} may be partly deleted: {error.message}"
+        raise CorgiError("timeout" if error.retryable else "outcome-unknown", text) from error

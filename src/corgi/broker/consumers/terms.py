@@ -210,6 +210,11 @@ class Terms(Service):
             raise CorgiError("not-leader", f"the consumer group {name!r} is being deleted")
         return term
 
+    def check_not_fenced(self, name: str) -> None:
+        """Raise like ``begun``, and "unsettled" while the group is being deleted."""
+        if self._host.groups[self.begun(name).group].machine.consumer_groups.is_fenced(name):
+            raise CorgiError("unsettled", f"the consumer group {name!r} is being deleted")
+
     async def _wait_for_turn(self, term: Term, client: ClientSession) -> None:
         if len(term.waiting) >= WAITING_MAX:
             raise CorgiError("overloaded", "too many consumers are waiting for their coordinator")

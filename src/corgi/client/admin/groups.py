@@ -327,7 +327,7 @@ class Groups:
             timeout: How long to wait for the cluster.
 
         Raises:
-            CorgiError: "unknown-group" or "group-not-empty".
+            CorgiError: "unknown-group" or "group-not-empty". After "outcome-unknown", offsets may have been deleted.
         """
         group_name(name)
         timeout_s = seconds(timeout, "timeout")
@@ -339,6 +339,7 @@ class Groups:
             group=self._shell.core.routing.home(name),
             timeout_s=timeout_s,
             ok_if_repeated="unknown-group",
+            unknown_if_repeated="group-not-empty",
         )
 
     async def set_filter(self, name: str, topic: str, filter: FilterRules, *, timeout: Duration = "10s") -> None:

@@ -76,11 +76,13 @@ async def ask_for(
     payload: Sequence[Buffer] = (),
     beside: Sequence[int] = (),
     ok_if_repeated: str = "",
+    unknown_if_repeated: str = "",
     patient: bool = False,
 ) -> R:
     """Like ``ask``, but expect a response of type ``kind`` and raise the error that it contains.
 
     ``ok_if_repeated`` is an error code that counts as success if an earlier attempt's response was lost.
+    ``unknown_if_repeated`` is one that then becomes "outcome-unknown".
     """
 
     def judge(answer: WireMessage) -> CorgiError | None:
@@ -93,6 +95,9 @@ async def ask_for(
     if not isinstance(answer, kind):
         raise CorgiError("malformed-frame", f"unexpected response of type {type(answer).__name__}")
     error = error_in(answer)
+    if error is not None and asked.repeated and error.code == unknown_if_repeated:
+        text = f"an earlier attempt may have succeeded, and its repetition was refused: {error.message}"
+        raise CorgiError("outcome-unknown", text, hint=error.hint)
     if error is not None and not (asked.repeated and error.code == ok_if_repeated):
         raise error
     return answer

@@ -89,7 +89,7 @@ class Groups:
             timeout: How long to wait for the cluster.
 
         Raises:
-            CorgiError: "unknown-group" or "group-not-empty".
+            CorgiError: "unknown-group" or "group-not-empty". After "outcome-unknown", offsets may have been deleted.
         """
         self._thread.call(lambda: self._groups.delete(name, timeout=timeout))
 
