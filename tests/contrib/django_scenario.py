@@ -24,12 +24,13 @@ async def position(context):
 
 
 @django_app.task(takes_context=True)
-def overtaken(context):
-    """Fail after another worker has stored the success of the next attempt."""
+def overtaken(context, fails):
+    """End after another worker has stored the success of the next attempt."""
     backend = overtaken.get_backend()
     record = backend.load(context.task_result.id)
     backend.save(record | {"status": "SUCCESSFUL", "worker_ids": [*record["worker_ids"], "other"]})
-    raise ValueError
+    if fails:
+        raise ValueError
 
 
 def is_finished(result):
@@ -43,7 +44,8 @@ def finished(result):
 
 
 def check():
-    check_late_failure()
+    check_late_ending(fails=True)
+    check_late_ending(fails=False)
     check_exhausted_task()
     check_order_and_failures()
     check_errors()
@@ -62,10 +64,11 @@ def work_until(condition):
     eventually_sync(work_and_check)
 
 
-def check_late_failure():
-    result = overtaken.enqueue()
+def check_late_ending(*, fails):
+    result = overtaken.enqueue(fails)
     work_until(lambda: result.id in ran)
     assert finished(result).status == "SUCCESSFUL"
+    assert result.worker_ids[-1] == "other"
 
 
 def check_exhausted_task():

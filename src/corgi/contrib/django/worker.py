@@ -164,23 +164,23 @@ class Worker:
             value = normalize_json(task.call(*context, *result.args, **result.kwargs))
             update(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
             private.set_return_value(result, value)
-            self._backend.save(record_of(result))
+            self._save_ending(result)
         except BaseException as error:  # noqa: BLE001 - the task's failure, even if it calls sys.exit()
             path, text = _described(error)
             result.errors.append(base.TaskError(exception_class_path=path, traceback=text))
             update(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now())
             private.set_return_value(result, None)
-            if not self._has_later_attempt(result):
-                self._backend.save(record_of(result))
+            self._save_ending(result)
             signals.task_finished.send_robust(sender, task_result=result)  # here, so that receivers see the exception
             return error
         signals.task_finished.send_robust(sender, task_result=result)
         return None
 
-    def _has_later_attempt(self, result: Any) -> bool:
-        """Return whether another worker has started the task, after this one lost its lease."""
+    def _save_ending(self, result: Any) -> None:
+        """Store a result, unless this worker has lost its lease and another one has started the task."""
         stored = self._backend.load(result.id)
-        return stored is not None and len(stored["worker_ids"]) > len(result.worker_ids)
+        if stored is None or len(stored["worker_ids"]) <= len(result.worker_ids):
+            self._backend.save(record_of(result))
 
 
 def _record_in(notice: Received[bytes]) -> Record | None:
