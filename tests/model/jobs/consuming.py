@@ -91,8 +91,11 @@ class KillWorker(_WorkerStep):
     duration_s = 7.0
 
     async def perform(self, run, state):
+        before = await _leaders(run)
         run.consumers.pop(self.worker).kill()
         await asyncio.sleep(LEASE_AFTER_DEATH_S + 0.5)
+        moved = {partition for partition, _ in await _leaders(run) - before}
+        run.report(f"{len(moved)} partitions have new leaders", lambda state: state.check_deaths(moved))
 
 
 class SetPrefetch(_WorkerStep):
@@ -288,6 +291,11 @@ class Extend(_LeaseStep):
 
 
 STEPS = (StartWorker, StopWorker, KillWorker, SetPrefetch, Finish, Progress, Poll, Settle, Extend)
+
+
+async def _leaders(run):
+    partitions = (await run.mq.topics.describe(TOPIC)).partitions
+    return {(f"{TOPIC}/{number}", partition.leader) for number, partition in enumerate(partitions)}
 
 
 def running_job(chance, state):

@@ -43,6 +43,7 @@ class JobModel(State, kw_only=True):
     batches: dict[int, Batch] = field(default_factory=dict)
     outputs: list[int] = field(default_factory=list)
     settings: dict[str, int] = field(default_factory=dict)
+    uncounted_deaths: set[str] = field(default_factory=set)  # partitions
 
     def __post_init__(self):
         for name in (MAIN, OTHER) if self.has("two_groups") else (MAIN,):
@@ -385,7 +386,20 @@ class JobModel(State, kw_only=True):
         group = self.workers[number].group
         for job, view in self.running(group):
             if view.holder == number:
-                self.finish(job, group, "retry" if killed else "release")
+                self.finish(job, group, "retry" if killed and self._counts_death(job) else "release")
         for _, view in self.waiting(group):
             view.suspect |= killed
         del self.workers[number]
+
+    def _counts_death(self, job):
+        """A death during a change of leader is not counted. Nodes also change leaders to balance their load."""
+        if self.has("three_nodes") and either():
+            self.uncounted_deaths.add(job.partition)
+            return False
+        return True
+
+    def check_deaths(self, moved):
+        """Check that deaths were counted, except in the partitions whose leaders have ``moved``."""
+        if not self.uncounted_deaths <= moved:
+            raise Mismatch("a worker's death uses no attempt")
+        self.uncounted_deaths.clear()
