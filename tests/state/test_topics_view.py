@@ -7,9 +7,10 @@ from collections.abc import Sequence
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from snapshot_support import joined, restore
 from state_values import GROUPS, Driver, batch
 
-from corgi.base import errors
+from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import EVENTS, META, GroupId, Offset, TopicId
@@ -21,6 +22,7 @@ from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Outcome
 from corgi.state.rules import MALFORMED, UNSUPPORTED
 from corgi.state.settings import check_settings
+from corgi.state.snapshot import Capture
 from corgi.state.topics import Topic, TopicRecord, Topics, default_anchor, encode_topic_record
 
 DATA = CommandKind.DATA
@@ -313,3 +315,16 @@ def test_view_depends_only_on_the_metadata_log(steps: list[tuple[str, str, int]]
     for offset, body in enumerate(stored):
         again.commit(*again.stage(body, Offset(offset)))
     assert (again.by_name, again.by_id, again.end) == (topics.by_name, topics.by_id, topics.end)
+
+
+@pytest.mark.parametrize("is_active", [False, True])
+def test_reused_name_survives_a_snapshot_and_a_change(driver: Driver, is_active: bool) -> None:
+    driver.machine.level = levels.REUSED_NAMES if is_active else levels.JOB_RESULTS
+    config = {"queues": "true", "results_group": "workers"}
+    meta(driver, "jobs", record(**config))
+    meta(driver, "jobs", None)
+    driver.machine = restore(joined(list(Capture(driver.machine).sections())))
+    for name in ("jobs", "other"):
+        meta(driver, name, record(**config))
+        meta(driver, name, record(view(driver).by_name[name].topic, **config))
+    assert [bool(topic.reuses_name) for topic in view(driver).by_name.values()] == [is_active, False]
