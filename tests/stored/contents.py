@@ -644,7 +644,8 @@ async def _write_moved_share_settings(mq, name):
 
 async def _write_continued_job(mq, topic):
     """Store the copy of a retried job that does not match its filter. Another topic keeps the job's ID."""
-    await mq.topics.create(topic, partitions=1, queues=True, results="3600d", cleanup="settled", cleanup_groups=[GROUP])
+    cleanup = {"cleanup": "settled", "cleanup_groups": [GROUP, "audit"], "results_group": GROUP}
+    await mq.topics.create(topic, partitions=1, queues=True, results="3600d", **cleanup)
     job = await mq.submit(topic, b"job", key="key")
     await mq.run(lambda message: message.reject(), topic, group=GROUP, until_idle=True)
     await mq.groups.set_filter(GROUP, topic, {"type": "other"})
@@ -712,6 +713,7 @@ async def check_level_8(mq, prefix):
     assert (await mq.job(earlier).status()).state == "result_expired"
     [continued] = [message.value.decode() async for message in mq.replay(f"{prefix}-continued-id")]
     assert (await mq.job(continued).status()).state == "ready"
+    assert (await mq.queues.stats(f"{prefix}-continued", group="audit")).ready == 1
 
 
 WRITERS = {

@@ -12,12 +12,15 @@ import msgspec
 from corgi.base import levels
 from corgi.base.command import FORMAT_VERSION, Item
 from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
 from corgi.base.levels import Level
-from corgi.state.dedup import DedupEntry, Freed, ReservedEntry
+from corgi.state.dedup import DedupEntry, Freed, ReservedEntry, RetryEntry
 from corgi.state.freeze import check_not_frozen
 from corgi.state.group_state import GroupState
 from corgi.state.outcomes import AppendResult
 from corgi.state.schedules import Deleted, Fired, Phase, Schedule, Transition
+from corgi.state.settled import with_ranges
+from corgi.state.settlement_records import SettledKey
 
 Record = DedupEntry | Freed | Schedule | Fired | Deleted | Transition
 Commit = Callable[[Sequence[AppendResult]], None]
@@ -33,6 +36,7 @@ class DataRecordKind(IntEnum):
     DEDUP_FREED = 34
     RESERVED_ENTRY = 35
     SCHEDULE_TRANSITION = 36
+    RETRY_ENTRY = 37
 
 
 _TYPES: dict[int, type[Record]] = {
@@ -43,11 +47,13 @@ _TYPES: dict[int, type[Record]] = {
     DataRecordKind.DEDUP_FREED: Freed,
     DataRecordKind.RESERVED_ENTRY: ReservedEntry,
     DataRecordKind.SCHEDULE_TRANSITION: Transition,
+    DataRecordKind.RETRY_ENTRY: RetryEntry,
 }
 _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.DEDUP_FREED: levels.FREED_IDS,
     DataRecordKind.RESERVED_ENTRY: levels.RESERVED_DEDUP_IDS,
     DataRecordKind.SCHEDULE_TRANSITION: levels.SCHEDULE_MOVES,
+    DataRecordKind.RETRY_ENTRY: levels.CONTINUED_JOBS,
 }
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
@@ -111,3 +117,19 @@ def _add_entry(state: GroupState, entry: DedupEntry, results: Sequence[AppendRes
     state.dedup_ids.add(entry, offset, state.elapsed_ms, state.log_time_ms, state.level)
     if state.level >= levels.ELAPSED_TIME:
         state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + entry.window_ms)
+    if isinstance(entry, RetryEntry) and results:
+        _settle_copy(state, entry, offset)
+
+
+def _settle_copy(state: GroupState, entry: RetryEntry, offset: int) -> None:
+    """Settle the messages from ``offset`` on, which this command has appended."""
+    log = state.partitions.get((TopicId(entry.topic), entry.partition))
+    if log is None:
+        return
+    for group in entry.settled_for:
+        if group in log.settings.settling_groups:
+            key = SettledKey(group, log.topic, log.partition)
+            settled = state.settled_set(group, log)
+            if state.settled.find(key) is None:
+                settled = settled._replace(created_ms=state.elapsed_ms, unstarted=True)
+            state.settled.put(key, with_ranges(settled, [(offset, log.end)]))

@@ -63,6 +63,14 @@ class ReservedEntry(DedupEntry, frozen=True, array_like=True, gc=False):
     """The entry of an operator's request, which publishers must not crowd out (level 6)."""
 
 
+class RetryEntry(DedupEntry, frozen=True, array_like=True, gc=False):
+    """The entry of a job's copy, which is stored as settled for the consumer groups that had the original (level 8)."""
+
+    topic: int = 0
+    partition: int = 0
+    settled_for: tuple[str, ...] = ()
+
+
 class Freed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The record that ends the windows of these keys. With a ``token``, the entries of other calls stay."""
 

@@ -11,6 +11,7 @@ from aiokafka import AIOKafkaProducer
 import corgi
 from backup.backup_support import RestoredCluster
 from corgi.base import levels
+from corgi.client.admin import letter_copies
 from corgi.testing.embedded import Broker
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, working
 from waiting import PATIENCE_S
@@ -137,17 +138,18 @@ async def test_replay_of_another_group_leaves_the_outcome(virtual_cluster):
     assert await state_of(job) == "cancelled"
 
 
-@on_every_topic
-async def test_retry_keeps_the_expiry_time(virtual_cluster, settings):
+@pytest.mark.parametrize(("settings", "count"), [({}, 0), (SETTLED, 1)], ids=["kept", "cleaned"])
+async def test_expired_letter_is_resolved_only_if_it_runs(virtual_cluster, settings, count):
     mq = await connected(virtual_cluster, **settings)
-    job = await mq.submit(TOPIC, b"x", expires="10s")
+    await mq.submit(TOPIC, b"x", expires="10s")
     await reject_all(mq)
-    assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 0)
-    assert (await failure_of(job)).state == "expired"
+    await asyncio.sleep(10)
+    assert (await mq.dead_letters(TOPIC, group=GROUP).retry()).resolved == count
+    assert len(await acknowledge_all(mq)) == count
 
 
 @pytest.mark.parametrize("wait_s", [0, CLEANUP_S])
-async def test_retry_beside_another_cleanup_group_resolves_only_what_runs(virtual_cluster, wait_s):
+async def test_retry_beside_another_cleanup_group_reaches_only_its_own(virtual_cluster, wait_s):
     settings = {**SETTLED, "cleanup_groups": [GROUP, "audit"], "results_group": GROUP}
     mq = await connected(virtual_cluster, partitions=1, **settings)
     await mq.publish(TOPIC, b"holds the start of the log")
@@ -156,8 +158,36 @@ async def test_retry_beside_another_cleanup_group_resolves_only_what_runs(virtua
     await reject_all(mq)
     async with working(mq, lambda _: None, group="audit", results=False):
         await asyncio.sleep(wait_s)
-    resolved, _ = await mq.dead_letters(TOPIC, group=GROUP).retry()
-    assert len(await acknowledge_all(mq)) == resolved
+    before = await mq.queues.stats(TOPIC, group="audit")
+    assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (9, 0)
+    assert len(await acknowledge_all(mq)) == 9
+    assert await mq.queues.stats(TOPIC, group="audit") == before
+
+
+@pytest.mark.parametrize("redrive", [False, True])
+async def test_cleanup_group_that_starts_after_a_retry_gets_the_job_once(virtual_cluster, redrive):
+    mq = await connected(virtual_cluster, cleanup="settled", cleanup_groups=[GROUP, "audit"], results_group=GROUP)
+    if redrive:
+        await mq.topics.create("failed", queues=True, keyless=True, **SETTLED)
+        await mq.topics.alter(TOPIC, redrive_topic="failed", redrive_attempts=3)
+    job = await mq.submit(TOPIC, b"x")
+    await reject_all(mq)
+    assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 0)
+    async with working(mq, upper):
+        assert await job.result() == b"X"
+    assert (await mq.run(lambda _: None, TOPIC, group="audit", until_idle=True)).handled == 1
+
+
+async def test_retry_without_the_right_to_other_groups_reopens_the_original(virtual_cluster, monkeypatch):
+    async def refuse(*_):
+        raise corgi.CorgiError("permission-denied")
+
+    mq = await connected(virtual_cluster, cleanup="settled", cleanup_groups=[GROUP, "audit"], results_group=GROUP)
+    await mq.publish(TOPIC, b"x")
+    await reject_all(mq)
+    monkeypatch.setattr(letter_copies, "publish_batch", refuse)
+    assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 0)
+    assert [one.offset for one in await acknowledge_all(mq)] == [0]
 
 
 @on_every_topic

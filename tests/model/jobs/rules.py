@@ -77,6 +77,9 @@ class JobModel(State, kw_only=True):
         """Return the group's workers on this topic, by number."""
         return {number: one for number, one in self.workers.items() if one.group == group and one.kind != "elsewhere"}
 
+    def is_request(self, job):
+        return job.value in self.callers and self.callers[job.value].is_request
+
     def holder_kind(self, view):
         return "poller" if view.holder == POLLER else self.workers[view.holder].kind
 

@@ -4,6 +4,8 @@ from model.jobs.records import KEYS, MAIN, POLLER, TOPIC, Job, View
 from model.states import Refusal, either
 from model.steps import Step, pick
 
+FIRST_COPY = 100_000  # of the numbers for retried copies
+
 
 class GroupStep(Step, kw_only=True):
     """A call for one consumer group, in all partitions."""
@@ -235,21 +237,12 @@ class RetryLetter(_LetterStep):
     def applies(self, state):
         if not super().applies(state) or not _has_ended(state.view(self.job, self.group)):
             return False
-        if state.has("cleanup"):  # with several consumer groups, it depends on whether the original is still stored
-            return not state.has("two_groups") and "max_bytes" not in state.settings
-        return True
+        return not (state.has("cleanup") and "max_bytes" in state.settings)
 
     def apply(self, state):
         job = state.job(self.job)
-        if state.has("cleanup"):  # it is published again
-            if job.expires <= state.now:
-                return 0
-            state.log.remove(job)
-            job = Job(job.number, job.value, job.key, job.kind, job.priority, expires=job.expires)
-            job.stored_at = state.step_began
-            job.views[self.group] = View()
-            job.retried_for = self.group if state.groups[self.group].filter else ""
-            state.log.append(job)
+        if state.has("cleanup"):
+            return self._publish_copy(state, job)
         if job.deleted or state.expiry_of(job) <= state.now:
             return 0
         state.reopen(job, self.group)
@@ -257,6 +250,21 @@ class RetryLetter(_LetterStep):
 
     def call(self, letters, select):
         return letters.retry(select)
+
+    def _publish_copy(self, state, job):
+        copy = Job(FIRST_COPY + len(state.log), job.value, job.key, job.kind, job.priority, stored_at=state.step_began)
+        if state.is_request(job):
+            copy.expires = job.expires
+        if copy.expires <= state.now:
+            return 0
+        resolved = super().apply(state)
+        if self.group == MAIN:
+            _exchange_numbers(state, job, copy)
+        copy.views = {group: View(settled=True) for group in state.groups}
+        copy.retried_for = self.group if state.groups[self.group].filter else ""
+        state.log.append(copy)
+        state.reopen(copy, self.group)
+        return resolved
 
 
 class ReplayLetter(_LetterStep):
@@ -280,10 +288,8 @@ class ReplayLetter(_LetterStep):
         copy = Job(self.copy, job.value, job.key, job.kind, job.priority)
         resolved = super().apply(state)
         if self.group == MAIN and self.job in state.callers:  # its caller follows the copy
-            job.number, copy.number = copy.number, job.number
+            _exchange_numbers(state, job, copy)
             job.continued_by = copy.number
-            for group in state.groups.values():
-                group.letters = [job.number if number == self.job else number for number in group.letters]
         state.add(copy)
         return resolved
 
@@ -295,6 +301,12 @@ STEPS = (
     Cancel, CancelSubmitted, CancelAll, RunNow, RunAllNow, Purge, PurgeAll, Reopen, DropLetter, RetryLetter,
     ReplayLetter,
 )  # fmt: skip
+
+
+def _exchange_numbers(state, job, copy):
+    job.number, copy.number = copy.number, job.number
+    for group in state.groups.values():
+        group.letters = [job.number if number == copy.number else number for number in group.letters]
 
 
 def _has_ended(view):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import blake2b
 
+from msgspec.structs import asdict
+
 from corgi.auth.access import Operation
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
@@ -27,7 +29,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_not_mirrored, check_plain_batch, check_writable
 from corgi.broker.service.waits import write
 from corgi.state.data_records import data_record
-from corgi.state.dedup import ID_BYTES, DedupEntry, Freed, Published, portable_key
+from corgi.state.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, portable_key
 from corgi.state.outcomes import Outcome
 from corgi.state.timer_keys import is_topic_key, name_holders, new_key, public_id
 from corgi.state.timers import encode_timer
@@ -60,6 +62,8 @@ class Deduplication(Service):
         check_repeatable(self._host, route.group, message.repeat_until_ms)
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
         dedup_entry = DedupEntry(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
+        if message.settled_for:
+            dedup_entry = self._retry_entry(route.group, message, dedup_entry)
         named = b""
         if message.timer_name:
             named = new_key(message.topic, message.partition, message.timer_name, self._host.groups[route.group].level)
@@ -82,6 +86,12 @@ class Deduplication(Service):
 
         wait_s = timeout_s(message.timeout_ms)
         self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
+
+    def _retry_entry(self, group: GroupId, message: PublishOnce, entry: DedupEntry) -> RetryEntry:
+        self._host.require_level(self._host.groups[group].level, levels.CONTINUED_JOBS, "settled_for")
+        return RetryEntry(
+            **asdict(entry), topic=message.topic, partition=message.partition, settled_for=message.settled_for
+        )
 
     async def _after_refusal(
         self, group: GroupId, message: PublishOnce, dedup_entry: DedupEntry, named: bytes, outcome: Outcome

@@ -26,12 +26,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from corgi.base import dead_letters as letters
+from corgi.base import levels
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import expiry_of
 from corgi.base.letter_topics import BOOKKEEPER_SLICES_MAX, resolved_ranges, slices_metadata
 from corgi.base.limits import TOPIC_NAME_MAX
-from corgi.base.records import RecordFields, encode_batch
+from corgi.base.records import RecordFields
 from corgi.base.setting_values import UNLIMITED
 from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
@@ -40,7 +41,6 @@ from corgi.client.admin.queues import reopen_once
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import between, group_name, topic_name
-from corgi.client.consume.dead_letters import publish_batch
 from corgi.client.consume.replay import replay_pieces
 from corgi.client.core.progress import RANGES_MAX, Progress
 from corgi.client.core.routing import TopicRoute
@@ -151,7 +151,6 @@ class DeadLetters:
     def __init__(self, shell: Shell, publisher: Publisher, topic: str, group: str) -> None:
         self._resolved = 0
         self._shell = shell
-        self._publisher = publisher
         self._topics = Topics(shell)
         self._blocks = AtomicBlocks(shell, publisher)
         self._topic = topic_name(topic)
@@ -236,6 +235,12 @@ class DeadLetters:
         settings = (await info_of(self._shell, self._topic)).settings
         if settings.cleanup == "settled" and settings.cleanup_groups == (self._group,):
             return await self._copy(select, is_retry=True, trust=False)  # no other group depends on the topic
+        if self._group in settings.settling_groups and self._shell.core.routing.level >= levels.CONTINUED_JOBS:
+            try:
+                return await self._copy(select, is_retry=True, trust=False)
+            except CorgiError as error:
+                if error.code != "permission-denied":  # reopening the originals needs fewer rights
+                    raise
         if await self._redriven() is not None:
             text = f"the letters of {self._topic!r} are in its redrive topic, and other consumer groups read it too"
             raise CorgiError("invalid-argument", text, hint="replay them, which all consumer groups receive")
@@ -254,7 +259,7 @@ class DeadLetters:
 
     async def _redriven(self) -> RedrivenLetters | None:
         route = await redrive_route(self._shell, self._topic, self._group)
-        return None if route is None else RedrivenLetters(self._shell, self._publisher, self._topic, self._group, route)
+        return None if route is None else RedrivenLetters(self._shell, self._topic, self._group, route)
 
     async def _resolve_redriven(
         self, redriven: RedrivenLetters, select: Selection | None, copies: LetterCopies | None
@@ -373,6 +378,7 @@ class DeadLetters:
         two_phases = not self._shell.core.routing.two_phase_obstacle((route, dead))
         stored = await self._originals([letter for letter in chunk if letter.unverified or _omitted(letter)])
         needs_offsets = any(map(copies.token_of, chunk))  # a transaction reports them only after its commit
+        is_separate = needs_offsets or bool(copies.settled_for)
 
         async def publish(letter: DeadLetter) -> bool:
             usable = not _omitted(letter) and (trust or not letter.unverified)
@@ -384,17 +390,13 @@ class DeadLetters:
             fields = (original.key, original.value, headers, int(self._shell.wall() * 1000))
             partition = _partition_for(route, letter, original.key)
             home = int(route.groups[partition])
-            atomic = not needs_offsets and (two_phases or home == dead.groups[letter.partition])
+            atomic = not is_separate and (two_phases or home == dead.groups[letter.partition])
             if atomic and not _omitted(letter) and letters.fits(fields, route.batch_bytes_max):
                 tx.publish(self._topic, original.value, key=original.key, headers=headers, partition=partition)
                 return True
-            if (batch := _smallest_batch(fields, route.batch_bytes_max)) is None:
-                return False
-            offset, _ = await publish_batch(self._shell, route.topic, partition, home, batch, _token_of(dead, letter))
-            await copies.record(headers, partition, offset)
-            return True
+            return await copies.publish(route, partition, fields, _token_of(dead, letter))
 
-        return await (_by_key if needs_offsets else _in_order)(publish, chunk)
+        return await (_by_key if is_separate else _in_order)(publish, chunk)
 
     async def _reopen(self, chunk: Sequence[DeadLetter], _tx: Atomic) -> list[DeadLetter]:
         route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
@@ -525,11 +527,3 @@ def _partition_for(route: TopicRoute, letter: DeadLetter, key: bytes | None) -> 
     if (key is None or not route.queues) and 0 <= partition < route.partitions:
         return partition
     return letter.partition % route.partitions if key is None else route.keyed[key]
-
-
-def _smallest_batch(fields: RecordFields, bytes_max: int) -> bytes | None:
-    """Encode one record, compressed if necessary. Return None if it exceeds the limit with every codec."""
-    for codec in ("none", "gzip", "zstd"):
-        if len(batch := encode_batch([fields], codec=codec)) <= bytes_max:
-            return batch
-    return None

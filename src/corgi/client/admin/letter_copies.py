@@ -1,7 +1,7 @@
 """The messages that a retry or a replay publishes in place of dead letters (ADR 66).
 
 A copy for the topic's ``results_group`` continues its submitted job: it keeps the token and the partition, and the
-results topic records its offset. Any other copy is a new message. Only a retry keeps the expiry time.
+results topic records its offset. Any other copy is a new message. Only a retried request keeps its expiry time.
 
 Invariant: a letter is resolved only after that record is stored, so a repeated call completes an interrupted one.
 """
@@ -16,8 +16,10 @@ from corgi.base.errors import CorgiError
 from corgi.base.filters import filters_in
 from corgi.base.ids import Offset
 from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR, expiry_of
-from corgi.base.records import Header
+from corgi.base.records import Header, RecordFields, encode_batch
 from corgi.client.arguments import OwnHeaders
+from corgi.client.consume.dead_letters import publish_batch
+from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
@@ -25,7 +27,7 @@ from corgi.wire.messages import TopicInfo
 from corgi.wire.outcome_messages import ContinueJob, ContinueJobReply
 
 _NOT_REPLAYED = letters.OWN | job_results.IDENTITY | {EXPIRES_AT}
-_NOT_RETRIED = _NOT_REPLAYED - {EXPIRES_AT, job_results.REQUEST}
+_NOT_IN_RETRIED_REQUESTS = _NOT_REPLAYED - {EXPIRES_AT, job_results.REQUEST}
 
 
 class LetterCopies:
@@ -37,7 +39,9 @@ class LetterCopies:
         self._group = group
         self._filter = filters_in(topic.config).get(group) if is_retry else None
         self._is_active = shell.core.routing.level >= levels.CONTINUED_JOBS
-        self._dropped = _NOT_RETRIED if is_retry else _NOT_REPLAYED
+        self._is_retry = is_retry
+        others = [other for other in topic.settings.settling_groups if other != group]
+        self.settled_for = tuple(others) if is_retry else ()  # they have had the originals
 
     def token_of(self, message: Message[bytes]) -> bytes | None:
         """Return the token of the job that a copy of this message continues, if any."""
@@ -47,7 +51,10 @@ class LetterCopies:
 
     def headers_of(self, original: Message[bytes], letter: Message[bytes]) -> OwnHeaders | None:
         """Return the headers of a copy, or None if it would not run. The letter may stand in for the original."""
-        dropped = self._dropped | {letters.UNVERIFIED} if original is letter else self._dropped
+        is_retried_request = self._is_retry and job_results.REQUEST in dict(original.headers)
+        dropped = _NOT_IN_RETRIED_REQUESTS if is_retried_request else _NOT_REPLAYED
+        if original is letter:
+            dropped = dropped | {letters.UNVERIFIED}
         headers = OwnHeaders([header for header in original.headers if header[0] not in dropped])
         expires_ms = expiry_of(headers)
         if expires_ms is not None and expires_ms <= self._shell.wall() * 1000:
@@ -69,6 +76,16 @@ class LetterCopies:
         text = (letter.header(letters.PARTITION) or b"")[:9]
         return int(text) if text.isdigit() and int(text) < len(self._topic.groups) else None
 
+    async def publish(self, route: TopicRoute, partition: int, copy: RecordFields, dedup_id: bytes) -> bool:
+        """Store and record a copy. Return False if it is too large."""
+        if (batch := _smallest_batch(copy, route.batch_bytes_max)) is None:
+            return False
+        home = int(route.groups[partition])
+        offset, _ = await publish_batch(self._shell, route.topic, partition, home, batch, dedup_id, self.settled_for)
+        _, _, headers, _ = copy
+        await self.record(headers, partition, offset)
+        return True
+
     async def record(self, headers: Sequence[Header], partition: int, offset: int) -> None:
         """Record where a stored copy continues its job, if it does."""
         token = job_results.token_of(headers)
@@ -80,3 +97,11 @@ class LetterCopies:
         except CorgiError as error:
             if error.code != "unknown-topic":  # without a results topic, a job has no state
                 raise
+
+
+def _smallest_batch(fields: RecordFields, bytes_max: int) -> bytes | None:
+    """Encode one record, compressed if necessary. Return None if it exceeds the limit with every codec."""
+    for codec in ("none", "gzip", "zstd"):
+        if len(batch := encode_batch([fields], codec=codec)) <= bytes_max:
+            return batch
+    return None

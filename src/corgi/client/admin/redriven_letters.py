@@ -18,7 +18,6 @@ from corgi.client.admin.letter_copies import LetterCopies
 from corgi.client.admin.topics import Topics
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
-from corgi.client.publish.publishing import Publisher
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_messages import CountQueues, CountQueuesReply, SettleMessages, SettleMessagesReply
@@ -44,9 +43,8 @@ async def redrive_route(shell: Shell, source: str, group: str) -> TopicRoute | N
 class RedrivenLetters:
     """The letters of one source in the topic of ``route``."""
 
-    def __init__(self, shell: Shell, publisher: Publisher, source: str, group: str, route: TopicRoute) -> None:
+    def __init__(self, shell: Shell, source: str, group: str, route: TopicRoute) -> None:
         self._shell = shell
-        self._publisher = publisher
         self._source = source
         self._group = group
         self.route = route
@@ -92,18 +90,19 @@ class RedrivenLetters:
             for letter in some:
                 if (headers := copies.headers_of(letter, letter)) is None:
                     continue
+                key = letter.key if source.needs_key else letter.key or None
+                copy = key, letter.value, headers, int(self._shell.wall() * 1000)
+                partition = copies.partition_of(letter) if key is None else source.keyed[key]
+                if partition is None:
+                    partition = letter.offset % source.partitions
+                dedup_id = letters.copy_id(letter.topic, letter.partition, letter.offset, letter.timestamp)
                 try:
-                    receipt = await self._publisher.publish(
-                        self._source, letter.value, key=letter.key if source.needs_key else letter.key or None,
-                        headers=headers, partition=copies.partition_of(letter) if copies.token_of(letter) else None,
-                        dedup_id=letters.copy_id(letter.topic, letter.partition, letter.offset, letter.timestamp),
-                        dedup_for=letters.COPY_WINDOW_MS / 1000,
-                    )  # fmt: skip
+                    if not await copies.publish(source, partition, copy, dedup_id.encode()):
+                        return
                 except CorgiError as error:
                     if error.code not in ("invalid-record", "record-too-large"):
                         raise
                     return
-                await copies.record(headers, receipt.partition, receipt.offset)
                 stored.append(letter)
 
         for outcome in await asyncio.gather(*map(publish, by_key.values()), return_exceptions=True):

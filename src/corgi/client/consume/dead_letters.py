@@ -189,20 +189,27 @@ class DeadLetterWriter:
 
 
 async def publish_batch(
-    shell: Shell, topic: TopicId, partition: int, paxos_group: int, batch: bytes, dedup_id: bytes | None
+    shell: Shell,
+    topic: TopicId,
+    partition: int,
+    paxos_group: int,
+    batch: bytes,
+    dedup_id: bytes | None,
+    settled_for: tuple[str, ...] = (),
 ) -> tuple[int, bool]:
     """Store an encoded batch on a majority. Return its offset, and whether that is of an earlier one with this ID.
 
     An empty ID only protects the call against its own retries. With None, below feature level 3, or while the table of
-    IDs is full, the batch is stored at least once. Raises CorgiError.
+    IDs is full, the batch is stored at least once. ``settled_for`` needs an ID. Raises CorgiError.
     """
     if dedup_id is not None and shell.core.routing.level >= levels.DATA_RECORDS:
         token = bytes.fromhex(shell.token() + shell.token())[:TOKEN_BYTES]
-        once = PublishOnce(token, topic, partition, len(batch), dedup_id, letters.COPY_WINDOW_MS if dedup_id else 0)
+        window_ms = letters.COPY_WINDOW_MS if dedup_id else 0
+        once = PublishOnce(token, topic, partition, len(batch), dedup_id, window_ms, settled_for=settled_for)
         try:
             reply = await ask_for(shell, once, PublishOnceReply, group=paxos_group, payload=(batch,))
         except CorgiError as error:
-            if error.code != "too-many-dedup-ids":
+            if error.code != "too-many-dedup-ids" or settled_for:
                 raise
         else:
             return reply.offset, reply.duplicate
