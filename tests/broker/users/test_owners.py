@@ -322,3 +322,11 @@ def test_audit_entries_have_one_style_and_no_internals() -> None:
         ("delete-topic", "jobs", ""),
         ("put-schedule", "tick", "topic=news, cron=@yearly, zone=UTC"),
     ]
+
+
+def test_publisher_cannot_hide_a_message_from_a_foreign_group() -> None:
+    world = OwnershipFixture()
+    assert not world.admin.change(Edit("grant", rules=tuple(map(record_of, expand("reader", publish=["news"])))))
+    for group, code in (("audit", DENIED), ("reader", "")):
+        request = PublishOnce(bytes(12), world.news, 0, len(BATCH), settled_for=(group,))
+        assert world.reader.code(request, BATCH) == code

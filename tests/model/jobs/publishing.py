@@ -218,8 +218,7 @@ class FollowUp(_Publishing):
 
     def apply(self, state):
         parent = state.job(self.parent)
-        caller = state.callers.get(parent.continued_by or self.parent)
-        expires = inf if caller and caller.is_request else parent.expires
+        expires = inf if state.is_request(parent) else parent.expires
         state.add(Job(self.job, self.job, parent.key, parent.kind, parent.priority, expires=expires))
 
     async def perform(self, run, state):
