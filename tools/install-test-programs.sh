@@ -5,12 +5,12 @@ set -u
 
 # Each entry is PROGRAM:PACKAGE.
 FROM_CONDA="weed:seaweedfs helm:kubernetes-helm docker-compose:docker-compose postgres:postgresql"
-FROM_DEBIAN="chromium:chromium curl:curl git:git ip:iproute2 systemd-analyze:systemd"
+FROM_DEBIAN="chromium:chromium curl:curl git:git ip:iproute2 mariadbd:mariadb-server-core systemd-analyze:systemd"
 # Installing these packages of Debian would start a server.
 UNPACKED="promtool:prometheus nginx:nginx"
 
 folder=$(mkdir -p "$1/bin" && cd "$1" && pwd) || exit 1
-PATH=$PATH:$folder/bin
+PATH=$PATH:$folder/bin:/usr/sbin
 for postgres in /usr/lib/postgresql/*/bin; do
     PATH=$PATH:$postgres
 done

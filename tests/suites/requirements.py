@@ -36,6 +36,11 @@ def postgres_programs() -> Path | None:
     return max((path.parent for path in Path("/usr/lib/postgresql").glob("*/bin/postgres")), default=None)
 
 
+def mariadb_server() -> str | None:
+    """Return the path of MariaDB's server, which on Debian is only on root's PATH."""
+    return shutil.which("mariadbd") or shutil.which("/usr/sbin/mariadbd")
+
+
 def _program(name: str, package: str) -> Requirement:
     return Requirement(lambda: shutil.which(name), f"install {package}")
 
@@ -132,6 +137,7 @@ PROGRAMS = {
     "git": _program("git", "git"),
     "helm": _program("helm", "Helm (kubernetes-helm on conda-forge)"),
     "ip": _program("ip", "iproute2"),
+    "mariadb": Requirement(mariadb_server, "install MariaDB's server (mariadb-server-core on Debian)"),
     "nginx": _program("nginx", "nginx"),
     "node": _program("node", "Node.js"),
     "postgresql": Requirement(postgres_programs, "install PostgreSQL's server"),
