@@ -62,7 +62,7 @@ def test_each_destructive_command_is_listed() -> None:
 
 @pytest.mark.parametrize(("prepared", "text"), [("shop", "1 messages are still prepared"), ("other", "not been sent")])
 def test_outbox_check_fails_while_a_message_is_left(tmp_path, monkeypatch, prepared, text) -> None:
-    guide = (ROOT / "docs/guides/outbox.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs/guides/prepared-outbox.md").read_text(encoding="utf-8")
     check = guide.partition("## Migrations")[2].partition("```python\n")[2].partition("```")[0]
     listed = [corgi.OpenTransaction(prepared, "prepared", age_ms=0, life_ms=0, partitions=(), id="1")]
     monkeypatch.setattr(corgi, "connect_sync", lambda: nullcontext(SimpleNamespace(transactions=lambda: listed)))

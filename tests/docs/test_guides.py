@@ -57,6 +57,7 @@ OWN_PROCESS = {
     "database",
     "faststream",
     "outbox",
+    "prepared-outbox",
 }  # they change global state, or keep a connection pool open
 TIMEOUT = re.compile(r'\b((?:publish_)?timeout)=(?:"\d+s"|\d+\b)')
 ADMINISTRATION = {"ListNodes", "AlterTopic", "DeleteTopic", "DeleteRecords", "DeleteGroup", "ListDenials"}
