@@ -198,12 +198,13 @@ async def test_lost_staged_transaction_reply_is_resolved(
     assert await all_values(mq, out) == Counter(b"%d" % n for n in range(COUNT))
 
 
-async def test_result_for_an_unknown_topic_or_partition_fails(mq: corgi.Corgi, name: str, out: str) -> None:
+async def test_result_for_an_unknown_topic_or_partition_ends_the_run(mq: corgi.Corgi, name: str, out: str) -> None:
     for topic, partition, code in (("nowhere", None, "unknown-topic"), (out, 99, "unknown-partition")):
 
         async def handler(m: Message[bytes], tx: Any, topic: str = topic, partition: Any = partition) -> None:
             tx.publish(topic, m.value, partition=partition)
 
-        await mq.run(handler, name, group=code, semantics="exactly_once", start="earliest", attempts=1, until_idle=True)
-        assert [code in one.error async for one in mq.dead_letters(name, group=code).unresolved()] == [True] * COUNT
+        with pytest.raises(CorgiError) as refused:
+            await mq.run(handler, name, group=name, semantics="exactly_once", start="earliest")
+        assert refused.value.code == code
     assert await all_values(mq, out) == Counter()

@@ -212,7 +212,8 @@ class Terms(Service):
 
     def check_not_fenced(self, name: str) -> None:
         """Raise like ``begun``, and "unsettled" while the group is being deleted."""
-        if self._host.groups[self.begun(name).group].machine.consumer_groups.is_fenced(name):
+        term = self.begun(name)
+        if self._host.groups[term.group].machine.consumer_groups.is_fenced(name):
             raise CorgiError("unsettled", f"the consumer group {name!r} is being deleted")
 
     async def _wait_for_turn(self, term: Term, client: ClientSession) -> None:

@@ -343,6 +343,7 @@ class ConsumerApi(SubmitApi):
         prefetch_bytes: int = 0,
         read: Read = "committed",
         wait_for_topic: bool = False,
+        retry_missing_outputs: bool = False,
         until_idle: bool = False,
         results: bool | Codec[Any] = False,
         stop: asyncio.Event | None = None,
@@ -387,6 +388,8 @@ class ConsumerApi(SubmitApi):
             read: `"uncommitted"` also delivers messages of open and aborted transactions, on plain topics.
             wait_for_topic: Wait until the topics exist, instead of raising `unknown-topic`. A new consumer group then
                 starts at the oldest message by default, so that it misses none.
+            retry_missing_outputs: An exactly-once result for a topic or partition that does not exist fails its
+                attempt. By default it ends the run, so that a missing topic does not make every message a dead letter.
             until_idle: End once the consumer group has nothing left in these topics, for tests and batch work. Such
                 runs of one client end together. A new consumer group starts at the oldest message by default. Retries
                 are waited for, but delayed messages are not.
@@ -427,6 +430,7 @@ class ConsumerApi(SubmitApi):
             prefetch_bytes=prefetch_bytes,
             read=read,
             wait_for_topic=wait_for_topic,
+            retry_missing_outputs=retry_missing_outputs,
             idle_runs=self._idle_runs_if(until_idle),
             results=results,
             stop=stop,

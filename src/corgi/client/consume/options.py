@@ -88,6 +88,7 @@ class HandlerOptions(GroupOptions, total=False):
     retry: Retry | None
     handler_timeout: Duration | None
     wait_for_topic: bool
+    retry_missing_outputs: bool
     until_idle: bool
     results: bool | Codec[Any]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -57,6 +58,7 @@ async def run_handler(
     handler_timeout: Duration | None = None,
     stop: asyncio.Event | None,
     wait_for_topic: bool = False,
+    retry_missing_outputs: bool = False,
     results: bool | Codec[Any] = False,
     idle_runs: IdleRuns | None = None,
     **member_options: Any,
@@ -81,11 +83,12 @@ async def run_handler(
         shell, names, group, start=start, semantics=semantics, retry=retry_mode, patterns=True, **member_options
     )
     concurrency = between(concurrency, "concurrency", 1, CONCURRENCY_MAX)
+    run_options = _run_options(options, concurrency, handler_timeout, threads=threads)
     run = HandlerRun(
         shell,
         handler,
         options,
-        _run_options(options, concurrency, handler_timeout, threads=threads),
+        replace(run_options, retry_missing_outputs=retry_missing_outputs),
         RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance),
         order=order,
         decode=decode,

@@ -58,7 +58,7 @@ async def test_any_exception_fails_the_attempt(virtual_cluster, queues, call, er
 async def test_invalid_exactly_once_result_fails_the_attempt(virtual_cluster, queues, result):
     mq = await with_messages(virtual_cluster, queues=queues)
     await mq.topics.create("out", queues=True)
-    totals = await mq.run(lambda _: result(), TOPIC, semantics="exactly_once", **ONCE)
+    totals = await mq.run(lambda _: result(), TOPIC, semantics="exactly_once", retry_missing_outputs=True, **ONCE)
     assert (totals.handled, totals.dead) == (0, 3)
 
 

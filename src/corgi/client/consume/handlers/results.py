@@ -27,7 +27,8 @@ from corgi.wire.transaction_bounds import PARTITIONS_MAX
 
 Item = Message[bytes] | tuple[Any, ...]
 LOOKUP_PAUSE_S = 0.5
-_INVALID = ("invalid-argument", "invalid-record", "record-too-large", "unknown-partition", "unknown-topic")
+_INVALID = ("invalid-argument", "invalid-record", "record-too-large")
+_MISSING = ("unknown-partition", "unknown-topic")
 
 
 class Results:
@@ -117,9 +118,11 @@ async def placed(shell: Shell, placement: Placement, results: Results, cause: De
     return tuple(found)
 
 
-def is_invalid_result(error: Exception) -> bool:
+def is_invalid_result(error: Exception, *, retry_missing_outputs: bool) -> bool:
     """Return whether an error of ``placed`` is the handler's fault, unlike a missing permission or a closed client."""
-    return not isinstance(error, CorgiError) or error.code in _INVALID
+    if not isinstance(error, CorgiError):
+        return True
+    return error.code in _INVALID or (retry_missing_outputs and error.code in _MISSING)
 
 
 async def _look_up(shell: Shell, topic: str) -> TopicRoute:

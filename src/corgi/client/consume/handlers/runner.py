@@ -52,6 +52,7 @@ class RunOptions:
     session_s: float
     shutdown_s: float
     threads: bool = False
+    retry_missing_outputs: bool = False
 
 
 class RunStatistics(NamedTuple):
@@ -337,7 +338,7 @@ class HandlerRunner:
         try:
             records = await placed(self._shell, self._placement, results, message)
         except Exception as error:
-            if not is_invalid_result(error):
+            if not is_invalid_result(error, retry_missing_outputs=self._options.retry_missing_outputs):
                 raise
             self._refuse(message, error)
         else:
