@@ -12,6 +12,9 @@ or makes it wait, as long as the application's transaction is open or its row ex
 insert that succeeds proves that the row can never appear, and the relay rolls the message back. The proof needs no
 lasting record, so the table holds only unsent messages.
 
+On MySQL a waiting insert locks a gap of the index, which blocks the inserts of other transactions. The relay tries to
+lock the row instead, without waiting. InnoDB refuses that for an uncommitted row, so finding no row is the same proof.
+
 Invariants:
 
 - A message is committed only after its row was read as committed.

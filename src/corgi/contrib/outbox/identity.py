@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 FirstRow = Callable[[str], Sequence[Any]]  # runs a query, and returns its first row
+MYSQL = ("mysql", "mariadb")  # the names of its dialects
+_MYSQL_LOCATION = "SELECT @@hostname, @@port, @@server_id, DATABASE()"
 _POSTGRESQL_LOCATION = (
     "SELECT system_identifier, oid FROM pg_control_system(), pg_database WHERE datname = current_database()"
 )
@@ -37,6 +39,8 @@ def identity_in(message_id: str) -> str:
 def _database_location(dialect: str, first_row: FirstRow) -> Sequence[object]:
     if dialect == "postgresql":
         return first_row(_POSTGRESQL_LOCATION)
+    if dialect in MYSQL:
+        return first_row(_MYSQL_LOCATION)
     if dialect == "sqlite":
         _, _, file = first_row("PRAGMA database_list")
         if file:  # otherwise the database is in memory

@@ -45,9 +45,9 @@ class Table(Protocol):
     async def delete(self, message_ids: Sequence[str]) -> None: ...
 
     async def is_abandoned(self, message_id: str) -> bool:
-        """Return True if the message belongs to this database, and an insert of its ID succeeds.
+        """Return True if the message belongs to this database, and its row neither exists nor can appear.
 
-        The inserted row is deleted again. A lock that is not granted soon counts as False.
+        A lock that is not granted soon counts as False.
         """
         ...
 

@@ -20,6 +20,7 @@ from corgi._internal import CHECK_MS_MAX, CHECK_MS_MIN, Draft, call_asynchronous
 from corgi.contrib.outbox import messages
 from corgi.contrib.outbox.relay import Relay
 from corgi.contrib.outbox.rows import Row, row_for
+from corgi.contrib.sqlalchemy.connections import flushed_async_connection, flushed_connection
 from corgi.contrib.sqlalchemy.outbox_sql import Statements
 from corgi.integration import NAME_MAX, Duration
 
@@ -97,7 +98,8 @@ class Outbox:
         """Publish a message if and when a transaction commits.
 
         Args:
-            transaction: The connection or the ORM session that runs the transaction.
+            transaction: The connection or the ORM session that runs the transaction. A session is flushed first, as
+                for a query.
             topic: The name of the topic.
             value: Bytes, text, or None to delete the key from a compacted topic.
             **options: `key`, `headers`, `partition` and `priority`, as for `Corgi.publish`.
@@ -107,9 +109,10 @@ class Outbox:
                 `closed` if the outbox is not started, or `invalid-argument` for a connection in autocommit mode or of
                 another engine.
         """
-        _check_transaction(transaction)
-        connection = transaction if isinstance(transaction, sa.Connection) else transaction.connection()
-        draft, row = call_asynchronous(self._mq, lambda mq: self._sender.draft(mq, topic, value, options))
+        check_transaction(transaction)
+        connection = flushed_connection(transaction)
+        identity = self._statements.identity(connection)
+        draft, row = call_asynchronous(self._mq, lambda mq: self._sender.draft(mq, identity, topic, value, options))
         self._statements.add(connection, row)
         try:
             call_asynchronous(self._mq, lambda mq: self._sender.prepare(mq, draft, row))
@@ -173,10 +176,10 @@ class AsyncOutbox:
         **options: Unpack[OutboxOptions],
     ) -> None:
         """Like `Outbox.publish`, with an `AsyncConnection` or an `AsyncSession`."""
-        _check_transaction(transaction)
-        given: Any = transaction
-        connection: AsyncConnection = given if hasattr(given, "sync_connection") else await given.connection()
-        draft, row = await self._sender.draft(self._mq, topic, value, options)
+        check_transaction(transaction)
+        connection = await flushed_async_connection(transaction)
+        identity = await connection.run_sync(self._statements.identity)
+        draft, row = await self._sender.draft(self._mq, identity, topic, value, options)
         await connection.run_sync(self._statements.add, row)
         try:
             await self._sender.prepare(self._mq, draft, row)
@@ -193,8 +196,7 @@ class _Sender:
     """The part of an outbox that runs in the client's event loop. It is also the ``Table`` of its relay."""
 
     def __init__(self, statements: Statements, transact: Transact, producer: str, check_after: Duration) -> None:
-        if not _is_instance(producer, str) or not 1 <= len(producer) <= NAME_MAX:
-            raise CorgiError("invalid-argument", f"producer must have 1 to {NAME_MAX} characters, not {producer!r}")
+        check_producer(producer)
         self._check_after_s = seconds(check_after, "check_after")
         if not CHECK_MS_MIN <= self._check_after_s * 1000 <= CHECK_MS_MAX:
             raise CorgiError("invalid-argument", f"check_after must be from 100 ms to a day, not {check_after!r}")
@@ -202,11 +204,10 @@ class _Sender:
         self._transact = transact
         self._transactions: set[asyncio.Future[Any]] = set()
         self._producer = producer
-        self._identity = ""
         self._running: tuple[Relay, asyncio.Task[None]] | None = None
 
     async def start(self, mq: Corgi) -> None:
-        self._identity = await self._transact(self._statements.ensure_identity)
+        await self._transact(self._statements.ensure_identity)
         relay = Relay(mq, self, self._producer)
         task = asyncio.create_task(relay.run())
         await asyncio.sleep(0)
@@ -230,14 +231,14 @@ class _Sender:
                 transaction.cancel()
 
     async def draft(
-        self, mq: Corgi, topic: str, value: bytes | str | None, options: OutboxOptions
+        self, mq: Corgi, identity: str, topic: str, value: bytes | str | None, options: OutboxOptions
     ) -> tuple[Draft, Row]:
         if self._running is None:
             raise CorgiError("closed", "the outbox is not running", hint="enter its with block, or call start()")
         if unknown := sorted(options.keys() - OutboxOptions.__optional_keys__):
             raise CorgiError("invalid-argument", f"the publish of an outbox has no option {', '.join(unknown)}")
         draft = await prepared_messages_of(mq).draft(topic, value, **options)
-        return draft, row_for(mq, draft, self._identity, self._producer)
+        return draft, row_for(mq, draft, identity, self._producer)
 
     async def prepare(self, mq: Corgi, draft: Draft, row: Row) -> None:
         await messages.prepare(mq, draft, row, self._check_after_s)
@@ -268,7 +269,12 @@ def _is_instance(given: object, kind: type) -> bool:
     return isinstance(given, kind)
 
 
-def _check_transaction(given: object) -> None:
+def check_producer(producer: str) -> None:
+    if not _is_instance(producer, str) or not 1 <= len(producer) <= NAME_MAX:
+        raise CorgiError("invalid-argument", f"producer must have 1 to {NAME_MAX} characters, not {producer!r}")
+
+
+def check_transaction(given: object) -> None:
     if not (hasattr(type(given), "connection") and hasattr(given, "commit")):
         text = f"the first argument must be a connection or a session, not {type(given).__name__}"
         raise CorgiError("invalid-argument", text, hint="pass the connection of engine.begin()")

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from weakref import WeakSet
 
 import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError, OperationalError
 
 from corgi import CorgiError
-from corgi.contrib.outbox.identity import identity_in, table_identity
+from corgi.contrib.outbox.identity import MYSQL, identity_in, table_identity
 from corgi.contrib.outbox.rows import ID_CHARACTERS_MAX, IDENTITY_ID, ORIGIN_CHARACTERS_MAX, TABLE, Row, identity_row
+from corgi.contrib.sqlalchemy.connections import commits_each_statement, relay_transaction
 from corgi.contrib.sqlalchemy.database import NAME
 
 _SCHEMA_OF_TABLE = sa.text(
@@ -42,6 +43,8 @@ def outbox_table(metadata: sa.MetaData, name: str = TABLE) -> sa.Table:
         sa.Column("topic_id", sa.BigInteger, nullable=False),
         sa.Column("partition_number", sa.Integer, nullable=False),
         sa.Column("lane", sa.BigInteger),
+        mysql_engine="InnoDB",
+        mariadb_engine="InnoDB",
     )
 
 
@@ -49,24 +52,25 @@ class Statements:
     """The statements on one table."""
 
     def __init__(self, engine: sa.Engine, table: sa.Table) -> None:
-        if isinstance(engine.pool, (sa.StaticPool, sa.SingletonThreadPool)):
-            raise CorgiError(
-                "invalid-argument",
-                f"an outbox needs a connection of its own, which a {type(engine.pool).__name__} does not provide",
-                hint="store an SQLite database in a file, not in memory",
-            )
+        check_pool(engine)
         self._engine = engine
         self._table = table
+        self._stored_at_start = ""
+        self._identity_at_start = ""
         if engine.dialect.name == "sqlite" and not sa.event.contains(engine, "savepoint", _note_savepoint):
             sa.event.listen(engine, "savepoint", _note_savepoint)
 
     # In the application's transaction
 
+    def identity(self, connection: sa.Connection) -> str:
+        """Return the identity for a new message, without reading the table. On MySQL, a failover changes it."""
+        if connection.dialect.name in MYSQL:
+            return self._identity_from(connection, self._stored_at_start)
+        return self._identity_at_start
+
     def add(self, connection: sa.Connection, row: Row) -> None:
         """Insert a row. Raises "invalid-argument" unless the relay will see it exactly if the transaction commits."""
-        if connection.engine.pool is not self._engine.pool or _schemas(connection) != _schemas(self._engine):
-            text = "the connection does not come from the engine of the outbox, or has another schema_translate_map"
-            raise CorgiError("invalid-argument", text, hint="create one outbox for each engine")
+        check_engine(connection, self._engine)
         if _commits_on_release(connection):
             raise CorgiError(
                 "invalid-argument",
@@ -74,40 +78,50 @@ class Statements:
                 hint='execute BEGIN IMMEDIATE in the "begin" event of the engine, or write before begin_nested()',
             )
         self._insert(connection, row)
-        if _commits_each_statement(connection):
+        if commits_each_statement(connection):
             self.remove(connection, [row.message_id])
             hint = "publish inside a transaction, or use mq.publish"
             raise CorgiError("invalid-argument", "the connection is in autocommit mode", hint=hint)
 
     def remove(self, connection: sa.Connection, message_ids: Sequence[str]) -> None:
-        connection.execute(sa.delete(self._table).where(self._table.c.message_id.in_(message_ids)))
+        column = self._table.c.message_id
+        if connection.dialect.name in MYSQL:  # for a list it may scan the table, and wait for every uncommitted row
+            for message_id in sorted(message_ids):
+                connection.execute(sa.delete(self._table).where(column == message_id))
+        else:
+            connection.execute(sa.delete(self._table).where(column.in_(message_ids)))
 
     # In transactions of their own
 
     def ensure_identity(self, connection: sa.Connection) -> str:
         """Locate the table, and return its identity. The first call stores the identity row."""
-        self._qualify_table(connection)
-        with suppress(IntegrityError), _transaction(connection):  # another process may be faster
+        self._table = qualified(connection, self._table)
+        with suppress(IntegrityError), relay_transaction(connection):  # another process may be faster
             if not self._stored_identity(connection):
                 self._insert(connection, identity_row())
-        with _transaction(connection):
-            return self._identity(connection)
+        with relay_transaction(connection):
+            self._stored_at_start = self._stored_identity(connection)
+            self._identity_at_start = self._identity_from(connection, self._stored_at_start)
+        return self._identity_at_start
 
     def oldest(self, connection: sa.Connection, producer: str, limit: int) -> list[Row]:
         columns = self._table.c
         wanted = sa.select(*[columns[name] for name in Row._fields]).where(columns.producer == producer)
-        with _transaction(connection):
+        with relay_transaction(connection):
             return [Row(*values) for values in connection.execute(wanted.order_by(columns.id).limit(limit))]
 
     def delete(self, connection: sa.Connection, message_ids: Sequence[str]) -> None:
-        with _transaction(connection):
+        with relay_transaction(connection):
             self.remove(connection, message_ids)
 
     def is_abandoned(self, connection: sa.Connection, message_id: str) -> bool:
         try:
-            with _transaction(connection):
-                if self._identity(connection) != identity_in(message_id):
+            with relay_transaction(connection):
+                if self._identity_from(connection, self._stored_identity(connection)) != identity_in(message_id):
                     return False
+                if connection.dialect.name in MYSQL:
+                    row = sa.select(self._table.c.id).where(self._table.c.message_id == message_id)
+                    return connection.scalar(row.with_for_update(nowait=True)) is None
                 if connection.dialect.name == "postgresql":
                     connection.execute(sa.text("SET LOCAL lock_timeout = '100ms'"))
                 self._insert(connection, Row(message_id))
@@ -116,21 +130,12 @@ class Statements:
             return False
         return True
 
-    def _qualify_table(self, connection: sa.Connection) -> None:
-        """Name the table's schema in all statements, so that no ``search_path`` leads to a table without a relay."""
-        if connection.dialect.name != "postgresql" or connection.schema_for_object(self._table):
-            return
-        name = connection.dialect.identifier_preparer.quote(self._table.name)
-        with _transaction(connection):
-            schema = connection.execute(_SCHEMA_OF_TABLE, {"name": name}).scalar_one()
-        self._table = self._table.to_metadata(sa.MetaData(), schema=schema)
-
-    def _identity(self, connection: sa.Connection) -> str:
+    def _identity_from(self, connection: sa.Connection, stored: str) -> str:
         def first_row(query: str) -> Sequence[object]:
             return connection.exec_driver_sql(query).all()[0]
 
         schema = connection.schema_for_object(self._table)
-        return table_identity(self._stored_identity(connection), connection.dialect.name, first_row, schema)
+        return table_identity(stored, connection.dialect.name, first_row, schema)
 
     def _stored_identity(self, connection: sa.Connection) -> str:
         columns = self._table.c
@@ -140,13 +145,29 @@ class Statements:
         connection.execute(sa.insert(self._table), row._asdict())
 
 
-@contextmanager
-def _transaction(connection: sa.Connection) -> Iterator[None]:
-    """Begin a transaction that reads only committed rows, and causes no serialization failure in the application."""
-    if connection.dialect.name != "sqlite":
-        connection.execution_options(isolation_level="READ COMMITTED")
-    with connection.begin():
-        yield
+def check_pool(engine: sa.Engine) -> None:
+    if isinstance(engine.pool, (sa.StaticPool, sa.SingletonThreadPool)):
+        raise CorgiError(
+            "invalid-argument",
+            f"an outbox needs a connection of its own, which a {type(engine.pool).__name__} does not provide",
+            hint="store an SQLite database in a file, not in memory",
+        )
+
+
+def check_engine(connection: sa.Connection, engine: sa.Engine) -> None:
+    if connection.engine.pool is not engine.pool or _schemas(connection) != _schemas(engine):
+        text = "the connection does not come from the engine of the outbox, or has another schema_translate_map"
+        raise CorgiError("invalid-argument", text, hint="create one outbox for each engine")
+
+
+def qualified(connection: sa.Connection, table: sa.Table) -> sa.Table:
+    """Return the table with its schema, so that no ``search_path`` leads to a table without a relay."""
+    if connection.dialect.name != "postgresql" or connection.schema_for_object(table):
+        return table
+    name = connection.dialect.identifier_preparer.quote(table.name)
+    with relay_transaction(connection):
+        schema = connection.execute(_SCHEMA_OF_TABLE, {"name": name}).scalar_one()
+    return table.to_metadata(sa.MetaData(), schema=schema)
 
 
 def _schemas(source: sa.Engine | sa.Connection) -> object:
@@ -156,7 +177,7 @@ def _schemas(source: sa.Engine | sa.Connection) -> object:
 def _note_savepoint(connection: sa.Connection, _name: str | None) -> None:
     """Record whether SQLite is in a transaction before an outermost savepoint. Afterwards it always says so."""
     transaction = connection.get_transaction()
-    if transaction is not None and not connection.in_nested_transaction() and not _commits_each_statement(connection):
+    if transaction is not None and not connection.in_nested_transaction() and not commits_each_statement(connection):
         _begun.add(transaction)
 
 
@@ -165,13 +186,3 @@ def _commits_on_release(connection: sa.Connection) -> bool:
     if connection.dialect.name != "sqlite" or not connection.in_nested_transaction():
         return False
     return connection.get_transaction() not in _begun
-
-
-def _commits_each_statement(connection: sa.Connection) -> bool:
-    """Return whether a connection that has just written is outside a transaction."""
-    pooled = connection.connection
-    if connection.dialect.name == "sqlite":
-        return not getattr(pooled.driver_connection, "in_transaction", True)
-    if connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT":
-        return True
-    return getattr(pooled.dbapi_connection, "autocommit", False) is True

@@ -94,8 +94,12 @@ class RelayThread:
 
     def _attempt(self, query: Callable[[], object]) -> tuple[object, Exception | None]:
         try:
-            connections[self._statements.alias].set_autocommit(True)  # whatever the settings say
-            return query(), None
+            connection = connections[self._statements.alias]
+            connection.set_autocommit(True)  # whatever the settings say; Django sets it again for the next borrower
+            result = query()
+            if connection.settings_dict["OPTIONS"].get("pool"):
+                connection.close()  # returns it to the pool
+            return result, None
         except Exception as error:  # noqa: BLE001 - raised in the relay
             with suppress(Exception):
                 connections.close_all()  # the next query connects again

@@ -17,6 +17,14 @@ from corgi.contrib.outbox.rows import IDENTITY_ID, TABLE, Row, identity_row
 APP = "corgi.contrib.django.outbox"
 
 _FIND_TABLE = f"SELECT to_regclass('{TABLE}')::oid, pg_relation_filenode(to_regclass('{TABLE}'))"
+# Whether the database has one such table, and the search_path with which the connection started leads to it.
+_IS_ONLY_TABLE = f"""
+    SELECT count(*) = 1 AND bool_and(
+        setting = reset_val OR relnamespace::regnamespace::text = ANY(regexp_split_to_array(reset_val, ' *, *'))
+    )
+    FROM pg_class, pg_settings WHERE relname = '{TABLE}' AND name = 'search_path'
+"""
+_READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 
 
 class _Storage(NamedTuple):
@@ -52,6 +60,11 @@ class Statements:
             self._check_relayed(storage)
             if known := _identities.get((self.alias, storage)):
                 return known
+        if connection.vendor == "mysql":
+            # A serializable read through the index of message IDs would lock a gap into which others insert.
+            first = self._rows.order_by("id").first()
+            if first is not None and first.message_id == IDENTITY_ID:
+                return self._identity_from(first.origin, storage)
         row, is_new = self._rows.get_or_create(message_id=IDENTITY_ID, defaults=identity_row()._asdict())
         identity = self._identity_from(row.origin, storage)
         if storage is not None and connection.in_atomic_block and not is_new:
@@ -63,7 +76,11 @@ class Statements:
             self._rows.create(**row._asdict())
 
     def remove(self, message_ids: Sequence[str]) -> None:
-        self._rows.filter(message_id__in=message_ids).delete()
+        if connections[self.alias].vendor == "mysql":  # for a list it may scan, and wait for every uncommitted row
+            for message_id in sorted(message_ids):
+                self._rows.filter(message_id=message_id).delete()
+        else:
+            self._rows.filter(message_id__in=message_ids).delete()
 
     # Outside of it
 
@@ -87,6 +104,8 @@ class Statements:
                 storage = _storage_of(connections[self.alias])
                 if stored is None or self._identity_from(stored, storage) != identity_in(message_id):
                     return False
+                if connections[self.alias].vendor == "mysql":
+                    return not self._rows.select_for_update(nowait=True).filter(message_id=message_id)
                 self._on_postgresql("SET LOCAL lock_timeout = '100ms'")
                 self.add([Row(message_id)])
                 self.remove([message_id])
@@ -104,8 +123,8 @@ class Statements:
         key = self.alias, storage.database
         if storage.oid is None or _relayed.get(key) == storage.oid:  # the next query reports a missing table
             return
-        with closing(connections.create_connection(self.alias)) as fresh:
-            _relayed[key], _ = _first_row(fresh, _FIND_TABLE)
+        [is_only_table] = _first_row(connections[self.alias], _IS_ONLY_TABLE)
+        _relayed[key] = storage.oid if is_only_table else self._table_of_new_connection()
         if _relayed[key] != storage.oid:
             raise CorgiError(
                 "invalid-argument",
@@ -113,19 +132,28 @@ class Statements:
                 hint=f"migrate {APP} only in the shared schema, and keep that schema in the search_path",
             )
 
+    def _table_of_new_connection(self) -> int | None:
+        """Bypass the pool, all of whose connections may belong to transactions that are waiting here."""
+        with closing(connections.create_connection(self.alias)) as fresh:
+            options = fresh.settings_dict["OPTIONS"] | {"pool": False}
+            fresh.settings_dict = fresh.settings_dict | {"OPTIONS": options}
+            oid: int | None = _first_row(fresh, _FIND_TABLE)[0]
+        return oid
+
     @property
     def _rows(self) -> Any:
         return apps.get_model("corgi_outbox", "OutboxRow").objects.using(self.alias)
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """Lower PostgreSQL's isolation level, so as to cause no serialization failure in the application."""
+        """Read only committed rows, lock no gaps, and cause no serialization failure in the application."""
         connection = connections[self.alias]
-        if connection.vendor != "postgresql" or connection.in_atomic_block:  # as in Django's TestCase
+        if connection.vendor not in ("postgresql", "mysql") or connection.in_atomic_block:  # as in Django's TestCase
             yield
             return
         with transaction.atomic(self.alias):
-            self._on_postgresql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            with connection.cursor() as cursor:
+                cursor.execute(_READ_COMMITTED)
             yield
 
     def _on_postgresql(self, statement: str) -> None:
