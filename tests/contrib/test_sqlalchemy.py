@@ -393,12 +393,12 @@ def test_names_get_an_exact_collation_where_needed(dialect: Any, collation: str)
     assert table.count(f"COLLATE {collation}") == 2
 
 
-def test_groups_whose_names_differ_by_case_have_checkpoints_of_their_own(engine: sa.Engine) -> None:
+async def test_groups_whose_names_differ_by_case_have_checkpoints_of_their_own(engine: sa.Engine) -> None:
     database = Database(engine)
     database.create_table()
     store = _Store(database, book)
-    store._claim(UNIT, 1)
-    store._act(UNIT, 1, (), 7, threading.Event())
-    assert store._claim(UNIT._replace(group="G"), 1) == -1
+    await store.claim(UNIT, 1)
+    await store.act(UNIT, 1, (), 7)
+    assert await store.claim(UNIT._replace(group="G"), 1) == -1
     assert [row.next_offset for row in database.checkpoints("g")] == [7]
     store.close()

@@ -42,6 +42,11 @@ class Store(Protocol):
     Both methods raise ``StoreTroubleError`` for transient errors, and CorgiError "consumer-fenced" if the partition
     has been claimed with a higher owner epoch.
 
+    If the database can lose commits, as in a failover to a replica that lags, add
+    `async act_from(unit, owner_epoch, messages, next_offset, expected_offset)`. It is called in place of `act`, and
+    raises CorgiError "checkpoint-moved" unless the stored offset is exactly `expected_offset`. The run then continues
+    at the offset that `claim` returns. Without it, lost commits are noticed only after a `StoreTroubleError`.
+
     With four further methods, a run continues safely after a restore, a recovery or a promotion of the cluster:
 
     - `async offset_history(unit) -> str` and `async set_offset_history(unit, history)` read and write one text for each
@@ -72,6 +77,20 @@ class Store(Protocol):
             CorgiError: "checkpoint-moved" if the stored offset is past the first message.
         """
         ...
+
+
+@runtime_checkable
+class ExactStore(Protocol):
+    """The optional method of a ``Store`` that moves the offset only from an expected value."""
+
+    async def act_from(
+        self,
+        unit: LocalUnit,
+        owner_epoch: int,
+        messages: Sequence[Delivered[Any]],
+        next_offset: int,
+        expected_offset: int,
+    ) -> None: ...
 
 
 @runtime_checkable

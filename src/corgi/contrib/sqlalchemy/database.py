@@ -4,9 +4,10 @@
     await database.run(mq, book, "orders", group="billing")
 
 The table `corgi_checkpoints` has one row per consumer group and partition, with the owner epoch and the next offset.
-Each transaction first updates that row, on the condition that the owner epoch is its own. This locks out other
-consumers, and stops a consumer that has lost the partition from writing. Any transactional database that SQLAlchemy
-supports should work; SQLite and PostgreSQL are tested.
+Each transaction first moves that offset, on the condition that the row has its own owner epoch and the expected offset.
+This locks out other consumers, stops a consumer that has lost the partition, and detects a database that has lost
+commits. Before it commits, it checks that this write has survived the handler. Any transactional database that
+SQLAlchemy supports should work; SQLite, PostgreSQL and MariaDB are tested.
 """
 
 from __future__ import annotations
@@ -19,16 +20,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 import sqlalchemy as sa
-from sqlalchemy.exc import DBAPIError, IntegrityError, InterfaceError, OperationalError
-from sqlalchemy.exc import TimeoutError as PoolTimeoutError
+from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 
 from corgi import Corgi, CorgiError, Delivered, Topic
 from corgi._internal import between
+from corgi.contrib.sqlalchemy.handler_transaction import lent, transaction, watch_errors
 from corgi.contrib.sqlalchemy.offset_histories import OffsetHistories
+from corgi.contrib.sqlalchemy.sql_errors import blames_message, is_transient
 from corgi.integration import (
     NAME_MAX,
     NOT_BEGUN,
@@ -89,6 +91,9 @@ class Database:
         self.engine = engine
         between(concurrency, "concurrency", 0, CONCURRENCY_MAX)
         self.concurrency = concurrency or (1 if engine.dialect.name == "sqlite" else CONCURRENCY)
+        if isinstance(engine.pool, sa.StaticPool):  # all threads would share one transaction
+            self.concurrency = 1
+        watch_errors(engine)
         self.table = sa.Table(
             table,
             sa.MetaData(),
@@ -99,6 +104,8 @@ class Database:
             sa.Column("topic", NAME, nullable=False),
             sa.Column("owner_epoch", sa.BigInteger, nullable=False),
             sa.Column("next_offset", sa.BigInteger, nullable=False),
+            mysql_engine="InnoDB",
+            mariadb_engine="InnoDB",
         )
         self._histories = OffsetHistories(engine, self.table)
 
@@ -181,10 +188,9 @@ class Database:
     ) -> LocalStatistics:
         """Call `handler(connection, messages)` in a thread and a transaction, as a member of a consumer group.
 
-        The handler's writes are committed together with the offset, so the handler must not commit. If it raises, the
-        transaction is rolled back and its messages are tried one by one. A message that fails `attempts` times is
-        dead-lettered. Transient database errors (`OperationalError`, `InterfaceError`) are retried without limit and
-        do not count as attempts.
+        The handler's writes are committed together with the offset, after it returns. If it raises or rolls back, its
+        messages are tried one by one. A message that fails `attempts` times is dead-lettered. Transient database
+        errors, such as a lost connection or a deadlock, are retried without limit and do not count as attempts.
 
         The arguments that are not listed here are those of `Corgi.run`.
 
@@ -235,6 +241,15 @@ class Database:
             store.close()
 
 
+class _Move(NamedTuple):
+    """The change that one transaction makes to a partition's row."""
+
+    unit: LocalUnit
+    owner_epoch: int
+    expected_offset: int
+    next_offset: int
+
+
 class _Store:
     """The ``Store`` of one run."""
 
@@ -255,19 +270,19 @@ class _Store:
         return await asyncio.get_running_loop().run_in_executor(self._pool, work)
 
     async def claim(self, unit: LocalUnit, owner_epoch: int) -> int:
-        return await self.in_thread(lambda: self._claim(unit, owner_epoch))
+        return await self._bookkeeping(partial(self._claim, unit, owner_epoch))
 
     async def offset_history(self, unit: LocalUnit) -> str:
-        return await self._with_histories(partial(self._histories.read, unit))
+        return await self._bookkeeping(partial(self._histories.read, unit))
 
     async def set_offset_history(self, unit: LocalUnit, history: str) -> None:
-        await self._with_histories(partial(self._histories.write, unit, history))
+        await self._bookkeeping(partial(self._histories.write, unit, history))
 
     async def earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str]]:
-        return await self._with_histories(partial(self._earlier_offsets, unit))
+        return await self._bookkeeping(partial(self._earlier_offsets, unit))
 
     async def forget_owner(self, unit: LocalUnit) -> None:
-        await self._with_histories(partial(self._forget_owner, unit))
+        await self._bookkeeping(partial(self._forget_owner, unit))
 
     def _earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str]]:
         t = self._table.c
@@ -287,20 +302,33 @@ class _Store:
         with self._engine.begin() as connection:
             connection.execute(sa.update(self._table).where(self._row(unit)).values(owner_epoch=0))
 
-    async def _with_histories(self, work: Callable[[], T]) -> T:
+    async def _bookkeeping(self, work: Callable[[], T]) -> T:
         try:
             return await self.in_thread(work)
         except Exception as error:
-            if _is_transient(error) or isinstance(error, IntegrityError):  # the previous owner has inserted the row
+            if is_transient(error) or isinstance(error, IntegrityError):  # another consumer has just inserted the row
                 raise StoreTroubleError(str(error)) from error
             raise
 
     async def act(
         self, unit: LocalUnit, owner_epoch: int, messages: Sequence[Delivered[bytes]], next_offset: int
     ) -> None:
+        first = messages[0].offset if messages else next_offset
+        stored = await self.claim(unit, owner_epoch)
+        await self.act_from(unit, owner_epoch, messages, next_offset, min(stored, first))
+
+    async def act_from(
+        self,
+        unit: LocalUnit,
+        owner_epoch: int,
+        messages: Sequence[Delivered[bytes]],
+        next_offset: int,
+        expected_offset: int,
+    ) -> None:
         """Run one transaction. If cancelled, wait until its handler returns, and roll back unless it is too late."""
         cancelled = threading.Event()
-        work = partial(copy_context().run, self._act, unit, owner_epoch, messages, next_offset, cancelled)
+        move = _Move(unit, owner_epoch, expected_offset, next_offset)
+        work = partial(copy_context().run, self._act, move, messages, cancelled)
         future = asyncio.get_running_loop().run_in_executor(self._pool, work)
         future.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may be abandoned at shutdown
         try:
@@ -316,71 +344,86 @@ class _Store:
         """Write the owner epoch. The UPDATE waits for an open transaction of the previous owner."""
         mine, t = self._row(unit), self._table.c
         claim = sa.update(self._table).where(mine, t.owner_epoch <= owner_epoch).values(owner_epoch=owner_epoch)
-        try:
-            with self._engine.begin() as connection:
-                if connection.execute(claim).rowcount:
-                    return int(connection.execute(sa.select(t.next_offset).where(mine)).scalar_one())
-                self._check_epoch(connection, unit, owner_epoch)
-                connection.execute(
-                    sa.insert(self._table).values(
-                        cluster=unit.cluster,
-                        consumer_group=unit.group,
-                        topic_id=unit.topic_id,
-                        partition_number=unit.partition,
-                        topic=unit.topic,
-                        owner_epoch=owner_epoch,
-                        next_offset=NOT_BEGUN,
-                    )
+        with transaction(self._engine) as connection:
+            connection.execute(claim)
+            offset = self._stored_offset(connection, unit, owner_epoch)
+            if offset is not None:
+                return offset
+            connection.execute(
+                sa.insert(self._table).values(
+                    cluster=unit.cluster,
+                    consumer_group=unit.group,
+                    topic_id=unit.topic_id,
+                    partition_number=unit.partition,
+                    topic=unit.topic,
+                    owner_epoch=owner_epoch,
+                    next_offset=NOT_BEGUN,
                 )
-                return NOT_BEGUN
-        except IntegrityError as error:
-            raise StoreTroubleError("another consumer has just inserted the row of this partition") from error
+            )
+            return NOT_BEGUN
+
+    def _act(self, move: _Move, messages: Sequence[Delivered[bytes]], cancelled: threading.Event) -> None:
+        try:
+            if messages:
+                self._transact(move, messages, cancelled)
+            else:
+                with transaction(self._engine) as connection:
+                    self._move(connection, move)
         except Exception as error:
-            if _is_transient(error):
+            if is_transient(error):
                 raise StoreTroubleError(str(error)) from error
             raise
 
-    def _act(
-        self,
-        unit: LocalUnit,
-        owner_epoch: int,
-        messages: Sequence[Delivered[bytes]],
-        next_offset: int,
-        cancelled: threading.Event,
-    ) -> None:
-        first = messages[0].offset if messages else next_offset
-        mine, t = self._row(unit), self._table.c
-        move = (
-            sa.update(self._table)
-            .where(mine, t.owner_epoch == owner_epoch, t.next_offset <= first)
-            .values(next_offset=next_offset)
-        )
+    def _transact(self, move: _Move, messages: Sequence[Delivered[bytes]], cancelled: threading.Event) -> None:
+        """Move the offset and call the handler. The meaning of an error depends on the stage that was reached."""
+        stage: Literal["moving", "handling", "ended by handler", "committing"] = "moving"
         try:
-            with self._engine.begin() as connection:
-                if not connection.execute(move).rowcount:
-                    self._check_epoch(connection, unit, owner_epoch)
-                    raise CorgiError(
-                        "checkpoint-moved",
-                        f"the database is already past offset {first} of {unit.topic}/{unit.partition}",
-                    )
-                if messages:
-                    self._handle(connection, messages)
-                    if cancelled.is_set():
-                        raise HandlerFailedError(TimeoutError())
-        except (CorgiError, HandlerFailedError):
+            with transaction(self._engine) as connection:
+                self._move(connection, move)
+                if cancelled.is_set():
+                    raise StoreTroubleError("the transaction was cancelled while it waited for a connection or a lock")
+                stage = "handling"
+                with lent(connection):
+                    self._handler(connection, messages if self._topic is None else _decoded(self._topic, messages))
+                    if not connection.in_transaction():
+                        stage = "ended by handler"
+                    if stage != "handling" or not self._has_moved(connection, move):
+                        raise InvalidRequestError("the handler rolled back the transaction; use begin_nested()")
+                if cancelled.is_set():
+                    raise TimeoutError
+                stage = "committing"
+        except Exception as error:
+            if stage == "moving":
+                raise
+            if stage != "committing" and self._is_committed(move):
+                if stage == "ended by handler":
+                    return
+                raise _committed_early(move) from error
+            if blames_message(error):
+                raise HandlerFailedError(error) from error
             raise
-        except Exception as error:
-            if _is_transient(error):
-                raise StoreTroubleError(str(error)) from error
-            raise HandlerFailedError(error) from error  # COMMIT failed, for example on a deferred constraint
 
-    def _handle(self, connection: sa.Connection, messages: Sequence[Delivered[bytes]]) -> None:
-        try:
-            self._handler(connection, messages if self._topic is None else _decoded(self._topic, messages))
-        except Exception as error:
-            if _is_transient(error):
-                raise StoreTroubleError(str(error)) from error
-            raise HandlerFailedError(error) from error
+    def _move(self, connection: sa.Connection, move: _Move) -> None:
+        unit = move.unit
+        update = sa.update(self._table).where(self._row_at(move, move.expected_offset))
+        if not connection.execute(update.values(next_offset=move.next_offset)).rowcount:
+            self._stored_offset(connection, unit, move.owner_epoch)
+            raise CorgiError(
+                "checkpoint-moved",
+                f"the database is no longer at offset {move.expected_offset} of {unit.topic}/{unit.partition}",
+            )
+
+    def _has_moved(self, connection: sa.Connection, move: _Move) -> bool:
+        wanted = sa.select(self._table.c.next_offset).where(self._row_at(move, move.next_offset))
+        return connection.scalar(wanted) is not None
+
+    def _is_committed(self, move: _Move) -> bool:
+        """Return whether the offset has outlasted a rollback. The claim waits until the server has finished that."""
+        return self._claim(move.unit, move.owner_epoch) == move.next_offset
+
+    def _row_at(self, move: _Move, offset: int) -> sa.ColumnElement[bool]:
+        t = self._table.c
+        return sa.and_(self._row(move.unit), t.owner_epoch == move.owner_epoch, t.next_offset == offset)
 
     def _row(self, unit: LocalUnit) -> sa.ColumnElement[bool]:
         t = self._table.c
@@ -391,13 +434,16 @@ class _Store:
             t.partition_number == unit.partition,
         )
 
-    def _check_epoch(self, connection: sa.Connection, unit: LocalUnit, owner_epoch: int) -> None:
-        """Raise "consumer-fenced" if the row has a higher owner epoch."""
-        wanted = sa.select(self._table.c.owner_epoch).where(self._row(unit))
-        found = connection.execute(wanted).scalar_one_or_none()
-        if found is not None and found > owner_epoch:
-            text = f"{unit.topic}/{unit.partition} was claimed in the database under owner epoch {found}"
+    def _stored_offset(self, connection: sa.Connection, unit: LocalUnit, owner_epoch: int) -> int | None:
+        """Return the offset if the row has this owner epoch. Raises "consumer-fenced" if it has a higher one."""
+        t = self._table.c
+        row = connection.execute(sa.select(t.owner_epoch, t.next_offset).where(self._row(unit))).first()
+        if row is None or row.owner_epoch < owner_epoch:
+            return None
+        if row.owner_epoch > owner_epoch:
+            text = f"{unit.topic}/{unit.partition} was claimed in the database under owner epoch {row.owner_epoch}"
             raise CorgiError("consumer-fenced", f"{text}, this consumer has {owner_epoch}")
+        return int(row.next_offset)
 
 
 def _decoded(topic: Topic[V], messages: Sequence[Delivered[bytes]]) -> Sequence[Delivered[V]]:
@@ -411,8 +457,12 @@ def _decoded(topic: Topic[V], messages: Sequence[Delivered[bytes]]) -> Sequence[
         raise Rejected(str(error)) from error
 
 
-def _is_transient(error: Exception) -> bool:
-    """Return whether the database itself has failed, and not the handler."""
-    if isinstance(error, (OperationalError, InterfaceError, PoolTimeoutError, StoreTroubleError)):
-        return True
-    return isinstance(error, DBAPIError) and error.connection_invalidated
+def _committed_early(move: _Move) -> CorgiError:
+    unit = move.unit
+    return CorgiError(
+        "invalid-argument",
+        f"the handler committed the transaction and then failed, so offsets {move.expected_offset} to "
+        f"{move.next_offset - 1} of {unit.topic}/{unit.partition} may be only partly written",
+        hint="remove the statement that commits, such as COMMIT or DDL on MySQL; then call "
+        f"database.set_offset({unit.group!r}, {unit.topic!r}, {unit.partition}, OFFSET) with the first missing offset",
+    )

@@ -9,8 +9,10 @@ from __future__ import annotations
 import logging
 
 import sqlalchemy as sa
-from sqlalchemy.exc import DBAPIError, IdentifierError, ProgrammingError
+from sqlalchemy.exc import DBAPIError, IdentifierError
 
+from corgi.contrib.sqlalchemy.handler_transaction import transaction
+from corgi.contrib.sqlalchemy.sql_errors import is_table_unusable
 from corgi.integration import LocalUnit
 
 logger = logging.getLogger("corgi.contrib.sqlalchemy")
@@ -47,7 +49,9 @@ class OffsetHistories:
         try:
             with self._engine.connect() as connection:
                 return str(connection.scalar(sa.select(self._table.c.history).filter_by(**_key(unit))) or "")
-        except ProgrammingError as error:
+        except DBAPIError as error:
+            if not is_table_unusable(error):
+                raise
             self._give_up(error)
             return ""
 
@@ -55,10 +59,12 @@ class OffsetHistories:
         if not self._is_usable:
             return
         try:
-            with self._engine.begin() as connection:
+            with transaction(self._engine) as connection:
                 connection.execute(sa.delete(self._table).filter_by(**_key(unit)))
                 connection.execute(sa.insert(self._table).values(**_key(unit), topic=unit.topic, history=history))
-        except ProgrammingError as error:
+        except DBAPIError as error:
+            if not is_table_unusable(error):
+                raise
             self._give_up(error)
 
     def forget(self, **columns: str | int) -> None:
@@ -66,9 +72,11 @@ class OffsetHistories:
         if not self._exists():
             return
         try:
-            with self._engine.begin() as connection:
+            with transaction(self._engine) as connection:
                 connection.execute(sa.delete(self._table).filter_by(**columns))
-        except ProgrammingError as error:
+        except DBAPIError as error:
+            if not is_table_unusable(error):
+                raise
             self._give_up(error)
 
     def _exists(self) -> bool:

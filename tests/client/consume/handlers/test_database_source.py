@@ -115,3 +115,23 @@ async def test_commit_with_a_lost_reply_is_counted_once(mq: corgi.Corgi, name: s
     sums = await asyncio.wait_for(mq.run_in(store, name, group=name, start="earliest", stop=stop, backoff="1ms"), 20)
     assert store.values == [b"x"]
     assert (sums.handled, sums.transactions, sums.failed) == (1, 1, 0)
+
+
+async def test_store_without_act_from_is_followed_back_after_an_error(mq: corgi.Corgi, name: str) -> None:
+    await mq.topics.create(name)
+    await mq.publish_many(name, [b"a", b"b", b"c"])
+    stop, failed_over = asyncio.Event(), asyncio.Event()
+
+    def handler(message: Delivered[Any]) -> None:
+        if message.value != b"c":
+            return
+        if not failed_over.is_set():
+            failed_over.set()
+            store.values.pop()
+            store.next = dict.fromkeys(store.next, 1)
+            raise StoreTroubleError("the primary is gone")
+        stop.set()
+
+    store = Memory(handler)
+    await asyncio.wait_for(mq.run_in(store, name, group=name, batch=1, start="earliest", stop=stop, backoff="1ms"), 20)
+    assert store.values == [b"a", b"b", b"c"]

@@ -11,6 +11,9 @@ epochs fence a consumer that has lost its partition:
    transaction of the old owner.
 3. The old owner resumes. Its next transaction names an outdated epoch and is refused with "consumer-fenced".
 
+The offset in memory is only a cache. Each transaction names it, and after any doubt the stored one is read again. If
+that is neither the start nor the end of the transaction, as after a failover, the partition restarts there.
+
 Invariant: each partition has one transaction at a time, in offset order.
 """
 
@@ -45,7 +48,7 @@ from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.retry_policy import error_text
 from corgi.client.consume.source import AttemptWithdrawn, SourceStatistics
-from corgi.client.consume.store import NOT_BEGUN, HandlerFailedError, LocalUnit, Store, StoreTroubleError
+from corgi.client.consume.store import NOT_BEGUN, ExactStore, HandlerFailedError, LocalUnit, Store, StoreTroubleError
 from corgi.client.consume.verdicts import Decision
 from corgi.client.core.subscriber import Start
 from corgi.client.trace.context import follow_trace
@@ -65,6 +68,7 @@ class _Backlog:
 
     def __init__(self, unit: AssignedUnit, batch_size: int) -> None:
         self.unit = unit
+        self.stored_offset = unit.start
         self.batch_size = batch_size
         self.queue: deque[Delivered[Any]] = deque()
         self.bytes = 0
@@ -115,6 +119,8 @@ class DatabaseSource:
         self.handled = self.transactions = self.withdrawn = 0
         self._shell = shell
         self._store = store
+        self._exact_store = store if isinstance(store, ExactStore) else None
+        self._first_offsets: dict[LocalUnit, int] = {}  # where this run began, in case the database loses the row
         self._batch_max = batch_max
         self._failures = failures
         self._runner = runner
@@ -135,7 +141,7 @@ class DatabaseSource:
             for m in batch
         ]
         try:
-            await self._store.act(self._identity(unit), unit.owner_epoch, copies, batch[-1].offset + 1)
+            await self._act(unit, copies, backlog.stored_offset, batch[-1].offset + 1)
         except BaseException as failure:
             if ends_run(failure):
                 raise
@@ -151,6 +157,13 @@ class DatabaseSource:
             self.withdrawn += 1
             self._roll_back(backlog, self._failures.policy.delay_s(1), batch_size=1)
             raise AttemptWithdrawn from None
+
+    async def _act(self, unit: AssignedUnit, messages: Sequence[Delivered[Any]], start: int, end: int) -> None:
+        """Run a transaction that moves the stored offset from ``start`` to ``end``."""
+        if self._exact_store is None:
+            await self._store.act(self._identity(unit), unit.owner_epoch, messages, end)
+        else:
+            await self._exact_store.act_from(self._identity(unit), unit.owner_epoch, messages, end, start)
 
     # Source
 
@@ -201,16 +214,27 @@ class DatabaseSource:
     ) -> None:
         """Move the database's offset past a message whose dead letter has been published."""
         unit: AssignedUnit = message.held
+        backlog, end = self._backlogs.get(unit), message.offset + 1
+        if backlog is None:
+            return
+
+        async def skip() -> int:
+            stored = await self._claim(unit)
+            if stored != backlog.stored_offset:
+                return stored
+            await self._act(unit, (), stored, end)
+            return end
+
         try:
-            await self._until_answered(
-                unit, lambda: self._store.act(self._identity(unit), unit.owner_epoch, (), message.offset + 1)
-            )
+            stored = await self._until_answered(unit, skip)
         except Exception as error:  # noqa: BLE001 - classified in _give_up
             await self._give_up(unit, error)
-        else:
-            if (backlog := self._backlogs.get(unit)) is not None:
-                self._member.commit(message, (), failure)
-                self._finish(backlog, 1)
+            return
+        if stored != end:
+            self._restart(backlog, stored)
+        elif unit in self._backlogs:
+            self._member.commit(message, (), failure)
+            self._finish(backlog, 1)
 
     def statistics(self) -> SourceStatistics:
         member = self._member
@@ -286,6 +310,7 @@ class DatabaseSource:
         unit, batch, backlog.batch = backlog.unit, backlog.batch, []
         for message in batch[:count]:
             unit.progress.open.pop(message.offset, None)
+            backlog.stored_offset = message.offset + 1
         backlog.queue.extendleft(reversed(batch[count:]))
         backlog.bytes += sum(map(_size, batch[count:]))
         unit.running -= 1
@@ -306,7 +331,7 @@ class DatabaseSource:
     async def _recover(self, backlog: _Backlog, error: Exception) -> None:
         """After a transient error, read the stored offset to learn whether the transaction was committed."""
         unit, batch = backlog.unit, backlog.batch
-        if not isinstance(error, StoreTroubleError):
+        if not _is_offset_in_doubt(error):
             await self._give_up(unit, error)
             return
         logger.warning("%s: %s", location(batch[0]), error)
@@ -315,12 +340,28 @@ class DatabaseSource:
         except Exception as fault:  # noqa: BLE001 - classified in _give_up
             await self._give_up(unit, fault)
             return
-        committed = [message for message in batch if message.offset < next_offset]
-        if committed:
-            self._count_committed(committed)
+        delay_s = self._failures.policy.delay_s(1)
+        if next_offset == batch[-1].offset + 1:
+            self._count_committed(batch)
+            self._finish(backlog, len(batch), delay_s)
+            return
+        self.withdrawn += 1
+        if next_offset == backlog.stored_offset:
+            self._finish(backlog, 0, delay_s)
         else:
-            self.withdrawn += 1
-        self._finish(backlog, len(committed), self._failures.policy.delay_s(1))
+            self._restart(backlog, next_offset)
+
+    def _restart(self, backlog: _Backlog, stored: int) -> None:
+        """Restart a partition at its stored offset. Idle partitions restart too, since they would not notice a loss."""
+        unit = backlog.unit
+        if unit.state is UnitState.GONE:
+            return
+        logger.warning("%s/%d continues at the database's offset %d instead of %d",
+                       unit.topic, unit.partition, stored, backlog.stored_offset)  # fmt: skip
+        busy = {other.unit for other in self._backlogs.values() if other.busy}
+        idle = [other for other in self._member.units.values() if other.may_begin() and other not in busy]
+        for one in (unit, *idle):
+            self._member.moved(one)
 
     async def _give_up(self, unit: AssignedUnit, error: Exception) -> None:
         """Drop the partition if this consumer was fenced. Any other permanent error ends the run."""
@@ -360,7 +401,7 @@ class DatabaseSource:
             try:
                 return await request()
             except (StoreTroubleError, CorgiError) as error:
-                if isinstance(error, CorgiError) and not error.retryable:
+                if isinstance(error, CorgiError) and not (error.retryable or _is_offset_in_doubt(error)):
                     raise
                 failures += 1
                 logger.warning("%s/%d is paused after a transient error: %s", unit.topic, unit.partition, error)
@@ -392,13 +433,14 @@ class DatabaseSource:
                 raise
             offset = await self._store.claim(identity, unit.owner_epoch)
         await history.check(offset)
-        if offset != NOT_BEGUN:
-            return offset
-        if not self._starts_at_given_offset():
-            offset = await history.inherited_offset()
         if offset == NOT_BEGUN:
-            offset = await self._initial_offset(unit)
-        await self._store.act(identity, unit.owner_epoch, (), offset)
+            if not self._starts_at_given_offset():
+                offset = await history.inherited_offset()
+            if offset == NOT_BEGUN:
+                offset = await self._initial_offset(unit)
+            offset = min(offset, self._first_offsets.get(identity, offset))
+            await self._act(unit, (), NOT_BEGUN, offset)
+        self._first_offsets.setdefault(identity, offset)
         return offset
 
     def _starts_at_given_offset(self) -> bool:
@@ -421,6 +463,12 @@ class DatabaseSource:
     def _identity(self, unit: AssignedUnit) -> LocalUnit:
         routing, member = self._shell.core.routing, self._member.options.member
         return LocalUnit(routing.cluster, member.group, unit.topic, int(unit.topic_id), unit.partition)
+
+
+def _is_offset_in_doubt(error: Exception) -> bool:
+    if isinstance(error, CorgiError):
+        return error.code == "checkpoint-moved"
+    return isinstance(error, StoreTroubleError)
 
 
 def _size(message: Delivered[Any]) -> int:

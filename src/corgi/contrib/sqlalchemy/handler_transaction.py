@@ -1,0 +1,108 @@
+"""Transactions that stay atomic on an engine that commits each statement, and with a handler that calls `commit`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import sqlalchemy as sa
+
+from corgi.contrib.sqlalchemy.sql_errors import is_consequence, is_read_only
+
+_SQLITE_LEGACY_CONTROL = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL, from Python 3.12
+_PSYCOPG2_IDLE = 0  # TRANSACTION_STATUS_IDLE
+_last_errors: WeakKeyDictionary[sa.Connection, Exception | None] = WeakKeyDictionary()  # of lent connections
+
+
+@contextmanager
+def transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
+    """Like `engine.begin()`, but with autocommit off until the connection returns to its pool."""
+    with engine.connect() as connection:
+        driver: Any = connection.connection.dbapi_connection
+        restore = ExitStack()
+        try:
+            _suspend_autocommit(connection, restore)
+            with connection.begin():
+                yield connection
+        except BaseException as error:
+            restore.callback(driver.rollback)  # a failed COMMIT leaves SQLite's transaction open
+            if isinstance(error, Exception) and is_read_only(error):
+                connection.invalidate()  # a new connection may reach the new primary
+            raise
+        finally:
+            try:
+                if not connection.invalidated:
+                    restore.close()
+            except Exception:  # noqa: BLE001 - the outcome of the transaction stands
+                connection.invalidate()
+
+
+def _suspend_autocommit(connection: sa.Connection, restore: ExitStack) -> None:
+    """Change the driver's own setting, since SQLAlchemy cannot restore one from `connect_args` or an event.
+
+    A BEGIN statement is not enough: after a rollback, the handler's further statements would each be committed.
+    """
+    driver: Any = connection.connection.dbapi_connection
+
+    def change(name: str, value: object) -> None:
+        restore.callback(setattr, driver, name, getattr(driver, name))
+        setattr(driver, name, value)
+
+    try:
+        autocommit = getattr(driver, "autocommit", False)
+        if connection.dialect.name == "sqlite":
+            if autocommit is True:
+                change("autocommit", _SQLITE_LEGACY_CONTROL)
+            if driver.isolation_level is None:
+                change("isolation_level", "DEFERRED")
+        elif callable(autocommit):
+            if hasattr(driver, "get_autocommit") and driver.get_autocommit():
+                restore.callback(autocommit, True)
+                autocommit(False)
+        elif autocommit:
+            change("autocommit", False)
+    except connection.dialect.loaded_dbapi.Error as error:
+        connection.invalidate()
+        raise sa.exc.OperationalError(None, None, error) from error
+
+
+def watch_errors(engine: sa.Engine) -> None:
+    """Let `lent` see the errors that a handler catches."""
+    if not sa.event.contains(engine.dialect, "handle_error", _record_error):
+        sa.event.listen(engine.dialect, "handle_error", _record_error)
+
+
+def _record_error(context: sa.engine.ExceptionContext) -> None:
+    connection, error = context.connection, context.sqlalchemy_exception
+    if connection is None or connection not in _last_errors:
+        return
+    if error is not None and not is_consequence(error):
+        _last_errors[connection] = error
+
+
+def _resynchronize_psycopg2(connection: sa.Connection, *_: object) -> None:
+    """psycopg2 does not notice a COMMIT or ROLLBACK statement, and would run later ones outside any transaction."""
+    driver: Any = connection.connection.dbapi_connection
+    if driver.get_transaction_status() == _PSYCOPG2_IDLE:
+        driver.rollback()
+
+
+@contextmanager
+def lent(connection: sa.Connection) -> Iterator[None]:
+    """Defer `commit` and `close`. If a caught error has ended the transaction, raise it in place of its consequence."""
+    if connection.dialect.driver == "psycopg2":
+        sa.event.listen(connection, "after_cursor_execute", _resynchronize_psycopg2)
+    overrides = vars(connection)
+    overrides["commit"] = overrides["close"] = lambda: None
+    _last_errors[connection] = None
+    try:
+        yield
+    except Exception as error:
+        caught = _last_errors[connection]
+        if caught is not None and (is_consequence(error) or connection.invalidated):
+            raise caught from caught.__cause__
+        raise
+    finally:
+        del overrides["commit"], overrides["close"], _last_errors[connection]

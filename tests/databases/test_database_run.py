@@ -1,0 +1,389 @@
+"""The contract of `Database.run`: each message is exactly one row or one dead letter."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import sys
+import threading
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
+from itertools import cycle
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+import corgi
+from corgi.contrib.sqlalchemy import Database
+from databases.sql_servers import SYNC_DRIVERS, backend_of, case, run_postgresql
+from effort import CAMPAIGN
+from waiting import PATIENCE_S, eventually
+
+SQLITE, PSYCOPG, MYSQL = "sqlite+pysqlite", "postgresql+psycopg", "mysql+pymysql"
+SERVER_DRIVERS = [driver for driver in SYNC_DRIVERS if driver != SQLITE]
+POSTGRESQL_DRIVERS = [driver for driver in SYNC_DRIVERS if backend_of(driver) == "postgresql"]
+LEVELS = ("AUTOCOMMIT", "READ UNCOMMITTED", "SERIALIZABLE", "READ COMMITTED", "REPEATABLE READ")
+COUNT = 6
+BAD = 2
+PARTITIONS = 2
+DUPLICATE = "INSERT INTO accounts VALUES (0, 0)"
+
+
+def book(connection, messages):
+    for message in messages:
+        connection.exec_driver_sql(f"INSERT INTO booked VALUES ({int(message.value)})")
+
+
+def book_and(action):
+    """Return a handler that calls ``action(connection)`` after it has booked the message BAD."""
+
+    def handler(connection, messages):
+        for message in messages:
+            book(connection, [message])
+            if int(message.value) == BAD:
+                action(connection)
+
+    return handler
+
+
+def fail(connection):
+    raise ValueError("bad")
+
+
+class Shop:
+    """A topic of numbers, and a table in which they are booked."""
+
+    def __init__(self, mq: corgi.Corgi, name: str, url: sa.URL) -> None:
+        self.mq = mq
+        self.name = name
+        self.url = url
+        self.observer = sa.create_engine(url, poolclass=sa.NullPool)
+        self.published: list[int] = []
+
+    async def create(self) -> None:
+        self.execute("CREATE TABLE booked (n int)")
+        self.execute("CREATE TABLE accounts (id int PRIMARY KEY, balance int CHECK (balance >= 0))")
+        self.execute("INSERT INTO accounts VALUES (0, 0), (1, 0)")
+        await self.mq.topics.create(self.name, partitions=PARTITIONS)
+
+    def execute(self, statement: str) -> list:
+        with self.observer.begin() as connection:
+            result = connection.exec_driver_sql(statement)
+            return list(result.scalars()) if result.returns_rows else []
+
+    def engine(self, **options) -> sa.Engine:
+        """Return an engine with one connection for each thread."""
+        return sa.create_engine(self.url, pool_size=PARTITIONS, max_overflow=0, **options)
+
+    async def publish(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            await self.mq.publish(self.name, b"%d" % number, partition=number % PARTITIONS)
+            self.published.append(number)
+
+    @asynccontextmanager
+    async def running(self, handler, engine: sa.Engine | None = None, **options) -> AsyncIterator[None]:
+        """Run with one attempt, so that any error that is blamed on a message makes a dead letter."""
+        database, stop = Database(engine or self.engine(), concurrency=PARTITIONS), asyncio.Event()
+        database.create_table()
+        options = {"start": "earliest", "attempts": 1, "backoff": "1ms", "session_timeout": PATIENCE_S, **options}
+        self.run = asyncio.create_task(database.run(self.mq, handler, self.name, group=self.name, stop=stop, **options))
+        try:
+            yield
+            await self.caught_up()
+        finally:
+            stop.set()
+            await asyncio.wait([self.run], timeout=PATIENCE_S)
+            database.engine.dispose()
+        self.run.result()
+
+    async def caught_up(self) -> None:
+        async def is_complete() -> bool:
+            offsets = await asyncio.to_thread(self.execute, "SELECT next_offset FROM corgi_checkpoints")
+            return self.run.done() or (len(offsets), sum(offsets)) == (PARTITIONS, len(self.published))
+
+        await eventually(is_complete)
+
+    async def check(self, dead: Iterable[int] = ()) -> None:
+        letters = []
+        if self.run.result().dead:
+            letters = [int(letter.value) async for letter in self.mq.replay(f"{self.name}.dead.{self.name}")]
+        assert sorted(self.execute("SELECT n FROM booked") + letters) == self.published
+        assert letters == list(dead)
+
+    async def consume(self, handler, engine: sa.Engine | None = None, *, dead: Iterable[int] = (), **options) -> None:
+        await self.publish(range(COUNT))
+        async with self.running(handler, engine, **options):
+            pass
+        await self.check(dead)
+
+
+@pytest.fixture
+async def shop(servers, name, url):
+    async with corgi.connect(servers) as mq:
+        shop = Shop(mq, name, url)
+        await shop.create()
+        yield shop
+
+
+def each(drivers, values):
+    return [case(driver, value) for driver in drivers for value in values]
+
+
+def covering(values):
+    """Pair each value with SQLite and with one other driver, or with all drivers in a campaign."""
+    if CAMPAIGN:
+        return each(SYNC_DRIVERS, values)
+    return [*each([SQLITE], values), *map(case, cycle(reversed(SERVER_DRIVERS)), values)]
+
+
+# Engines
+
+
+def configured(shop: Shop, level: str, way: str) -> sa.Engine:
+    if way == "engine":
+        return shop.engine(isolation_level=level)
+    if way == "options":
+        return shop.engine().execution_options(isolation_level=level)
+    engine = shop.engine()
+    sa.event.listen(engine, "connect", lambda driver, _: engine.dialect.set_isolation_level(driver, level))
+    return engine
+
+
+def isolation_cases():
+    ways = ("engine", "options", "driver")
+    for shift, driver in enumerate(SYNC_DRIVERS):
+        for index, level in enumerate(LEVELS[:3] if driver == SQLITE else LEVELS, shift):
+            yield from (case(driver, level, way) for way in (ways if CAMPAIGN else [ways[index % len(ways)]]))
+
+
+@pytest.mark.parametrize(("driver", "level", "way"), list(isolation_cases()))
+async def test_batch_is_atomic_at_each_isolation_level(shop, level, way):
+    await shop.consume(book_and(fail), configured(shop, level, way), dead=[BAD])
+
+
+AUTOCOMMIT_ARGUMENTS = [
+    case(SQLITE, "isolation_level", None),
+    case(PSYCOPG, "autocommit", True),
+    case(MYSQL, "autocommit", True),
+    case(MYSQL, "autocommit", None),  # the server's default
+    *([case(SQLITE, "autocommit", True)] if sys.version_info >= (3, 12) else []),
+]
+
+
+@pytest.mark.parametrize(("driver", "argument", "value"), AUTOCOMMIT_ARGUMENTS)
+async def test_autocommit_of_the_driver_is_suspended_and_restored(shop, argument, value):
+    engine = shop.engine(connect_args={argument: value})
+    await shop.publish(range(COUNT))
+    async with shop.running(book_and(fail), engine):
+        await shop.caught_up()
+        with engine.connect() as connection:
+            connection.exec_driver_sql("DELETE FROM accounts")
+    await shop.check(dead=[BAD])
+    assert shop.execute("SELECT id FROM accounts") == []
+
+
+@pytest.mark.parametrize("driver", [case(SQLITE)])
+async def test_engine_may_emit_its_own_begin(shop):
+    engine = shop.engine(connect_args={"isolation_level": None})
+    sa.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN IMMEDIATE"))
+    await shop.consume(book_and(fail), engine, dead=[BAD])
+
+
+@pytest.mark.parametrize(("driver", "pool"), covering(["StaticPool", "NullPool"]))
+async def test_other_pools(shop, pool):
+    await shop.consume(book_and(fail), sa.create_engine(shop.url, poolclass=getattr(sa, pool)), dead=[BAD])
+
+
+@pytest.mark.parametrize("driver", [case(MYSQL)])
+async def test_mysql_may_count_only_changed_rows_and_default_to_myisam(shop):
+    arguments = {"client_flag": 0, "init_command": "SET default_storage_engine = MyISAM"}
+    await shop.consume(book_and(fail), shop.engine(connect_args=arguments), dead=[BAD])
+
+
+# Handlers that end the transaction
+
+
+@pytest.mark.parametrize("driver", [case(driver) for driver in SYNC_DRIVERS])
+async def test_caught_error_loses_nothing(shop, driver):
+    def ignore_duplicate(connection):
+        with suppress(sa.exc.DBAPIError):
+            connection.exec_driver_sql(DUPLICATE)
+
+    await shop.consume(book_and(ignore_duplicate), dead=[BAD] if driver in POSTGRESQL_DRIVERS else [])
+
+
+@pytest.mark.parametrize("driver", [case(driver) for driver in SYNC_DRIVERS])
+async def test_error_may_be_caught_around_a_savepoint(shop):
+    def ignore_duplicate(connection):
+        with suppress(sa.exc.DBAPIError), connection.begin_nested():
+            connection.exec_driver_sql(DUPLICATE)
+
+    await shop.consume(book_and(ignore_duplicate))
+
+
+def end_transaction(connection, verb: str, way: str) -> None:
+    if way == "session":
+        with Session(connection) as session:
+            session.execute(sa.select(1))
+            getattr(session, verb)()
+    else:
+        targets = {"connection": connection, "transaction": connection.get_transaction()}
+        getattr(targets.get(way, connection.connection), verb)()
+
+
+@pytest.mark.parametrize(("driver", "way"), covering(["connection", "session", "driver"]))
+async def test_rollback_by_the_handler_fails_only_its_message(shop, way):
+    handler = book_and(lambda connection: end_transaction(connection, "rollback", way))
+    await shop.consume(handler, shop.engine(isolation_level="AUTOCOMMIT"), dead=[BAD])
+
+
+@pytest.mark.parametrize("driver", [case(driver) for driver in SYNC_DRIVERS])
+async def test_rollback_statement_on_an_autocommit_engine_repeats_nothing(shop):
+    handler = book_and(lambda connection: connection.exec_driver_sql("ROLLBACK"))
+    await shop.consume(handler, shop.engine(isolation_level="AUTOCOMMIT"), dead=[BAD])
+
+
+@pytest.mark.parametrize(("driver", "way"), covering(["connection", "session"]))
+async def test_commit_by_the_handler_is_deferred(shop, way):
+    def handler(connection, messages):
+        for message in messages:
+            book_and(fail)(connection, [message])
+            end_transaction(connection, "commit", way)
+
+    await shop.consume(handler, dead=[BAD])
+
+
+@pytest.mark.parametrize(("driver", "way"), covering(["transaction", "driver"]))
+async def test_forced_commit_at_the_end_is_accepted(shop, way):
+    def handler(connection, messages):
+        book(connection, messages)
+        end_transaction(connection, "commit", way)
+
+    await shop.consume(handler)
+
+
+@pytest.mark.parametrize("driver", [case(driver) for driver in SYNC_DRIVERS])
+async def test_failure_after_a_forced_commit_ends_the_run(shop):
+    def commit_and_fail(connection):
+        connection.exec_driver_sql("COMMIT")
+        fail(connection)
+
+    await shop.publish(range(COUNT))
+    with pytest.raises(corgi.CorgiError, match="only partly written"):
+        async with shop.running(book_and(commit_and_fail)):
+            await eventually(shop.run.done)
+
+
+# Which errors use attempts
+
+LONG_TEXT = random.Random(1).randbytes(3000).hex()
+BAD_STATEMENTS = {
+    "overflow": ["SELECT abs(-9223372036854775807 - 1)"],
+    "check": ["UPDATE accounts SET balance = -1"],
+    "long": ["CREATE TABLE links (link text UNIQUE)", f"INSERT INTO links VALUES ('{LONG_TEXT}')"],
+    "deferred": ["CREATE TABLE pairs (n int UNIQUE INITIALLY DEFERRED)", "INSERT INTO pairs VALUES (1), (1)"],
+    "statement_timeout": ["SET LOCAL statement_timeout = 20", "SELECT pg_sleep(60)"],
+    "max_statement_time": ["SET STATEMENT max_statement_time = 0.02 FOR SELECT sleep(60) FROM accounts"],
+}
+
+
+@pytest.mark.parametrize(
+    ("driver", "kind"),
+    [
+        case(SQLITE, "overflow"),
+        *each(POSTGRESQL_DRIVERS, ["long", "deferred", "statement_timeout"]),
+        *each([MYSQL], ["overflow", "check", "max_statement_time"]),
+    ],
+)
+async def test_error_of_a_statement_makes_a_dead_letter(shop, kind):
+    def execute(connection):
+        for statement in BAD_STATEMENTS[kind]:
+            connection.exec_driver_sql(statement)
+
+    await shop.consume(book_and(execute), dead=[BAD])
+
+
+@pytest.mark.parametrize(("driver", "error"), each(SERVER_DRIVERS, ["raised", "caught"]))
+async def test_deadlock_uses_no_attempt(shop, error):
+    barrier, calls = threading.Barrier(PARTITIONS), []
+
+    def transfer(connection, messages):
+        account = messages[0].partition
+        calls.append(account)
+        book(connection, messages)
+        if calls.count(account) == 1:
+            connection.exec_driver_sql(f"UPDATE accounts SET balance = 1 WHERE id = {account}")
+            barrier.wait(PATIENCE_S)
+            with suppress(sa.exc.DBAPIError if error == "caught" else ()):
+                connection.exec_driver_sql(f"UPDATE accounts SET balance = 2 WHERE id = {1 - account}")
+
+    await shop.consume(transfer, batch=1)
+    assert len(calls) > COUNT
+
+
+@pytest.mark.parametrize(
+    ("driver", "setting"),
+    [
+        *each(
+            POSTGRESQL_DRIVERS, ["LOCAL lock_timeout = 10", "LOCAL statement_timeout = 500", "TRANSACTION READ ONLY"]
+        ),
+        case(MYSQL, "innodb_lock_wait_timeout = 0"),
+    ],
+)
+async def test_locked_or_read_only_row_uses_no_attempt(shop, setting):
+    calls = []
+
+    def update_once(connection):
+        calls.append(1)
+        if len(calls) == 1:
+            with shop.observer.begin() as other:
+                other.exec_driver_sql("UPDATE accounts SET balance = 1")
+                connection.exec_driver_sql(f"SET {setting}")
+                connection.exec_driver_sql("UPDATE accounts SET balance = 2")
+
+    await shop.consume(book_and(update_once), batch=1)
+    assert len(calls) == 2
+
+
+# Lost commits
+
+
+@pytest.mark.parametrize(("driver", "lost"), covering(["offsets", "rows"]))
+async def test_lost_commits_are_repeated_without_any_error(shop, lost):
+    """One new message also repairs the idle partition, and "latest" is not evaluated again."""
+    async with shop.running(book, start="latest"):
+        await shop.caught_up()
+        await shop.publish(range(COUNT))
+        await shop.caught_up()
+        shop.execute("DELETE FROM booked")
+        shop.execute("UPDATE corgi_checkpoints SET next_offset = 0, owner_epoch = 0" if lost == "offsets"
+                     else "DELETE FROM corgi_checkpoints")  # fmt: skip
+        await shop.publish([COUNT])
+    await shop.check()
+
+
+@pytest.mark.integration("postgresql")
+@pytest.mark.parametrize("pre_ping", [True, False] if CAMPAIGN else [True])
+async def test_failover_to_a_lagging_replica(servers, name, postgresql, pre_ping):
+    with run_postgresql(copy_of=postgresql) as primary:
+        primary.promote()
+        async with corgi.connect(servers) as mq:
+            shop, errors = Shop(mq, name, primary.url), []
+            await shop.create()
+            await shop.publish(range(10))
+            async with shop.running(book):
+                pass
+            with run_postgresql(copy_of=primary) as replica:
+                hosts = {"host": "127.0.0.1,127.0.0.1", "port": f"{primary.url.port},{replica.url.port}"}
+                engine = shop.engine(connect_args=hosts, pool_pre_ping=pre_ping)
+                sa.event.listen(engine, "handle_error", lambda context: errors.append(str(context.original_exception)))
+                async with shop.running(book, engine, backoff_max="100ms"):
+                    await shop.publish(range(10, 20))
+                    await shop.caught_up()
+                    primary.crash()
+                    shop.observer = sa.create_engine(replica.url, poolclass=sa.NullPool)
+                    await shop.publish(range(20, 30))
+                    await eventually(lambda: any("read-only" in error for error in errors))
+                    replica.promote()
+                await shop.check()
