@@ -21,7 +21,7 @@ from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset, TopicId
-from corgi.base.limits import REMEMBERED_MS
+from corgi.base.limits import MIB, REMEMBERED_MS
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch
 from corgi.broker.access.declarations import handles
@@ -41,7 +41,15 @@ from corgi.broker.transactions.queries import RECORD, WAITING, PreparedMessage, 
 from corgi.broker.transactions.records import unless_overtaken
 from corgi.state.commands import guard_record_at
 from corgi.state.outcomes import Outcome
-from corgi.state.transaction_records import ABSENT, BODY_BYTES_MAX, PREPARED, StoredRecord, encode_record
+from corgi.state.transaction_records import (
+    ABSENT,
+    BODY_BYTES_MAX,
+    BYTES_MAX,
+    PREPARED,
+    RECORDS_MAX,
+    StoredRecord,
+    encode_record,
+)
 from corgi.wire import transaction_messages as t
 
 SCAN_S = 0.25  # how often checks are sent and settled records are deleted
@@ -129,7 +137,7 @@ class Prepared:
         while True:
             guards = [guard_record_at(key, ABSENT), guard_record_at(other_key, other_version)]
             written = self._write(group, encode_data([(TRANSACTIONS, int(group), batch)], guards), patience_s)
-            if await unless_overtaken(written):
+            if await _is_prepared(written):
                 break
             stored = await self._queries.query_one(RECORD, group, key, patience_s)
             if stored is None:
@@ -395,6 +403,20 @@ def _check_settling(client: ClientSession, message: t.Settle, record: PreparedRe
         raise CorgiError("transaction-aborted")
     if not message.commit and record.settled == COMMITTED:
         raise CorgiError("transaction-ended")
+
+
+async def _is_prepared(written: Future[Outcome]) -> bool:
+    """Like ``unless_overtaken``. It names the limits in a refusal, because an outcome has only an error's code."""
+    try:
+        return await unless_overtaken(written)
+    except CorgiError as error:
+        if error.code != "overloaded":
+            raise
+        raise CorgiError(
+            "overloaded",
+            f"the Paxos group accepts no further prepared message now: it holds at most {BYTES_MAX // MIB} MiB of "
+            f"them, and {RECORDS_MAX:,} including those that ended in the last {REMEMBERED_MS // 1000} s",
+        ) from error
 
 
 def _settling(group: GroupId, key: bytes, kept: PreparedRecord, version: int, now_ms: int, *, commit: bool) -> bytes:
