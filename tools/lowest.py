@@ -13,10 +13,11 @@ from pathlib import Path
 
 from tools.lock import ROOT, install_resolver
 
-TOOLS = ("gevent", "hypothesis", "psycopg", "psycopg-binary", "pydantic", "pytest", "pytest-asyncio",
-         "pytest-randomly", "pytest-timeout", "pytest-xdist")  # fmt: skip
+TOOLS = ("aiomysql", "aiosqlite", "asyncpg", "gevent", "hypothesis", "psycopg", "psycopg-binary", "psycopg-pool",
+         "psycopg2-binary", "pydantic", "pymysql", "pytest", "pytest-asyncio", "pytest-randomly", "pytest-timeout",
+         "pytest-xdist")  # fmt: skip
 TESTS = ("tests/base", "tests/cli/test_command_line.py", "tests/cli/test_commands.py", "tests/client/test_typed.py",
-         "tests/contrib", "tests/server/test_metrics.py", "tests/wire")  # fmt: skip
+         "tests/contrib", "tests/databases", "tests/server/test_metrics.py", "tests/wire")  # fmt: skip
 
 
 def main() -> int:

@@ -2,12 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import pwd
-import shutil
-import socket
-import subprocess
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,7 +11,7 @@ import sqlalchemy as sa
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.contrib.jobs import workers
 from corgi.testing.embedded import Broker
-from suites.requirements import postgres_programs
+from databases.sql_servers import run_postgresql
 from waiting import PATIENCE_S
 
 
@@ -52,45 +46,9 @@ def name(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[str]:
-    """The URL of a private server. PostgreSQL refuses root, so root runs it as the user nobody."""
-    initdb, server = (str(postgres_programs() / name) for name in ("initdb", "postgres"))
-    folder = Path(tempfile.mkdtemp(prefix="corgi-postgres-"))  # pytest's own folders are closed to other users
-    try:
-        yield from _postgres(folder, initdb, server)
-    finally:
-        shutil.rmtree(folder)
-
-
-def _postgres(folder: Path, initdb: str, server: str) -> Iterator[str]:
-    user = None
-    if os.geteuid() == 0:
-        user = "nobody"
-        account = pwd.getpwnam(user)
-        os.chown(folder, account.pw_uid, account.pw_gid)
-    data, sockets = folder / "data", folder
-    subprocess.run(
-        [initdb, "--pgdata", data, "--username", "corgi", "--auth", "trust", "--no-sync", "--encoding", "UTF8"],
-        check=True, user=user, cwd=folder, stdout=subprocess.DEVNULL,
-    )  # fmt: skip
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    process = subprocess.Popen(
-        [server, "-D", data, "-p", str(port), "-k", sockets, "-c", "listen_addresses=127.0.0.1", "-c", "fsync=off",
-         "-c", "log_min_messages=log"],  # without the errors of statements, which would fill the pipe
-        user=user, cwd=folder, stderr=subprocess.PIPE, text=True,
-    )  # fmt: skip
-    try:
-        assert process.stderr is not None
-        for line in process.stderr:
-            if "ready to accept connections" in line:
-                break
-        else:
-            pytest.fail(f"PostgreSQL ended with {process.wait()}")
-        yield f"postgresql+psycopg://corgi@127.0.0.1:{port}/postgres"
-    finally:
-        process.terminate()
-        process.communicate(timeout=PATIENCE_S)
+    """The URL of a private server."""
+    with run_postgresql() as server:
+        yield str(server.url)
 
 
 @pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.integration("postgresql"))])

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import celery
 import django.conf
@@ -129,6 +130,15 @@ def start_dramatiq():
     CorgiBackend()
 
 
+def start_sqlalchemy():
+    import sqlalchemy as sa
+
+    from corgi.contrib.sqlalchemy import Outbox, outbox_table
+
+    engine = sa.create_engine("sqlite://", poolclass=sa.NullPool)
+    Outbox(Mock(corgi.sync.Corgi), engine, outbox_table(sa.MetaData()), producer="shop")
+
+
 def start_taskiq():
     from corgi.contrib.taskiq import CorgiBroker
 
@@ -140,6 +150,7 @@ STARTS = {  # none of them connects
     "django": start_django,
     "dramatiq": start_dramatiq,
     "kombu": start_celery,
+    "sqlalchemy": start_sqlalchemy,
     "taskiq": start_taskiq,
 }
 

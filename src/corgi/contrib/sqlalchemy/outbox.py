@@ -20,6 +20,7 @@ from corgi._internal import CHECK_MS_MAX, CHECK_MS_MIN, Draft, call_asynchronous
 from corgi.contrib.outbox import messages
 from corgi.contrib.outbox.relay import Relay
 from corgi.contrib.outbox.rows import Row, row_for
+from corgi.contrib.private import sqlalchemy as private
 from corgi.contrib.sqlalchemy.connections import flushed_async_connection, flushed_connection
 from corgi.contrib.sqlalchemy.outbox_sql import Statements
 from corgi.integration import NAME_MAX, Duration
@@ -196,6 +197,7 @@ class _Sender:
     """The part of an outbox that runs in the client's event loop. It is also the ``Table`` of its relay."""
 
     def __init__(self, statements: Statements, transact: Transact, producer: str, check_after: Duration) -> None:
+        private.check()
         check_producer(producer)
         self._check_after_s = seconds(check_after, "check_after")
         if not CHECK_MS_MIN <= self._check_after_s * 1000 <= CHECK_MS_MAX:

@@ -1,4 +1,4 @@
-"""The outbox for SQLAlchemy on real databases. ``test_outbox_relay`` covers the relay's failures."""
+"""The outbox with prepared messages, beyond ``test_outbox_contract``. ``test_outbox_relay`` covers its relay."""
 
 from __future__ import annotations
 
@@ -12,22 +12,27 @@ from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
-from tests.contrib.conftest import results
 
 import corgi
 from corgi.contrib.outbox import messages
 from corgi.contrib.outbox.rows import Row
 from corgi.contrib.sqlalchemy import AsyncOutbox, Outbox, outbox_table
 from corgi.contrib.sqlalchemy.outbox_sql import Statements
+from corgi.state import transaction_records
+from databases.outbox_kinds import Order
+from databases.sql_servers import case
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
 TABLE = outbox_table(sa.MetaData())
-ORDER = sa.insert(results).values(partition_number=0, message_offset=0, value="order")
+
+
+@pytest.fixture(params=[case("sqlite+pysqlite"), case("postgresql+psycopg"), case("mysql+pymysql")])
+def driver(request):
+    return request.param
 
 
 @pytest.fixture
@@ -38,11 +43,13 @@ def mq(servers, name):
 
 
 @pytest.fixture
-def database(engine):
+def database(url):
     """The engine of a database with an empty outbox."""
-    TABLE.drop(engine, checkfirst=True)
+    engine = sa.create_engine(url)
     TABLE.create(engine)
-    return engine
+    Order.metadata.create_all(engine)
+    yield engine
+    engine.dispose()
 
 
 @pytest.fixture
@@ -91,18 +98,7 @@ def test_a_message_follows_its_transaction(mq, database, outbox, name):
     assert next(iter(mq.replay(name))).header("kind") == b"order"
 
 
-def test_a_savepoint_takes_back_its_messages(mq, database, outbox, name):
-    with Session(database) as session, session.begin():
-        outbox.publish(session, name, b"outer", key="ada")
-        with session.begin_nested() as savepoint:
-            outbox.publish(session, name, b"rolled back", key="ada")
-            savepoint.rollback()
-        with session.begin_nested():
-            outbox.publish(session, name, b"released", key="ada")
-    assert sent(mq, database, name) == [b"outer", b"released"]
-
-
-@pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("driver", [case("sqlite+pysqlite")])
 def test_sqlite_savepoint_needs_a_begin(mq, database, outbox, name):
     with Session(database) as session:
         with session.begin_nested(), session.begin_nested(), pytest.raises(corgi.CorgiError, match="savepoint"):
@@ -126,14 +122,9 @@ def tenant(database):
         TABLE.to_metadata(sa.MetaData(), schema="tenant").create(connection)
         connection.exec_driver_sql("INSERT INTO tenant.corgi_outbox SELECT * FROM corgi_outbox")
         connection.exec_driver_sql("ALTER SEQUENCE tenant.corgi_outbox_id_seq RESTART 2")
-    yield
-    database.dispose()
-    with database.begin() as connection:
-        connection.exec_driver_sql("DROP SCHEMA tenant CASCADE")
 
 
-@pytest.mark.integration("postgresql")
-@pytest.mark.parametrize("engine", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("driver", [case("postgresql+psycopg")])
 @pytest.mark.usefixtures("tenant")
 def test_search_path_does_not_redirect_a_row(mq, database, outbox, name):
     with database.begin() as connection:
@@ -142,8 +133,7 @@ def test_search_path_does_not_redirect_a_row(mq, database, outbox, name):
     assert sent(mq, database, name) == [b"order"]
 
 
-@pytest.mark.integration("postgresql")
-@pytest.mark.parametrize("engine", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("driver", [case("postgresql+psycopg")])
 def test_serializable_publishers_do_not_conflict(mq, database, outbox, name):
     serializable = database.execution_options(isolation_level="SERIALIZABLE")
     with serializable.begin() as first, serializable.begin() as second:
@@ -161,7 +151,12 @@ def test_copy_of_the_database_decides_nothing(database, tmp_path):
     else:
         database.dispose()
         with database.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-            connection.exec_driver_sql("CREATE DATABASE staging TEMPLATE postgres")
+            if database.dialect.name == "postgresql":
+                connection.exec_driver_sql(f"CREATE DATABASE staging TEMPLATE {database.url.database}")
+            else:
+                connection.exec_driver_sql("CREATE DATABASE staging")
+                connection.exec_driver_sql("CREATE TABLE staging.corgi_outbox LIKE corgi_outbox")
+                connection.exec_driver_sql("INSERT INTO staging.corgi_outbox SELECT * FROM corgi_outbox")
         copy = sa.create_engine(database.url.set(database="staging"))
     with database.connect() as application, copy.connect() as relay:
         statements.add(application, row)
@@ -183,18 +178,6 @@ def test_a_failed_publish_is_not_sent_by_a_commit(mq, database, outbox, name, mo
     with database.begin() as connection, pytest.raises(corgi.CorgiError):
         outbox.publish(connection, name, b"order")
     assert sent(mq, database, name) == []
-
-
-@pytest.mark.parametrize("level", ["READ UNCOMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
-def test_a_slow_transaction_keeps_its_message(mq, database, name, checked, level):
-    is_supported = database.dialect.name != "sqlite" or level != "REPEATABLE READ"
-    engine = database.execution_options(isolation_level=level) if is_supported else database
-    with Outbox(mq, engine, TABLE, producer=name, check_after="100ms") as outbox, engine.begin() as connection:
-        outbox.publish(connection, name, b"order")
-        assert checked.wait(PATIENCE_S)
-        connection.execute(ORDER)
-        assert list(mq.replay(name)) == []
-    assert sent(mq, database, name) == [b"order"]
 
 
 @pytest.mark.parametrize("ending", ["commit", "rollback"])
@@ -228,9 +211,10 @@ def test_a_kill_leaves_the_order_and_its_message_or_neither(mq, servers, databas
     with stopped_producer(servers, database, name, step):
         pass
     with Outbox(mq, database, TABLE, producer=name):
-        assert (sent(mq, database, name), count(database, results)) == ([b"order"] * orders, orders)
+        assert (sent(mq, database, name), count(database, Order)) == ([b"order"] * orders, orders)
 
 
+@pytest.mark.parametrize("driver", [case("sqlite+pysqlite"), case("postgresql+psycopg")])
 @pytest.mark.usefixtures("outbox")
 @pytest.mark.parametrize("step", ["inserted", "prepared", "committed", "sent"])
 def test_a_pause_leaves_the_order_and_one_message(mq, servers, database, name, checked, step, caplog):
@@ -240,10 +224,11 @@ def test_a_pause_leaves_the_order_and_one_message(mq, servers, database, name, c
         elif step != "inserted":
             assert sent(mq, database, name) == [b"order"]
         process.communicate(timeout=PATIENCE_S)
-    assert (process.returncode, sent(mq, database, name), count(database, results)) == (0, [b"order"], 1)
+    assert (process.returncode, sent(mq, database, name), count(database, Order)) == (0, [b"order"], 1)
     assert "ERROR" not in caplog.text
 
 
+@pytest.mark.parametrize("driver", [case("sqlite+pysqlite")])
 def test_another_database_with_the_same_producer_decides_nothing(mq, database, name, tmp_path):
     other = sa.create_engine(f"sqlite:///{tmp_path}/other.sqlite")
     TABLE.create(other)
@@ -257,6 +242,7 @@ def test_another_database_with_the_same_producer_decides_nothing(mq, database, n
     other.dispose()
 
 
+@pytest.mark.parametrize("driver", [case("sqlite+pysqlite")])
 def test_a_job_keeps_its_priority(mq, database, outbox, name):
     mq.topics.create(f"{name}-jobs", queues=True, keyless=True, priorities=2, partitions=1)
     with database.begin() as connection:
@@ -267,6 +253,7 @@ def test_a_job_keeps_its_priority(mq, database, outbox, name):
         assert receiver.receive()[0].value == b"high"
 
 
+@pytest.mark.parametrize("driver", [case("sqlite+pysqlite")])
 def test_a_topic_that_was_created_again_is_found(mq, servers, database, outbox, name):
     with database.begin() as connection:
         outbox.publish(connection, name, b"old")
@@ -305,32 +292,25 @@ def test_misuse_is_refused(mq, database, outbox, name):
     assert sent(mq, database, name) == []
 
 
-@pytest.mark.integration("postgresql")
-def test_the_relay_continues_after_losing_its_connections(mq, postgres, name):
-    engine = sa.create_engine(postgres)
-    TABLE.create(engine, checkfirst=True)
+@pytest.mark.parametrize("driver", [case("postgresql+psycopg"), case("postgresql+psycopg2")])
+def test_the_relay_continues_after_losing_its_connections(mq, database, outbox, name):
     others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid()"
-    with Outbox(mq, engine, TABLE, producer=name) as outbox:
-        with engine.begin() as connection:
-            outbox.publish(connection, name, b"order")
-            connection.execute(sa.text(f"{others} AND backend_type = 'client backend'"))
-        eventually_sync(lambda: list(mq.replay(name)))
-    engine.dispose()
+    with database.begin() as connection:
+        outbox.publish(connection, name, b"order")
+        eventually_sync(database.pool.checkedin)
+        connection.execute(sa.text(f"{others} AND backend_type = 'client backend'"))
+    eventually_sync(lambda: list(mq.replay(name)))
 
 
-@pytest.mark.integration("postgresql")
-async def test_an_asyncio_engine(servers, postgres, name):
-    engine = create_async_engine(postgres)
-    async with engine.begin() as connection:
-        await connection.run_sync(TABLE.create, checkfirst=True)
-    async with corgi.connect(servers) as mq:
-        await mq.topics.create(name, partitions=1)
-        async with AsyncOutbox(mq, engine, TABLE, producer=name) as outbox:
-            async with engine.connect() as connection:
-                await outbox.publish(connection, name, b"rolled back")
-            async with engine.begin() as connection:
-                await outbox.publish(connection, name, b"connection", key="ada")
-            async with AsyncSession(engine) as session, session.begin():
-                await outbox.publish(session, name, b"session", key="ada")
-        assert [message.value async for message in mq.replay(name)] == [b"connection", b"session"]
-    await engine.dispose()
+@pytest.mark.parametrize("driver", [case("sqlite+pysqlite")])
+@pytest.mark.parametrize(("size", "limit"), [(2 << 20, "max_batch_bytes"), (1, "64 MiB of them, and 100,000")])
+def test_errors_name_the_limits(mq, servers, database, name, monkeypatch, size, limit):
+    monkeypatch.setattr(transaction_records, "RECORDS_MAX", 0)
+    with (
+        corgi.connect_sync(servers, request_timeout=3) as impatient,
+        Outbox(impatient, database, TABLE, producer=name) as outbox,
+        database.begin() as connection,
+        pytest.raises(corgi.CorgiError, match=limit),
+    ):
+        outbox.publish(connection, name, bytes(size))
+    assert sent(mq, database, name) == []

@@ -41,7 +41,7 @@ with (
     Outbox(mq, engine, outbox_table(sa.MetaData()), producer=topic, check_after="100ms") as outbox,
 ):
     with engine.begin() as connection:
-        connection.execute(sa.text("INSERT INTO results VALUES (1, 0, 0, 'order')"))
+        connection.execute(sa.text("INSERT INTO orders VALUES ('order', 'new')"))
         outbox.publish(connection, topic, b"order")
     sys.stdin.read()
 engine.dispose()

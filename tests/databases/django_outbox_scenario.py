@@ -9,11 +9,14 @@ import shutil
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
+from importlib.util import find_spec
 
 import django
+import pymysql
 import pytest
 from django.apps import apps
 from django.conf import settings
@@ -29,6 +32,8 @@ from waiting import PATIENCE_S, eventually_sync
 PREFIX = os.environ["OUTBOX_PREFIX"]
 OTHER_CLIENTS = "backend_type = 'client backend' AND pid <> pg_backend_pid()"
 TIMEOUTS.update(dict.fromkeys(TIMEOUTS, PATIENCE_S))
+if find_spec("MySQLdb") is None:  # mysqlclient has no wheels
+    pymysql.install_as_MySQLdb()
 settings.configure(
     INSTALLED_APPS=["corgi.contrib.django", "corgi.contrib.django.outbox"],
     DATABASES={"default": json.loads(os.environ["OUTBOX_DATABASE"])},
@@ -128,6 +133,35 @@ def check_transactions(mq):
         assert mq.topics.describe(topic)
 
 
+def check_pool(mq):
+    with transaction.atomic():
+        note.enqueue("first of the process")
+    check_search_path()
+    connection.close()
+    with working():
+        eventually_sync(lambda: ran and not [one for one in mq.transactions() if one.name.startswith(PREFIX)])
+        with transaction.atomic():
+            note.enqueue("beside the relay")
+        connection.close()
+        eventually_sync(lambda: len(ran) == 2)
+    connection.close_pool()
+
+
+def check_open_transaction(mq):
+    def request(text):
+        with transaction.atomic():
+            note.enqueue(text)
+        connection.close()
+
+    with working(), ThreadPoolExecutor(3) as threads:
+        with transaction.atomic():
+            note.enqueue("rolled back")
+            list(threads.map(request, "abcdefgh"))
+            assert threads.submit(Statements("default").oldest, f"{PREFIX}-outbox", 10).result() == []
+            transaction.set_rollback(True)
+        assert sorted(finish(mq)) == list("abcdefgh")
+
+
 def check_delays(mq):
     due = timezone.now() + timedelta(seconds=1)
     with transaction.atomic():
@@ -157,7 +191,7 @@ def check_tables(mq):
     if connection.vendor == "postgresql":
         check_search_path()
         check_concurrent_transactions()
-    else:
+    elif connection.vendor == "sqlite":
         check_savepoint_without_begin()
     with working():
         assert finish(mq) == ["before the flush", "after the flush"]
@@ -201,6 +235,12 @@ def check_copy(message_id):
         name = PREFIX
         with connection.cursor() as cursor:
             cursor.execute(f'CREATE DATABASE "{name}" TEMPLATE {original}')
+    elif connection.vendor == "mysql":
+        name = f"copy_{PREFIX}"
+        with connection.cursor() as cursor:
+            cursor.execute(f"CREATE DATABASE {name}")
+            cursor.execute(f"CREATE TABLE {name}.corgi_outbox LIKE corgi_outbox")
+            cursor.execute(f"INSERT INTO {name}.corgi_outbox SELECT * FROM corgi_outbox")
     else:
         name = shutil.copy(original, f"{original}.copy")
     connections.settings["copy"] = connection.settings_dict | {"NAME": name}
