@@ -12,7 +12,7 @@ from corgi.client.admin.queues import checked_stats, count_messages
 from corgi.client.admin.topics import feature_level, history_of
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import renew_login
-from corgi.client.arguments import as_datetime, between, seconds, seconds_in
+from corgi.client.arguments import Headers, as_bytes, as_datetime, between, seconds, seconds_in, topic_name
 from corgi.client.blocking.bridge import call_asynchronous
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
@@ -21,10 +21,13 @@ from corgi.client.consume.received import finish_running, keep_running
 from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
+from corgi.client.core.routing import TopicRoute
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.prepared import Draft
 from corgi.client.publish.transaction_api import prepared_messages_of
 from corgi.client.results.snapshots import JobSnapshot, await_snapshot, snapshot_of, submitted_id
+from corgi.client.trace.context import with_current_trace
 from corgi.client.transport import oauth
 from corgi.client.transport.provider_http import check_url, provider_timeout_s, request_json
 from corgi.client.transport.renewal_claims import claim_renewal
@@ -41,13 +44,16 @@ __all__ = [
     "RETRY_OF",
     "Draft",
     "Fate",
+    "Headers",
     "JobSnapshot",
     "LeaseTerms",
     "Lender",
     "Pause",
     "QueueClients",
     "Reason",
+    "TopicRoute",
     "allows_attempt",
+    "as_bytes",
     "as_datetime",
     "await_snapshot",
     "between",
@@ -66,6 +72,7 @@ __all__ = [
     "history_of",
     "is_replaced",
     "job_by_id",
+    "job_headers",
     "jobs_of_task",
     "keep_running",
     "oauth",
@@ -83,5 +90,7 @@ __all__ = [
     "settler_of",
     "snapshot_of",
     "submitted_id",
+    "topic_name",
     "was_run_now",
+    "with_current_trace",
 ]

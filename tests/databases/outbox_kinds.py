@@ -9,7 +9,14 @@ from typing import NamedTuple
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from corgi.contrib.sqlalchemy import AsyncOutbox, Outbox, outbox_table
+from corgi.contrib.sqlalchemy import (
+    AsyncOutbox,
+    AsyncStoredOutbox,
+    Outbox,
+    StoredOutbox,
+    outbox_table,
+    stored_outbox_table,
+)
 from databases.sql_servers import plain_url
 from waiting import eventually_sync
 
@@ -22,7 +29,16 @@ class Kind(NamedTuple):
     async_outbox: Callable
 
 
+def with_own_client(outbox_class, mq, engine, table, *, producer):
+    return outbox_class(engine, table, producer=producer, servers=mq.servers)
+
+
 KINDS = {
+    "stored": Kind(
+        table=stored_outbox_table(sa.MetaData()),
+        outbox=partial(with_own_client, StoredOutbox),
+        async_outbox=partial(with_own_client, AsyncStoredOutbox),
+    ),
     "prepared": Kind(
         table=outbox_table(sa.MetaData()),
         outbox=partial(Outbox, check_after="100ms"),

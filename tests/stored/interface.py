@@ -26,7 +26,16 @@ SYNCHRONOUS = (
 OTHERS = {  # by module
     "corgi.contrib.dramatiq": ("CorgiBackend", "CorgiBroker"),
     "corgi.contrib.otel": ("processing", "sending", "trace_headers", "traced"),
-    "corgi.contrib.sqlalchemy": ("AsyncOutbox", "Database", "Outbox", "outbox_table"),
+    "corgi.contrib.sqlalchemy": (
+        "AsyncOutbox",
+        "AsyncStoredOutbox",
+        "Database",
+        "Outbox",
+        "OutboxStatus",
+        "StoredOutbox",
+        "outbox_table",
+        "stored_outbox_table",
+    ),
     "corgi.contrib.taskiq": ("CorgiBroker", "CorgiResultBackend", "CorgiScheduleSource"),
     "corgi.testing.embedded": ("Broker",),
 }

@@ -30,6 +30,10 @@ from tools.sdk_settings import description_of
 ENTRY_POINTS = ("connect", "connect_sync", "embedded")
 INTEGRATIONS = (
     "corgi.contrib.sqlalchemy.Database",
+    "corgi.contrib.sqlalchemy.StoredOutbox",
+    "corgi.contrib.sqlalchemy.AsyncStoredOutbox",
+    "corgi.contrib.sqlalchemy.stored_outbox_table",
+    "corgi.contrib.sqlalchemy.OutboxStatus",
     "corgi.contrib.sqlalchemy.Outbox",
     "corgi.contrib.sqlalchemy.AsyncOutbox",
     "corgi.contrib.sqlalchemy.outbox_table",

@@ -195,6 +195,10 @@ class PreparedMessages:
             raise CorgiError("unknown-partition", f"{name} has partitions 0 to {route.partitions - 1}")
         return Draft(route, partition, raw_key, encode_batch([(raw_key, raw_value, fields, time_ms)]))
 
+    async def route(self, topic: str) -> TopicRoute:
+        """Return a topic's route, for a draft of several messages. Raises CorgiError."""
+        return await route_of(self._shell, topic)
+
     async def store(self, draft: Draft, id_: str, producer: str, check_ms: int, checks: int) -> Prepared:
         """Prepare a draft. Raises CorgiError."""
         route, partition, _, batch = draft

@@ -24,6 +24,7 @@ from corgi.contrib.django.outbox.delays import DUE_AT
 from corgi.contrib.django.outbox.enqueuing import Outbox
 from corgi.contrib.django.outbox.statements import APP
 from corgi.contrib.django.records import Record, encode, record_of, result_of, update
+from corgi.contrib.django.stored_outbox.outbox import STORED_APP, StoredOutbox
 from corgi.contrib.jobs import (
     Connection,
     ProcessClient,
@@ -33,6 +34,7 @@ from corgi.contrib.jobs import (
     ensure_task_queue,
     queue_topic,
 )
+from corgi.contrib.jobs.results import expiry_headers
 from corgi.contrib.jobs.workers import (
     CRASHES_DEFAULT,
     TIMEOUTS,
@@ -44,6 +46,7 @@ from corgi.contrib.jobs.workers import (
     wait_for,
 )
 from corgi.contrib.private import django as private
+from corgi.contrib.stored_outbox.rows import columns_for
 
 _DEFAULTS: dict[str, Any] = {
     "URL": None,
@@ -52,6 +55,8 @@ _DEFAULTS: dict[str, Any] = {
     "RESULT_TTL": 7 * 86_400,
     "ENQUEUE_ON_COMMIT": False,
     "OUTBOX": False,
+    "STORED_OUTBOX": False,
+    "RELAY": True,
     "DATABASE": None,
     "CRASHES": CRASHES_DEFAULT,
 }
@@ -82,17 +87,25 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         except CorgiError as error:
             raise ImproperlyConfigured(f"TASKS[{alias!r}]: {error}") from error
         self._results = ResultStore(f"{self.prefix}-results", self.settings["RESULT_TTL"])
+        database = self.settings["DATABASE"] or DEFAULT_DB_ALIAS
         self.outbox: Outbox | None = None
         if self.settings["OUTBOX"]:
-            self.outbox = Outbox(self.client, self.settings["DATABASE"] or DEFAULT_DB_ALIAS, f"{self.prefix}-outbox")
-            if APP not in settings.INSTALLED_APPS and not apps.is_installed(APP):
-                raise ImproperlyConfigured(f"TASKS[{alias!r}] has OUTBOX: add {APP!r} to INSTALLED_APPS, and migrate")
+            self.outbox = Outbox(self.client, database, f"{self.prefix}-outbox")
+        self.stored_outbox: StoredOutbox | None = None
+        if self.settings["STORED_OUTBOX"]:
+            producer = f"{self.prefix}-stored-outbox"
+            self.stored_outbox = StoredOutbox(
+                self.client, database, producer, self._results, relays=self.settings["RELAY"]
+            )
+        for option, app in (("OUTBOX", APP), ("STORED_OUTBOX", STORED_APP)):
+            if self.settings[option] and app not in settings.INSTALLED_APPS and not apps.is_installed(app):
+                raise ImproperlyConfigured(f"TASKS[{alias!r}] has {option}: add {app!r} to INSTALLED_APPS, and migrate")
 
     def client(self) -> ProcessClient:
         return client_for(self.settings["URL"], **TIMEOUTS | self.settings["CONNECT"])
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Store a task durably: now, or with OUTBOX or ENQUEUE_ON_COMMIT when the current transaction commits."""
+        """Store a task durably: now, or with an outbox or ENQUEUE_ON_COMMIT when the current transaction commits."""
         self.validate_task(task)
         with _translated():
             topic = queue_topic(self.prefix, task.queue_name)
@@ -101,7 +114,9 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
             last_attempted_at=None, finished_at=None, args=args, kwargs=kwargs, backend=self.alias, errors=[],
             worker_ids=[],
         )  # fmt: skip
-        if self.outbox is not None and self.outbox.in_transaction:
+        if self.stored_outbox is not None:
+            self._add_to_stored_outbox(self.stored_outbox, topic, result)
+        elif self.outbox is not None and self.outbox.in_transaction:
             self._add_to_outbox(self.outbox, topic, result)
         elif self.settings["ENQUEUE_ON_COMMIT"]:
             transaction.on_commit(partial(self._send, topic, result), using=self.settings["DATABASE"])
@@ -145,9 +160,7 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         task, body = result.task, encode(record_of(result))
         due_ms = _due_ms(task)
         ttl_s = self._ttl_s(due_ms)
-        headers = _headers(result)
-        if due_ms is not None:
-            headers[DUE_AT] = b"%d" % due_ms
+        headers = _outbox_headers(result)
 
         async def drafts(mq: Corgi) -> list[Draft]:
             draft = prepared_messages_of(mq).draft
@@ -164,6 +177,16 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
 
         with _translated():
             outbox.add(drafts, create_topics, partial(signals.task_enqueued.send, type(self), task_result=result))
+
+    def _add_to_stored_outbox(self, outbox: StoredOutbox, topic: str, result: Any) -> None:
+        update(result, enqueued_at=timezone.now())
+        body = encode(record_of(result))
+        expiry = expiry_headers(self._ttl_s(_due_ms(result.task)))
+        level = level_of(result.task.priority)
+        with _translated():
+            status = columns_for(outbox.producer, self._results.topic, body, key=result.id, headers=expiry)
+            job = columns_for(outbox.producer, topic, body, headers=_outbox_headers(result), priority=level)
+            outbox.add(status, job, partial(signals.task_enqueued.send, type(self), task_result=result))
 
     def _ttl_s(self, due_ms: int | None) -> float | None:
         """Return how long to keep the status of a waiting task."""
@@ -184,6 +207,13 @@ def _due_ms(task: Any) -> int | None:
 
 def _headers(result: Any) -> dict[str, bytes | None]:
     return task_headers(result.task.module_path, result.id, result.args, result.kwargs)
+
+
+def _outbox_headers(result: Any) -> dict[str, bytes | None]:
+    headers = _headers(result)
+    if (due_ms := _due_ms(result.task)) is not None:
+        headers[DUE_AT] = b"%d" % due_ms
+    return headers
 
 
 @contextmanager

@@ -53,6 +53,10 @@ class Worker:
         try:
             while self._burst and relay is not None and not (self._stopping or relay.has_caught_up(RECEIVE_S)):
                 pass  # tasks in the outbox are waiting too
+            if self._backend.stored_outbox is not None:
+                stored = self._backend.stored_outbox.relay()
+                while self._burst and not (self._stopping or stored.flush(RECEIVE_S)):
+                    pass
             self._run_threads()
         finally:
             if relay is not None:

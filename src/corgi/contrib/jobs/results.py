@@ -50,7 +50,7 @@ class ResultStore:
         wanted_ms = _retention_ms(expires_s)
         if not _covers(self._checked_ms, wanted_ms):
             await self._ensure(mq, wanted_ms)
-        return None if expires_s is None else [(EXPIRES_AT, b"%d" % (time.time() * 1000 + wanted_ms))]
+        return expiry_headers(expires_s)
 
     async def get(self, mq: Corgi, key: str | bytes, *, wait_s: float | None = None) -> bytes | None:
         """Return the newest value of a key, or None. With `wait_s`, wait that long for the key to be written."""
@@ -93,6 +93,11 @@ class ResultStore:
                     self.topic, retention_ms, error.message, self.topic, wanted_ms,
                 )  # fmt: skip
         self._checked_ms = wanted_ms
+
+
+def expiry_headers(expires_s: float | None) -> list[tuple[str, bytes]] | None:
+    """Return the headers of a value that expires after this time."""
+    return [(EXPIRES_AT, b"%d" % (time.time() * 1000 + _retention_ms(expires_s)))] if expires_s else None
 
 
 def live_value(message: Message[bytes]) -> bytes | None:

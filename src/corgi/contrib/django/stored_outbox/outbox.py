@@ -1,0 +1,114 @@
+"""The stored outbox of a task backend.
+
+A task is two rows. The second, the task itself, waits for the first, so that its status cannot overwrite its result.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from functools import partial
+from math import ceil
+from typing import Any
+
+from django.apps import apps
+from django.db import connections, transaction
+
+from corgi import Corgi
+from corgi._internal import feature_level, prepared_messages_of
+from corgi.base import levels
+from corgi.contrib.django.outbox.delays import DUE_AT
+from corgi.contrib.jobs import ProcessClient, ResultStore, ensure_task_queue
+from corgi.contrib.jobs.results import EXPIRES_AT
+from corgi.contrib.jobs.topics import creating
+from corgi.contrib.stored_outbox.rows import TABLE, OutboxStatus, Row
+from corgi.contrib.stored_outbox.statements import Result, Statements
+from corgi.contrib.stored_outbox.threaded import ThreadedRelay
+
+STORED_APP = "corgi.contrib.django.stored_outbox"
+
+
+class StoredOutbox:
+    """The stored outbox of one backend. With ``relays``, a process starts a relay after its first commit."""
+
+    def __init__(
+        self, client: Callable[[], ProcessClient], database: str, producer: str, results: ResultStore, *, relays: bool
+    ) -> None:
+        self.producer = producer
+        self._client = client
+        self._alias = database
+        self._results = results
+        self._relays = relays
+
+    def add(self, status: Mapping[str, Any], task: Mapping[str, Any], committed: Callable[[], object]) -> None:
+        """Insert the rows of a task, in the current transaction or in one of their own."""
+        rows = apps.get_model("corgi_stored_outbox", "StoredRow").objects.using(self._alias)
+        with transaction.atomic(self._alias, savepoint=False):
+            rows.create(**task, after_id=rows.create(**status).id)
+            if not connections[self._alias].commit_on_exit:  # Django does not report a manual commit
+                return
+            if self._relays:
+                transaction.on_commit(lambda: self.relay().expect(), using=self._alias)
+            transaction.on_commit(committed, using=self._alias)
+
+    def relay(self) -> ThreadedRelay:
+        """Return the relay of this process, which runs from the first call until the process exits."""
+        client = self._client()
+        key = STORED_APP, self.producer
+        with client.shared.setdefault(STORED_APP, threading.Lock()):
+            if key not in client.shared:
+                client.shared[key] = ThreadedRelay(client, self._begin, self.producer, self._ensure_topic)
+        relay: ThreadedRelay = client.shared[key]
+        return relay
+
+    def status(self) -> OutboxStatus:
+        """Read the backlog, with the calling thread's connection."""
+        return self._statements().status()
+
+    def _statements(self) -> Statements:
+        connection = connections[self._alias]
+        return Statements(partial(_execute, connection), connection.vendor, TABLE, self.producer)
+
+    @contextmanager
+    def _begin(self) -> Iterator[Statements]:
+        """Run a transaction in the relay's thread. ``atomic`` could take SQLite's write lock for each poll."""
+        connection = connections[self._alias]
+        isolation = "ISOLATION LEVEL READ COMMITTED"
+        try:
+            connection.set_autocommit(True)
+            if connection.vendor == "mysql":
+                _execute(connection, f"SET TRANSACTION {isolation}", {})
+            _execute(connection, f"BEGIN {isolation}" if connection.vendor == "postgresql" else "BEGIN", {})
+            yield self._statements()
+            _execute(connection, "COMMIT", {})
+        except BaseException:
+            with closing(connection):
+                connection.rollback()
+            raise
+        if connection.settings_dict["OPTIONS"].get("pool"):
+            connection.close()
+
+    async def _ensure_topic(self, mq: Corgi, topic: str, rows: Sequence[Row]) -> None:
+        route = partial(prepared_messages_of(mq).route, topic)
+        if topic == self._results.topic:
+            ttl_s = max(map(_ttl_s, rows))
+            await self._results.headers_for(mq, ttl_s)  # extends the retention
+            await creating(route, partial(self._results.create, mq, ttl_s))
+            return
+        await creating(route, partial(ensure_task_queue, mq, topic))
+        if feature_level(mq.topics) < levels.STEERED_JOBS and any(DUE_AT in dict(row.header_list()) for row in rows):
+            raise levels.not_active("run_after in an outbox", levels.STEERED_JOBS)
+
+
+def _ttl_s(status: Row) -> int:
+    expires_at = dict(status.header_list()).get(EXPIRES_AT)
+    return max(ceil((int(expires_at) - status.created_ms) / 1000), 1) if expires_at else 0
+
+
+def _execute(connection: Any, statement: str, parameters: Mapping[str, object]) -> Result:
+    values = [parameters[name] for name in re.findall(r":(\w+)", statement)]
+    with connection.cursor() as cursor:
+        cursor.execute(re.sub(r":\w+", "%s", statement.replace("%", "%%")), values)
+        return Result(cursor.fetchall() if cursor.description else (), cursor.rowcount)

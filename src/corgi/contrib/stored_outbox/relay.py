@@ -1,0 +1,211 @@
+"""The relay of a stored outbox. It polls the table, and runs a task for each lane that has rows.
+
+Lanes only divide the work: two that overlap, as after a change of the partitions, are as safe as two relays.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Any, TypeVar
+
+from corgi import Check, Corgi, CorgiError
+from corgi._internal import prepared_messages_of
+from corgi.contrib.jobs.connection import Connection, is_transient
+from corgi.contrib.stored_outbox.rows import Lane
+from corgi.contrib.stored_outbox.runs import EnsureTopic, Runs, Transact
+from corgi.contrib.stored_outbox.statements import RUN_ROWS_MAX, OvertakenError, Run, Statements
+
+logger = logging.getLogger("corgi.outbox")
+POLL_S_MIN = 0.01  # after a publish or a send
+POLL_S_MAX = 1.0
+POLL_GROWTH = 1.25
+RETRY_S_MIN = 0.05
+RETRY_S_MAX = 5.0
+RELEASE_S = 60.0  # between attempts to send a refused message
+CLOSE_S = 5.0  # for sending the last messages
+WARNING_INTERVAL_S = 60.0
+LANES_MAX = 500  # including those that wait for a retry
+RUNS_MAX = 32  # in memory at once
+MESSAGE_FAULTS = frozenset(("invalid-argument", "invalid-record", "record-too-large", "unknown-partition"))
+T = TypeVar("T")
+
+
+class Relay:
+    """A relay that runs from its creation until ``close``, in one event loop. It logs and retries every failure.
+
+    Attributes:
+        expected: Set it when a transaction with a row is about to end.
+    """
+
+    def __init__(
+        self, connection: Connection, transact: Transact, producer: str, ensure_topic: EnsureTopic | None = None
+    ) -> None:
+        self.expected = asyncio.Event()
+        self._connection = connection
+        self._transact_now = transact
+        self._producer = producer
+        self._ensure_topic = ensure_topic
+        self._loop = asyncio.get_running_loop()
+        self._database = asyncio.Lock()
+        self._transaction: asyncio.Task[Any] | None = None
+        self._memory = asyncio.Semaphore(RUNS_MAX)
+        self._partitions: dict[str, int] = {}  # by topic; one that is not known yet has one lane
+        self._lanes: dict[Lane, asyncio.Task[None]] = {}
+        self._failing: set[Lane] = set()
+        self._flushes: list[asyncio.Event] = []
+        self._warned_at = -inf
+        self._task = asyncio.create_task(self._run())
+
+    async def flush(self) -> None:
+        """Wait until each row that is committed by now was sent, or is behind a failure of its lane."""
+        done = asyncio.Event()
+        self._flushes.append(done)
+        self.expected.set()
+        await done.wait()
+
+    async def close(self) -> None:
+        """Send what is committed, for up to ``CLOSE_S``. Then end the current transaction, and disconnect."""
+        try:
+            await asyncio.wait_for(self.flush(), CLOSE_S)
+        except TimeoutError:
+            logger.warning("the outbox %r has closed early; the next relay sends what is left", self._producer)
+        finally:
+            self._task.cancel()
+        await asyncio.wait([self._task, self._transaction or self._task], timeout=CLOSE_S)
+        await self._connection.close()
+
+    async def _run(self) -> None:
+        pause_s = RETRY_S_MIN
+        while True:
+            try:
+                mq = await self._connection.client()
+                runs = Runs(mq, self._transact, self._producer, await self._transact(Statements.ensure_identity))
+                async with mq.answer(self._producer, partial(self._answer, mq)):
+                    await self._poll(mq, runs)
+            except Exception as error:  # noqa: BLE001 - of the cluster or of any database driver
+                self._warn(error)
+            finally:
+                for task in self._lanes.values():
+                    task.cancel()
+            pause_s = await _back_off(pause_s)
+
+    async def _poll(self, mq: Corgi, runs: Runs) -> None:
+        poll_s = POLL_S_MIN
+        release_at = -inf
+        while not mq.closed:
+            self.expected.clear()
+            if self._loop.time() >= release_at:
+                await self._transact(Statements.release)
+                release_at = self._loop.time() + RELEASE_S
+            started_at = self._loop.time()
+            await self._start_lanes(mq, runs)
+            if self._failing:  # each poll reads past their rows, which grow in number during an outage
+                await asyncio.sleep(min(10 * (self._loop.time() - started_at), RETRY_S_MAX))
+            poll_s = min(POLL_GROWTH * poll_s, POLL_S_MAX)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(poll_s):
+                    await self.expected.wait()
+                poll_s = POLL_S_MIN
+                await asyncio.sleep(POLL_S_MIN)
+
+    async def _start_lanes(self, mq: Corgi, runs: Runs) -> None:
+        busy = list(self._lanes)
+        flushes = list(self._flushes) if self._failing.issuperset(busy) else []
+        waiting = await self._transact(lambda table: table.waiting(busy))
+        for topic, slot in waiting:
+            partitions = self._partitions.get(topic, 1)
+            lane = Lane(topic, partitions, slot % partitions)
+            if lane not in self._lanes and len(self._lanes) < LANES_MAX:
+                self._lanes[lane] = asyncio.create_task(self._drain(mq, runs, lane))
+                self._lanes[lane].add_done_callback(partial(self._lane_ended, lane))
+        if not waiting:
+            for done in flushes:
+                self._flushes.remove(done)
+                done.set()
+
+    def _lane_ended(self, lane: Lane, _: object) -> None:
+        del self._lanes[lane]
+        self._failing.discard(lane)
+        self.expected.set()
+
+    async def _drain(self, mq: Corgi, runs: Runs, lane: Lane) -> None:
+        limit = RUN_ROWS_MAX
+        pause_s = RETRY_S_MIN
+        while limit:
+            try:
+                async with self._memory:
+                    limit = await self._send_next(mq, runs, lane, limit)
+            except OvertakenError:
+                pass  # the pause leaves the lane to the other relay
+            except Exception as error:  # noqa: BLE001 - of the cluster or of any database driver
+                self._failing.add(lane)
+                self._warn(error)
+            else:
+                self._failing.discard(lane)
+                pause_s = RETRY_S_MIN
+                continue
+            pause_s = await _back_off(pause_s)
+
+    async def _send_next(self, mq: Corgi, runs: Runs, lane: Lane, limit: int) -> int:
+        """Send a run of up to ``limit`` rows. Return the next limit, or 0 to end the lane."""
+        run = await self._transact(lambda table: table.next_run(lane, limit))
+        try:
+            if not run.rows or not await self._send(mq, runs, lane, run):
+                return 0
+        except CorgiError as error:
+            if is_transient(error):
+                raise
+            if error.code not in MESSAGE_FAULTS:  # it applies to the whole lane, as a missing topic does
+                await runs.refuse(run.rows, error, hold=False)
+                raise
+            if len(run.rows) > 1:
+                return len(run.rows) // 2
+            await runs.refuse(run.rows, error, hold=True)
+        return min(2 * limit, RUN_ROWS_MAX)
+
+    async def _send(self, mq: Corgi, runs: Runs, lane: Lane, run: Run) -> bool:
+        """Send a run, or return False if its lane is not a partition of the topic."""
+        if self._ensure_topic is not None:
+            await self._ensure_topic(mq, lane.topic, run.rows)
+        route = await prepared_messages_of(mq).route(lane.topic)
+        self._partitions[lane.topic] = route.partitions
+        if route.partitions != lane.partitions:
+            return False
+        if run.mark is None:
+            await runs.send(run.rows, route, lane.partition)
+        else:
+            await runs.finish(run.rows, route, run.mark)
+        return True
+
+    async def _answer(self, mq: Corgi, check: Check) -> None:
+        """Roll back an abandoned batch. The lanes commit the marked ones."""
+        try:
+            if check.id.count("-") == 2 and await self._transact(lambda table: table.is_abandoned(check.id)):
+                with suppress(CorgiError):  # it has been sent since the check, or the cluster asks again
+                    await mq.settle(check, commit=False)
+        except Exception as error:  # noqa: BLE001 - of any database driver
+            self._warn(error)
+
+    async def _transact(self, work: Callable[[Statements], T]) -> T:
+        """Run one transaction at a time, and each to its end, so that the relay uses one connection."""
+        await self._database.acquire()
+        self._transaction = transaction = asyncio.create_task(self._transact_now(work))
+        transaction.add_done_callback(lambda _: self._database.release())
+        return await asyncio.shield(transaction)
+
+    def _warn(self, error: Exception) -> None:
+        if self._loop.time() - self._warned_at >= WARNING_INTERVAL_S:
+            self._warned_at = self._loop.time()
+            logger.warning("the outbox %r will try again: %s", self._producer, error)
+
+
+async def _back_off(pause_s: float) -> float:
+    """Sleep, and return the next pause."""
+    await asyncio.sleep(pause_s * random.uniform(0.5, 1))
+    return min(2 * pause_s, RETRY_S_MAX)

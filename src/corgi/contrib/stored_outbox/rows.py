@@ -1,0 +1,112 @@
+"""The rows of a stored outbox.
+
+Besides the fields of ``Row`` and ``Mark``, the table has these columns:
+
+- ``slot``: modulo the topic's number of partitions, it is the partition. Queries can thus select a partition's rows.
+- ``after_id``: a row that must be sent first, in any topic.
+- ``error``: the last refusal.
+- ``held_slot``: a copy of ``slot`` while a refused row holds back its key. It has an index.
+"""
+
+from __future__ import annotations
+
+import time
+from secrets import randbits
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from corgi import CorgiError
+from corgi._internal import Headers, as_bytes, between, job_headers, topic_name, with_current_trace
+from corgi.base.limits import PARTITIONS_MAX
+from corgi.base.murmur2 import murmur2
+from corgi.base.records import Header
+
+TABLE: Final = "corgi_stored_outbox"
+MESSAGE_BYTES_MAX = 8_000_000  # key, value and headers; it fits a prepared batch
+_decode_headers = msgspec.msgpack.Decoder(list[Header]).decode
+
+
+class OutboxStatus(msgspec.Struct, frozen=True):
+    """The backlog of a stored outbox.
+
+    Attributes:
+        unsent: The number of committed rows, including the refused ones.
+        oldest_age_s: The time since the oldest of them was published, or 0.
+        refused: The number of rows that the cluster has refused.
+        errors: The errors of the first 20 of those, by the row's `id`.
+    """
+
+    unsent: int
+    oldest_age_s: float
+    refused: int
+    errors: dict[int, str]
+
+
+class Row(NamedTuple):
+    """An unsent message. Its ``fence`` starts at random, so that a new row with a reused ``id`` differs."""
+
+    id: int
+    fence: int
+    message_key: bytes | None
+    message_value: bytes | None
+    headers: bytes | None
+    created_ms: int
+    partition_number: int | None
+
+    def header_list(self) -> list[Header]:
+        return _decode_headers(self.headers) if self.headers else []
+
+
+class Mark(NamedTuple):
+    """The prepared batch of a run. ``origin`` is the history of its cluster."""
+
+    run_id: str
+    origin: str
+    run_topic: int
+    run_partition: int
+
+
+class Lane(NamedTuple):
+    """The rows of one partition, given the topic's number of partitions."""
+
+    topic: str
+    partitions: int
+    partition: int
+
+
+def columns_for(
+    producer: str,
+    topic: str,
+    value: bytes | str | None,
+    /,
+    *,
+    key: bytes | str | None = None,
+    headers: Headers | None = None,
+    partition: int | None = None,
+    priority: int | None = None,
+    **unknown: object,
+) -> dict[str, Any]:
+    """Return the columns of a new row. Raises CorgiError for a message that no topic could accept."""
+    if unknown:
+        raise CorgiError("invalid-argument", f"the publish of an outbox has no option {', '.join(sorted(unknown))}")
+    raw_key, raw_value = as_bytes(key, "key"), as_bytes(value, "value")
+    fence = randbits(62)
+    columns: dict[str, Any] = {
+        "producer": producer,
+        "topic": topic_name(topic),
+        "message_key": raw_key,
+        "message_value": raw_value,
+        "created_ms": int(time.time() * 1000),
+        "fence": fence,
+        "slot": (fence if raw_key is None else murmur2(raw_key)) & 0x7FFF_FFFF,
+    }
+    if partition is not None:
+        columns["slot"] = columns["partition_number"] = between(partition, "partition", 0, PARTITIONS_MAX)
+    if fields := with_current_trace(job_headers(headers, priority, None)):
+        columns["headers"] = msgspec.msgpack.encode(fields)
+    size = len(raw_key or b"") + len(raw_value or b"") + len(columns.get("headers", b""))
+    if size > MESSAGE_BYTES_MAX:
+        text = f"a message in a stored outbox has at most {MESSAGE_BYTES_MAX} bytes, not {size}"
+        raise CorgiError("record-too-large", text, hint="store the data elsewhere, and publish a reference")
+    return columns

@@ -1,0 +1,90 @@
+"""Sending one run: the four steps of the protocol, and what a refusal does to its rows."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol, TypeVar
+from uuid import uuid4
+
+from corgi import Corgi, CorgiError
+from corgi._internal import CHECK_LIMIT_MAX, Draft, TopicRoute, history_of, prepared_messages_of
+from corgi.base.ids import TopicId
+from corgi.base.records import encode_batch
+from corgi.contrib.stored_outbox.rows import Mark, Row
+from corgi.contrib.stored_outbox.statements import OvertakenError, Statements
+
+logger = logging.getLogger("corgi.outbox")
+CHECK_MS = 10_000  # until the cluster asks about the batch of a relay that has stopped
+T = TypeVar("T")
+EnsureTopic = Callable[[Corgi, str, Sequence[Row]], Awaitable[None]]  # makes a topic ready for these rows
+
+
+class Transact(Protocol):
+    """Calls a function in a transaction of its own, and returns the connection."""
+
+    async def __call__(self, work: Callable[[Statements], T], /) -> T: ...
+
+
+class Runs:
+    """Sends runs through one client. After an exception, the rows are read and sent again."""
+
+    def __init__(self, mq: Corgi, transact: Transact, producer: str, identity: str) -> None:
+        self._mq = mq
+        self._prepared = prepared_messages_of(mq)
+        self._transact = transact
+        self._producer = producer
+        self._identity = identity
+
+    async def send(self, rows: Sequence[Row], route: TopicRoute, partition: int) -> None:
+        """Send rows that have no mark. Raises OvertakenError if another relay was faster."""
+        if any(row.partition_number not in (None, partition) for row in rows):
+            raise CorgiError("unknown-partition", f"{route.name} has partitions 0 to {route.partitions - 1}")
+        now_ms = int(time.time() * 1000)  # after a long outage, the retention could delete an older message at once
+        batch = encode_batch([(row.message_key, row.message_value, row.header_list(), now_ms) for row in rows])
+        mark = Mark(f"{self._identity}-{rows[0].id}-{uuid4().hex}", self._history, int(route.topic), partition)
+        draft = Draft(route, partition, None, batch)
+        prepared = await self._prepared.store(draft, mark.run_id, self._producer, CHECK_MS, CHECK_LIMIT_MAX)
+        try:
+            await self._transact(lambda table: table.mark(rows, mark))
+        except OvertakenError:  # after any other error the mark may be stored, so a check decides
+            await prepared.rollback()
+            raise
+        await self.finish(rows, route, mark)
+
+    async def finish(self, rows: Sequence[Row], route: TopicRoute, mark: Mark) -> None:
+        """Commit the batch of marked rows, and delete them."""
+        code = await self._commit(route, mark)
+        if code == "transaction-aborted":  # by an operator
+            await self._transact(lambda table: table.unmark(mark))
+        elif code is None or (code == "unknown-transaction" and mark.origin == self._history):
+            await self._transact(lambda table: table.delete(rows, mark))
+        else:
+            text = "the topic or the cluster was replaced while this message was being sent"
+            hint = "set the row's run_id to NULL to send it again, or delete the row"
+            await self.refuse(rows, CorgiError("outcome-unknown", text, hint=hint), hold=True)
+
+    async def refuse(self, rows: Sequence[Row], error: CorgiError, *, hold: bool) -> None:
+        await self._transact(lambda table: table.refuse(rows, str(error), hold=hold))
+        if hold:
+            logger.error("the outbox %r cannot send its row %d: %s", self._producer, rows[0].id, error)
+
+    async def _commit(self, route: TopicRoute, mark: Mark) -> str | None:
+        """Return None, or the code of an error that a repetition would not change."""
+        topic, partition = TopicId(mark.run_topic), mark.run_partition
+        is_routed = topic == route.topic and partition < route.partitions
+        if not is_routed and not await self._prepared.has_partition(route.name, topic, partition):
+            return "unknown-topic"
+        group = int(route.groups[partition]) if is_routed else 0
+        try:
+            await self._prepared.settle(mark.run_id, topic, partition, commit=True, group=group)
+        except CorgiError as error:
+            if error.code not in ("transaction-aborted", "unknown-transaction"):
+                raise
+            return error.code
+        return None
+
+    @property
+    def _history(self) -> str:
+        return history_of(self._mq.topics)[0]

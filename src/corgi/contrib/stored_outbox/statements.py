@@ -1,0 +1,170 @@
+"""The relay's statements, in SQL that SQLite, PostgreSQL and MySQL share.
+
+Each public method is one transaction at READ COMMITTED. One that writes starts with a write, because SQLite does not
+wait for the lock after a read. Only integers and the table's quoted name are formatted into a statement.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import accumulate
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from corgi.contrib.outbox.identity import MYSQL, table_identity
+from corgi.contrib.stored_outbox.rows import Lane, Mark, OutboxStatus, Row
+
+RUN_ROWS_MAX = 900  # MariaDB turns a list of 1,000 IDs into a join, which may lock other rows
+RUN_BYTES_MAX = 512 * 1024  # unless the run has one row
+ERRORS_SHOWN = 20
+_IDENTITY_ID = -1  # the row whose origin is the random part of the table's identity
+_SIZE = " + ".join(f"COALESCE(LENGTH({name}), 0)" for name in ("message_key", "message_value", "headers"))
+# A paused relay loses its locks, and a mark is durable before its batch is committed.
+_POSTGRESQL_SETTINGS = (
+    "SELECT set_config('lock_timeout', '1s', true), set_config('idle_in_transaction_session_timeout', '10s', true),"
+    " set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"
+)
+
+
+class Result(NamedTuple):
+    rows: Sequence[Sequence[Any]]
+    changed: int
+
+
+class Run(NamedTuple):
+    """Rows to send together, and their batch if it is prepared already."""
+
+    rows: list[Row]
+    mark: Mark | None = None
+
+
+class OvertakenError(Exception):
+    """Another relay has marked, deleted or fenced a row. Raising this rolls the transaction back."""
+
+
+Execute = Callable[[str, Mapping[str, object]], Result]  # parameters are written as ":name"
+
+
+class Statements:
+    """The statements on one producer's rows, in an open transaction."""
+
+    def __init__(self, execute: Execute, dialect: str, table: str, producer: str) -> None:
+        self._execute = execute
+        self._dialect = dialect
+        self._table = table
+        self._producer = producer
+        self._is_mysql = dialect in MYSQL
+        # MySQL would scan a small table, and wait for the rows of open transactions.
+        self._by_id = f"{table} FORCE INDEX (PRIMARY)" if self._is_mysql else table
+        self._sendable = (
+            f"FROM {table} o WHERE producer = :producer AND held_slot IS NULL"
+            f" AND (after_id IS NULL OR (SELECT a.id FROM {table} a WHERE a.id = o.after_id) IS NULL)"
+            f" AND (SELECT 1 FROM {table} h WHERE h.held_slot = o.slot AND h.id + 0 < o.id"  # "+ 0" avoids that index
+            " AND h.producer = o.producer AND h.topic = o.topic AND h.message_key = o.message_key LIMIT 1) IS NULL"
+        )
+
+    def status(self) -> OutboxStatus:
+        own = f"FROM {self._table} WHERE producer = :producer"
+        ((unsent, oldest_ms, refused),) = self._read(f"SELECT COUNT(*), MIN(created_ms), COUNT(error) {own}")
+        errors = self._read(f"SELECT id, error {own} AND error IS NOT NULL ORDER BY id LIMIT {ERRORS_SHOWN}")
+        age_s = max(time.time() - oldest_ms / 1000, 0) if unsent else 0
+        return OutboxStatus(unsent, round(age_s, 3), refused, {row[0]: row[1] for row in errors})
+
+    def ensure_identity(self) -> str:
+        """Return the identity of the table, with which the IDs of its runs start."""
+        conflict = "ON DUPLICATE KEY UPDATE id = id" if self._is_mysql else "ON CONFLICT DO NOTHING"
+        self._write(
+            f"INSERT INTO {self._table} (id, producer, topic, created_ms, fence, slot, origin)"
+            f" VALUES ({_IDENTITY_ID}, '', '', 0, 0, 0, :origin) {conflict}",
+            origin=uuid4().hex,
+        )
+        return self._identity()
+
+    def waiting(self, busy: Sequence[Lane]) -> Sequence[Sequence[Any]]:
+        """Return the topics and slots of the oldest rows that can be sent, outside these lanes."""
+        topics = {f"topic{number}": lane.topic for number, lane in enumerate(busy)}
+        others = "".join(f" AND NOT ({_in_lane(lane, name)})" for name, lane in zip(topics, busy, strict=True))
+        return self._read(f"SELECT topic, slot {self._sendable}{others} ORDER BY id LIMIT {RUN_ROWS_MAX}", **topics)
+
+    def next_run(self, lane: Lane, limit: int) -> Run:
+        """Return a lane's marked run, or else its oldest rows. A cursor could pass a row that commits late."""
+        query = f"SELECT id, {_SIZE}, run_id {self._sendable} AND {_in_lane(lane, 'topic')} ORDER BY id LIMIT {limit:d}"
+        found = self._read(query, topic=lane.topic)
+        if run_id := next((row[2] for row in found if row[2]), None):
+            found = [row for row in found if row[2] == run_id]
+        if not found:
+            return Run([])
+        fitting = sum(total <= RUN_BYTES_MAX for total in accumulate(row[1] for row in found))
+        chosen = f"FROM {self._table} WHERE {_among(row[0] for row in found[: max(fitting, 1)])}"
+        rows = [_as_row(values) for values in self._read(f"SELECT {', '.join(Row._fields)} {chosen} ORDER BY id")]
+        query = f"SELECT {', '.join(Mark._fields)} {chosen} AND run_id = :run_id LIMIT 1"
+        if run_id and (marks := self._read(query, run_id=run_id)):
+            return Run(rows, Mark(*marks[0]))
+        return Run([] if run_id else rows)
+
+    def mark(self, rows: Sequence[Row], mark: Mark) -> None:
+        """Mark all of these rows, or raise OvertakenError."""
+        first = rows[0]
+        changes = ", ".join(f"{name} = :{name}" for name in Mark._fields)
+        unchanged = f"run_id IS NULL AND (id <> {first.id:d} OR fence = {first.fence:d})"
+        condition = f"WHERE {_these(rows)} AND {unchanged}"
+        statement = f"UPDATE {self._by_id} SET {changes} {condition}"
+        if self._dialect == "sqlite":  # in autocommit mode, nothing would undo a partial update
+            statement += f" AND (SELECT COUNT(*) FROM {self._table} {condition}) = {len(rows)}"
+        if self._write(statement, **mark._asdict()) != len(rows):
+            raise OvertakenError
+
+    def unmark(self, mark: Mark) -> None:
+        self._write(f"UPDATE {self._table} SET run_id = NULL WHERE run_id = :run_id", run_id=mark.run_id)
+
+    def delete(self, rows: Sequence[Row], mark: Mark) -> None:
+        target = self._table if self._is_mysql else ""
+        self._write(f"DELETE {target} FROM {self._by_id} WHERE {_these(rows)} AND run_id = :run_id", run_id=mark.run_id)
+
+    def refuse(self, rows: Sequence[Row], error: str, *, hold: bool) -> None:
+        """Store an error. With ``hold``, relays skip the rows and their keys until ``release``."""
+        held = "slot" if hold else "held_slot"
+        self._write(f"UPDATE {self._by_id} SET error = :error, held_slot = {held} WHERE {_these(rows)}", error=error)
+
+    def release(self) -> None:
+        self._write(f"UPDATE {self._table} SET held_slot = NULL WHERE held_slot >= 0 AND producer = :producer")
+
+    def is_abandoned(self, run_id: str) -> bool:
+        """Fence a run. Return True if it belongs to this table, and can never be marked."""
+        identity, first_id, _ = run_id.split("-")
+        self._write(f"UPDATE {self._table} SET fence = fence + 1 WHERE id = {int(first_id):d}")
+        is_marked = self._read(f"SELECT 1 FROM {self._table} WHERE run_id = :run_id LIMIT 1", run_id=run_id)
+        return not is_marked and identity == self._identity()
+
+    def _identity(self) -> str:
+        stored = self._read(f"SELECT origin FROM {self._table} WHERE id = {_IDENTITY_ID}")
+        table = None
+        if self._dialect == "postgresql":
+            table = self._read(f"SELECT MIN(tableoid) FROM {self._table} WHERE id = {_IDENTITY_ID}")[0][0]
+        return table_identity(stored[0][0] if stored else "", self._dialect, lambda query: self._read(query)[0], table)
+
+    def _read(self, query: str, **parameters: object) -> Sequence[Sequence[Any]]:
+        return self._execute(query, {"producer": self._producer, **parameters}).rows
+
+    def _write(self, statement: str, **parameters: object) -> int:
+        if self._dialect == "postgresql":
+            self._read(_POSTGRESQL_SETTINGS)
+        return self._execute(statement, {"producer": self._producer, **parameters}).changed
+
+
+def _in_lane(lane: Lane, parameter: str) -> str:
+    return f"topic = :{parameter} AND slot % {lane.partitions:d} = {lane.partition:d}"
+
+
+def _among(ids: Iterable[int]) -> str:
+    return f"id IN ({','.join(map(str, ids))})"
+
+
+def _these(rows: Sequence[Row]) -> str:
+    return _among(row.id for row in rows)
+
+
+def _as_row(values: Sequence[Any]) -> Row:
+    """Convert the buffers that some drivers return."""
+    return Row._make([bytes(value) if isinstance(value, (memoryview, bytearray)) else value for value in values])

@@ -1,0 +1,79 @@
+"""A Django project with a stored outbox. ``test_stored_outbox`` runs ``check`` in a new process."""
+
+import json
+import os
+from datetime import timedelta
+from importlib.util import find_spec
+from io import StringIO
+
+import django
+import pymysql
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connection, transaction
+from django.utils import timezone
+
+import corgi
+from corgi.contrib.jobs import process_client
+from corgi.contrib.jobs.workers import TIMEOUTS
+from waiting import PATIENCE_S, eventually_sync
+
+PREFIX = os.environ["OUTBOX_PREFIX"]
+OPTIONS = {"STORED_OUTBOX": True, "PREFIX": PREFIX}
+BACKEND = "corgi.contrib.django.CorgiBackend"
+TIMEOUTS.update(dict.fromkeys(TIMEOUTS, PATIENCE_S))
+if find_spec("MySQLdb") is None:
+    pymysql.install_as_MySQLdb()
+settings.configure(
+    INSTALLED_APPS=["corgi.contrib.django", "corgi.contrib.django.stored_outbox"],
+    DATABASES={"default": json.loads(os.environ["OUTBOX_DATABASE"])},
+    TASKS={
+        "default": {"BACKEND": BACKEND, "OPTIONS": OPTIONS},
+        "down": {"BACKEND": BACKEND, "OPTIONS": OPTIONS | {"URL": os.environ["OUTBOX_DOWN"]}},
+    },
+)
+django.setup()
+
+from corgi.contrib.django.framework import tasks  # noqa: E402 - it reads the settings
+
+ran = []
+
+
+@tasks.task
+def note(text):
+    ran.append(text)
+
+
+def unsent():
+    call_command("corgi_outbox", "status", stdout=(output := StringIO()))
+    return json.loads(output.getvalue())["unsent"]
+
+
+def check():
+    call_command("migrate", verbosity=0)
+    call_command("makemigrations", "corgi_stored_outbox", check=True, verbosity=0)
+    offline = note.using(backend="down")
+    with transaction.atomic():
+        committed = offline.enqueue("committed")
+        offline.using(run_after=timezone.now() + timedelta(days=30)).enqueue("delayed")
+        with transaction.atomic():
+            offline.enqueue("rolled back")
+            transaction.set_rollback(True)
+    offline.using(priority=50).enqueue("outside")
+    transaction.set_autocommit(False)
+    offline.enqueue("rolled back by hand")
+    transaction.rollback()
+    transaction.set_autocommit(True)
+    assert unsent() == 6
+
+    call_command("corgi_worker", burst=True, threads=1)
+    assert (sorted(ran), unsent()) == (["committed", "outside"], 0)
+    assert note.get_result(committed.id).is_finished
+    with corgi.connect_sync(request_timeout=PATIENCE_S) as mq:
+        assert int(mq.topics.describe(f"{PREFIX}-results").config["retention_ms"]) > 30 * 86_400_000
+
+    process_client.close_clients()  # and with them the worker's relay
+    waiting = note.enqueue("sent by the application")
+    eventually_sync(lambda: not unsent())
+    assert note.get_result(waiting.id).status == "READY"
+    connection.close()

@@ -1,0 +1,123 @@
+"""What only the stored outbox promises, with real clients and processes. See also ``test_stored_relay``."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from sqlalchemy.ext.asyncio import create_async_engine
+
+import corgi
+from corgi.contrib.sqlalchemy import AsyncStoredOutbox, StoredOutbox
+from corgi.contrib.stored_outbox import relay
+from corgi.contrib.stored_outbox.rows import MESSAGE_BYTES_MAX
+from databases.outbox_kinds import KINDS, Shop
+from databases.sql_servers import case
+from databases.test_django_outbox import database_settings
+from waiting import PATIENCE_S
+
+pytestmark = pytest.mark.long
+
+HERE = Path(__file__).parent
+TABLE = KINDS["stored"].table
+
+
+@pytest.fixture
+def driver():
+    return "sqlite+pysqlite"
+
+
+@pytest.fixture
+def shop(servers, url, name):
+    with corgi.connect_sync(servers, request_timeout=PATIENCE_S) as mq:
+        created = Shop(KINDS["stored"], mq, url, name)
+        yield created
+    for engine in created.engines:
+        engine.dispose()
+
+
+@pytest.fixture
+def down(monkeypatch):
+    """The address of a node that is down."""
+    monkeypatch.setattr(relay, "CLOSE_S", 0.1)
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
+def test_order_during_an_outage_is_sent_by_a_relay_process(shop, down, servers):
+    engine = shop.engine()
+    with StoredOutbox(engine, TABLE, producer=shop.topic, servers=down) as outbox, engine.begin() as connection:
+        shop.order(outbox, connection, "apple")
+        outbox.publish(connection, "missing", "pear")
+    command = [sys.executable, "-m", "corgi.contrib.sqlalchemy", "--producer", shop.topic]
+    environment = os.environ | {"CORGI_CLUSTER": servers, "DATABASE_URL": str(shop.url)}
+    with subprocess.Popen([*command, "relay"], env=environment) as process:
+        try:
+            assert shop.agreed() == ["apple"]
+        finally:
+            process.terminate()
+    shown = subprocess.run([*command, "status"], env=environment, capture_output=True, check=False)
+    status = json.loads(shown.stdout)
+    assert (process.returncode, shown.returncode, status["unsent"], status["refused"]) == (0, 1, 1, 1)
+    assert status["oldest_age_s"] > 0
+    assert "missing" in status["errors"]["2"]
+
+
+@pytest.mark.parametrize("driver", ["sqlite+aiosqlite"])
+async def test_asyncio_application_starts_during_an_outage(shop, down):
+    engine = create_async_engine(shop.url)
+    async with AsyncStoredOutbox(engine, TABLE, producer=shop.topic, servers=down) as outbox:
+        async with engine.begin() as connection:
+            await outbox.publish(connection, shop.topic, "apple")
+        assert (await outbox.status()).unsent == 1
+    await engine.dispose()
+
+
+@pytest.mark.parametrize("driver", [case("postgresql+psycopg2"), case("mysql+pymysql"), case("sqlite+pysqlite")])
+def test_message_keeps_its_fields(shop):
+    engine = shop.engine()
+    sent = [(b"\x00\xff", None, [("a", b"1"), ("a", None)]), (None, b"", [])]
+    with shop.outbox(engine) as outbox:
+        with engine.begin() as connection:
+            for key, value, headers in sent:
+                outbox.publish(connection, shop.topic, value, key=key, headers=headers)
+        shop.drain()
+    assert [(one.key, one.value, list(one.headers)) for one in shop.mq.replay(shop.topic)] == sent
+
+
+def test_refused_publish_inserts_nothing(shop):
+    def refusal(transaction, value=b"", **options):
+        with pytest.raises(corgi.CorgiError) as raised:
+            outbox.publish(transaction, shop.topic, value, **options)
+        return raised.value.code
+
+    engine = shop.engine()
+    outbox = StoredOutbox(engine, TABLE, producer=shop.topic, relay=False)
+    with engine.begin() as connection, shop.engine().begin() as foreign:
+        assert refusal(connection) == "closed"
+        with outbox:
+            assert refusal(connection, bytes(MESSAGE_BYTES_MAX + 1)) == "record-too-large"
+            assert {refusal(connection, delay="1s"), refusal(foreign), refusal(engine)} == {"invalid-argument"}
+    assert outbox.status().unsent == 0
+
+
+@pytest.mark.parametrize("driver", [case("sqlite+pysqlite"), case("postgresql+psycopg"), case("mysql+pymysql")])
+def test_django_enqueues_during_an_outage(servers, down, url, name):
+    options = {"pool": {"min_size": 1, "max_size": 2}} if url.get_backend_name() == "postgresql" else {}
+    environment = os.environ | {
+        "CORGI_CLUSTER": servers,
+        "OUTBOX_DOWN": down,
+        "OUTBOX_DATABASE": json.dumps(database_settings(url, options)),
+        "OUTBOX_PREFIX": name,
+        "PYTHONPATH": os.pathsep.join((str(HERE), str(HERE.parent), os.environ.get("PYTHONPATH", ""))),
+    }
+    program = [sys.executable, "-c", "import django_stored_scenario as scenario; scenario.check()"]
+    done = subprocess.run(program, env=environment, capture_output=True, text=True, timeout=2 * PATIENCE_S, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "Traceback" not in done.stderr, done.stderr

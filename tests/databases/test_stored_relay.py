@@ -1,0 +1,296 @@
+"""The relay of a stored outbox: real databases, and a cluster in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+import sqlalchemy as sa
+
+import corgi
+from corgi.client.publish.prepared import PreparedMessages
+from corgi.contrib.jobs import Connection
+from corgi.contrib.sqlalchemy import stored_outbox_table
+from corgi.contrib.sqlalchemy.stored_table import StoredTable
+from corgi.contrib.stored_outbox import relay, statements
+from corgi.contrib.stored_outbox.relay import Relay
+from corgi.contrib.stored_outbox.rows import Lane, Mark, columns_for
+from corgi.contrib.stored_outbox.statements import OvertakenError, Statements
+from databases.sql_servers import case
+from effort import CAMPAIGN
+from waiting import eventually
+
+pytestmark = pytest.mark.long
+
+TABLE = stored_outbox_table(sa.MetaData())
+DRIVERS = ("sqlite+pysqlite", "postgresql+psycopg", "mysql+pymysql")
+STEPS = ("after next_run", "before mark", "after mark", "before delete")
+FORGOTTEN_S = 150  # after which the cluster no longer knows how a batch has ended
+every_database = pytest.mark.parametrize("driver", [case(name) for name in DRIVERS])
+
+
+class Shop:
+    def __init__(self, mq, url):
+        self.mq = mq
+        self.engine = sa.create_engine(url, isolation_level="AUTOCOMMIT")
+        TABLE.create(self.engine)
+        self.table = StoredTable(self.engine, TABLE, "shop")
+
+    def execute(self, statement):
+        with self.engine.connect() as connection:
+            connection.execute(statement)
+
+    def publish(self, *values, topic="orders", after_id=None, **options):
+        """Insert messages whose key is their first letter."""
+        for value in values:
+            columns = columns_for("shop", topic, value, **{"key": value[0], **options})
+            self.execute(sa.insert(TABLE).values(**columns, after_id=after_id))
+
+    async def transact(self, work):
+        with self.engine.connect() as connection, self.table.begin(connection) as table:
+            return work(table)
+
+    async def status(self):
+        return await self.transact(Statements.status)
+
+    async def values(self, topic="orders"):
+        return [message.value.decode() async for message in self.mq.replay(topic)]
+
+    @asynccontextmanager
+    async def relaying(self, transact=None):
+        running = Relay(Connection(self.mq.servers, {}), transact or self.transact, "shop")
+        yield running
+        await running.close()
+
+    async def flush(self):
+        async with self.relaying():
+            pass
+
+    @asynccontextmanager
+    async def stopped_at(self, step, *, dies=False):
+        """Run a relay that stops at a step. It continues after the block, unless it dies."""
+        reached, resumed = asyncio.Event(), asyncio.Event()
+        when, method = step.split()
+
+        async def stop(now, work):
+            if now == when and method in work.__code__.co_names and "orders" in running._partitions:
+                reached.set()
+                await resumed.wait()
+
+        async def transact(work):
+            await stop("before", work)
+            result = await self.transact(work)
+            await stop("after", work)
+            return result
+
+        async with self.relaying(transact) as running:
+            await reached.wait()
+            if dies:
+                await running.close()
+            yield
+            if not dies:
+                resumed.set()
+
+
+@pytest.fixture
+def driver():
+    return DRIVERS[0]
+
+
+@pytest.fixture
+def shop(virtual_cluster, url):
+    async def connect():
+        mq = await corgi.connect(virtual_cluster.servers)
+        await mq.topics.create("orders", partitions=1)
+        return mq
+
+    created = Shop(virtual_cluster.run(connect()), url)
+    yield created
+    created.engine.dispose()
+
+
+@pytest.fixture
+def forget(virtual_cluster):
+    async def wait():
+        await asyncio.sleep(1)
+        virtual_cluster.leap(FORGOTTEN_S)
+        await asyncio.sleep(5)
+
+    return wait
+
+
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize(
+    ("driver", "dies"),
+    [case(name, False) for name in DRIVERS] + [case(name, True) for name in DRIVERS[: 3 if CAMPAIGN else 1]],
+)
+async def test_relay_that_stops_repeats_and_loses_nothing(shop, forget, step, dies):
+    shop.publish("a1", "a2")
+    async with shop.stopped_at(step, dies=dies):
+        shop.publish("a3")
+        await forget()
+        async with shop.relaying():
+            await asyncio.sleep(25)
+            assert await shop.values() == ["a1", "a2", "a3"]
+            assert await shop.mq.transactions() == []
+        await forget()
+        shop.publish("a4", "a5")
+    await shop.flush()
+    assert await shop.values() == ["a1", "a2", "a3", "a4", "a5"]
+    assert ((await shop.status()).unsent, await shop.mq.transactions()) == (0, [])
+
+
+@every_database
+@pytest.mark.parametrize(("step", "abandoned"), [("before mark", True), ("after mark", False)])
+async def test_check_fences_a_paused_relay(shop, forget, step, abandoned):
+    shop.publish("a1", "a2")
+    async with shop.stopped_at(step):
+        [batch] = await shop.mq.transactions()
+        assert not await shop.transact(lambda table: table.is_abandoned("other-99-run"))
+        assert await shop.transact(lambda table: table.is_abandoned(batch.id)) == abandoned
+        if abandoned:
+            await shop.mq.settle(batch, commit=False)
+        await forget()
+    await shop.flush()
+    assert await shop.values() == ["a1", "a2"]
+
+
+@every_database
+async def test_mark_takes_all_rows_or_none(shop):
+    shop.publish("a1", "b1")
+    rows = (await shop.transact(lambda table: table.next_run(Lane("orders", 1, 0), 9))).rows
+    shop.execute(sa.delete(TABLE).where(TABLE.c.id == rows[1].id))
+    with pytest.raises(OvertakenError):
+        await shop.transact(lambda table: table.mark(rows, Mark("run", "", 1, 0)))
+    await shop.flush()
+    assert await shop.values() == ["a1"]
+
+
+async def test_run_has_a_limit_of_bytes(shop, monkeypatch):
+    monkeypatch.setattr(statements, "RUN_BYTES_MAX", 7)
+    shop.publish("a1", "a2", "a3", "a long one")
+    assert len((await shop.transact(lambda table: table.next_run(Lane("orders", 1, 0), 9))).rows) == 2
+    await shop.flush()
+    assert await shop.values() == ["a1", "a2", "a3", "a long one"]
+
+
+async def test_relay_starts_during_an_outage_and_survives_another(shop, virtual_cluster, forget):
+    [node] = virtual_cluster.nodes.members
+    virtual_cluster.cut_off(node)
+    async with shop.relaying():
+        for value in ("a1", "a2"):
+            virtual_cluster.cut_off(node)
+            shop.publish(value)
+            await forget()
+            status = await shop.status()
+            assert (status.unsent, status.refused) == (1, 0)
+            virtual_cluster.heal()
+            await asyncio.sleep(15)
+        assert await shop.values() == ["a1", "a2"]
+
+
+@pytest.mark.virtual_cluster(nodes=3)
+async def test_three_relays_keep_the_order_through_a_failover(shop, virtual_cluster, monkeypatch):
+    monkeypatch.setattr(relay, "RUN_ROWS_MAX", 2)
+    topic = await shop.mq.topics.create("jobs", partitions=3, queues=True)  # which checks each key's partition
+    wanted = [f"{key}{number}" for key in "abcd" for number in range(10)]
+    async with shop.relaying() as first, shop.relaying(), shop.relaying():
+        for number in range(10):
+            shop.publish(*wanted[number::10], topic="jobs")
+            await asyncio.sleep(0.01)
+            if number == 5:
+                virtual_cluster.nodes.kill(topic.partitions[0].leader)
+        await first.flush()
+    assert sorted(await shop.values("jobs"), key=lambda value: value[0]) == wanted
+
+
+@every_database
+async def test_refused_message_holds_back_only_its_key(shop, forget):
+    await shop.mq.topics.alter("orders", max_batch_bytes=2_000)
+    large = "a" * 70_000
+    shop.publish("a1", large, "a3", "b1")
+    async with shop.relaying() as running:
+        await running.flush()
+        status = await shop.status()
+        assert (await shop.values(), status.unsent, status.refused) == (["a1", "b1"], 2, 1)
+        assert "2000" in status.errors[2]
+        await shop.mq.topics.alter("orders", max_batch_bytes=100_000)
+        await forget()
+        assert await shop.values() == ["a1", "b1", large, "a3"]
+
+
+@pytest.mark.parametrize("options", [{"partition": 1}, {"priority": 3}, {"key": None}], ids=str)
+async def test_invalid_message_stays_in_its_row(shop, options):
+    await shop.mq.topics.create("jobs", partitions=1, queues=True, priorities=2, keyless=False)
+    shop.publish("a1", topic="jobs", **options)
+    shop.publish("b1", topic="jobs")
+    await shop.flush()
+    assert (await shop.values("jobs"), list((await shop.status()).errors)) == (["b1"], [1])
+
+
+@every_database
+async def test_missing_topic_delays_only_its_rows_and_their_dependents(shop, monkeypatch):
+    monkeypatch.setattr(statements, "RUN_ROWS_MAX", 1)
+    shop.publish("a1", "a2", topic="Orders")
+    shop.publish("dependent", after_id=1)
+    shop.publish("a3")
+    async with shop.relaying() as running:
+        await running.flush()
+        assert (await shop.values(), (await shop.status()).refused) == (["a3"], 2)
+        await shop.mq.topics.create("Orders")
+        await asyncio.sleep(10)
+        assert (await shop.values("Orders"), await shop.values()) == (["a1", "a2"], ["a3", "dependent"])
+
+
+async def test_stalled_partition_delays_no_other(shop, monkeypatch):
+    store, attempts = PreparedMessages.store, []
+
+    async def stalling(self, draft, *arguments):
+        attempts.append(draft.partition)
+        await asyncio.sleep(0 if draft.partition else 8)
+        return await store(self, draft, *arguments)
+
+    monkeypatch.setattr(PreparedMessages, "store", stalling)
+    monkeypatch.setattr(statements, "RUN_ROWS_MAX", 1)
+    await shop.mq.topics.create("wide", partitions=2)
+    shop.publish("a1", "a2", topic="wide", partition=0)
+    shop.publish("b1", topic="wide", partition=1)
+    async with shop.relaying():
+        await asyncio.sleep(5)
+        assert await shop.values("wide") == ["b1"]
+    assert attempts == [0, 1]
+
+
+async def test_batch_that_an_operator_rolls_back_is_sent_again(shop):
+    shop.publish("a1")
+    async with shop.stopped_at("after mark"):
+        await shop.mq.settle((await shop.mq.transactions())[0], commit=False)
+    assert await shop.values() == ["a1"]
+
+
+@pytest.mark.parametrize("replaced", ["topic", "cluster"])
+async def test_batch_with_an_unknown_outcome_waits_for_the_operator(shop, replaced):
+    shop.publish("a1")
+    async with shop.stopped_at("after mark", dies=True):
+        if replaced == "topic":
+            await shop.mq.topics.delete("orders")
+            await shop.mq.topics.create("orders", partitions=1)
+        else:
+            shop.execute(sa.update(TABLE).where(TABLE.c.id == 1).values(origin="another", run_id="lost"))
+    shop.publish("a2", "b1")
+    await shop.flush()
+    assert "run_id" in (await shop.status()).errors[1]
+    shop.execute(sa.update(TABLE).values(run_id=None))
+    await shop.flush()
+    assert await shop.values() == ["b1", "a1", "a2"]
+
+
+async def test_running_relay_follows_a_recreated_topic(shop):
+    shop.publish("a1")
+    async with shop.relaying() as running:
+        await running.flush()
+        await shop.mq.topics.delete("orders")
+        await shop.mq.topics.create("orders", partitions=3)
+        shop.publish("a2")
+        assert await eventually(shop.values) == ["a2"]
