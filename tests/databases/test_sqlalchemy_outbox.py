@@ -303,7 +303,7 @@ def test_the_relay_continues_after_losing_its_connections(mq, database, outbox, 
 
 
 @pytest.mark.parametrize("driver", [case("sqlite+pysqlite")])
-@pytest.mark.parametrize(("size", "limit"), [(2 << 20, "max_batch_bytes"), (1, "64 MiB of them, and 100,000")])
+@pytest.mark.parametrize(("size", "limit"), [(2 << 20, "max_batch_bytes"), (1, "64 MiB .* 100,000")])
 def test_errors_name_the_limits(mq, servers, database, name, monkeypatch, size, limit):
     monkeypatch.setattr(transaction_records, "RECORDS_MAX", 0)
     with (

@@ -414,8 +414,9 @@ async def _is_prepared(written: Future[Outcome]) -> bool:
             raise
         raise CorgiError(
             "overloaded",
-            f"the Paxos group accepts no further prepared message now: it holds at most {BYTES_MAX // MIB} MiB of "
-            f"them, and {RECORDS_MAX:,} including those that ended in the last {REMEMBERED_MS // 1000} s",
+            "the Paxos group has too many pending writes or prepared messages: "
+            f"it holds at most {BYTES_MAX // MIB} MiB of prepared messages, and {RECORDS_MAX:,} "
+            f"including those that ended in the last {REMEMBERED_MS // 1000} s",
         ) from error
 
 
