@@ -27,7 +27,7 @@ from corgi.contrib.sqlalchemy import StoredOutbox, stored_outbox_table
 from corgi.contrib.stored_outbox.rows import columns_for
 
 VALUE = bytes(200)
-BLOCKS = 10
+BLOCKS = 6
 BLOCK_TRANSACTIONS = 100
 PROBES = 60
 metadata = sa.MetaData()

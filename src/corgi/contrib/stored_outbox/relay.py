@@ -25,6 +25,7 @@ logger = logging.getLogger("corgi.outbox")
 POLL_S_MIN = 0.01  # after a publish or a send
 POLL_S_MAX = 1.0
 POLL_GROWTH = 1.25
+LINGER_S = 0.04  # in which a busy lane collects rows, because each run has a fixed cost
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 5.0
 RELEASE_S = 60.0  # between attempts to send a refused message
@@ -167,6 +168,9 @@ class Relay:
             if len(run.rows) > 1:
                 return len(run.rows) // 2
             await runs.refuse(run.rows, error, hold=True)
+        if run.is_last:
+            await asyncio.sleep(LINGER_S if len(run.rows) > 1 else 0)
+            return 0
         return min(2 * limit, RUN_ROWS_MAX)
 
     async def _send(self, mq: Corgi, runs: Runs, lane: Lane, run: Run) -> bool:

@@ -20,9 +20,15 @@ RUN_BYTES_MAX = 512 * 1024  # unless the run has one row
 ERRORS_SHOWN = 20
 _IDENTITY_ID = -1  # the row whose origin is the random part of the table's identity
 _SIZE = " + ".join(f"COALESCE(LENGTH({name}), 0)" for name in ("message_key", "message_value", "headers"))
+# The table is usually empty when it is analyzed, so the planner would read and sort a whole backlog for each run.
+_POSTGRESQL_READS = (
+    "SELECT set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true),"
+    " set_config('jit', 'off', true)"
+)
 # A paused relay loses its locks, and a mark is durable before its batch is committed.
-_POSTGRESQL_SETTINGS = (
-    "SELECT set_config('lock_timeout', '1s', true), set_config('idle_in_transaction_session_timeout', '10s', true),"
+_POSTGRESQL_WRITES = (
+    f"{_POSTGRESQL_READS},"
+    " set_config('lock_timeout', '1s', true), set_config('idle_in_transaction_session_timeout', '10s', true),"
     " set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"
 )
 
@@ -37,6 +43,7 @@ class Run(NamedTuple):
 
     rows: list[Row]
     mark: Mark | None = None
+    is_last: bool = False  # the lane had no further row
 
 
 class OvertakenError(Exception):
@@ -83,12 +90,14 @@ class Statements:
 
     def waiting(self, busy: Sequence[Lane]) -> Sequence[Sequence[Any]]:
         """Return the topics and slots of the oldest rows that can be sent, outside these lanes."""
+        self._on_postgresql(_POSTGRESQL_READS)
         topics = {f"topic{number}": lane.topic for number, lane in enumerate(busy)}
         others = "".join(f" AND NOT ({_in_lane(lane, name)})" for name, lane in zip(topics, busy, strict=True))
         return self._read(f"SELECT topic, slot {self._sendable}{others} ORDER BY id LIMIT {RUN_ROWS_MAX}", **topics)
 
     def next_run(self, lane: Lane, limit: int) -> Run:
         """Return a lane's marked run, or else its oldest rows. A cursor could pass a row that commits late."""
+        self._on_postgresql(_POSTGRESQL_READS)
         query = f"SELECT id, {_SIZE}, run_id {self._sendable} AND {_in_lane(lane, 'topic')} ORDER BY id LIMIT {limit:d}"
         found = self._read(query, topic=lane.topic)
         if run_id := next((row[2] for row in found if row[2]), None):
@@ -101,7 +110,7 @@ class Statements:
         query = f"SELECT {', '.join(Mark._fields)} {chosen} AND run_id = :run_id LIMIT 1"
         if run_id and (marks := self._read(query, run_id=run_id)):
             return Run(rows, Mark(*marks[0]))
-        return Run([] if run_id else rows)
+        return Run([] if run_id else rows, is_last=fitting == len(found) < limit)
 
     def mark(self, rows: Sequence[Row], mark: Mark) -> None:
         """Mark all of these rows, or raise OvertakenError."""
@@ -144,12 +153,15 @@ class Statements:
             table = self._read(f"SELECT MIN(tableoid) FROM {self._table} WHERE id = {_IDENTITY_ID}")[0][0]
         return table_identity(stored[0][0] if stored else "", self._dialect, lambda query: self._read(query)[0], table)
 
+    def _on_postgresql(self, query: str) -> None:
+        if self._dialect == "postgresql":
+            self._read(query)
+
     def _read(self, query: str, **parameters: object) -> Sequence[Sequence[Any]]:
         return self._execute(query, {"producer": self._producer, **parameters}).rows
 
     def _write(self, statement: str, **parameters: object) -> int:
-        if self._dialect == "postgresql":
-            self._read(_POSTGRESQL_SETTINGS)
+        self._on_postgresql(_POSTGRESQL_WRITES)
         return self._execute(statement, {"producer": self._producer, **parameters}).changed
 
 
