@@ -16,6 +16,5 @@ def check() -> None:
 
 def autoflush(session: Session | scoped_session[Any]) -> None:
     """Flush a session if a query would: unless autoflush is off, or the caller is an event handler of a flush."""
-    if isinstance(session, scoped_session):
-        session = session()
-    session._autoflush()
+    current: Session = session() if isinstance(session, scoped_session) else session
+    current._autoflush()

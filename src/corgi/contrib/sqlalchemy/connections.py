@@ -39,10 +39,9 @@ async def flushed_async_connection(
 
     if isinstance(transaction, AsyncConnection):
         return transaction
-    if isinstance(transaction, async_scoped_session):
-        transaction = transaction()
-    await transaction.run_sync(autoflush)
-    return await transaction.connection()
+    session: AsyncSession = transaction() if isinstance(transaction, async_scoped_session) else transaction
+    await session.run_sync(autoflush)
+    return await session.connection()
 
 
 def commits_each_statement(connection: sa.Connection) -> bool:
