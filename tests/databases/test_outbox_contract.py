@@ -97,7 +97,9 @@ def test_messages_follow_transactions_and_savepoints(shop):
 @drivers(*ASYNC_DRIVERS)
 @pytest.mark.parametrize("level", ["SERIALIZABLE", "AUTOCOMMIT"])
 async def test_messages_follow_asyncio_transactions(shop, servers, level):
-    engine = create_async_engine(shop.url, isolation_level=level, pool_size=1, max_overflow=0)
+    engine = create_async_engine(
+        shop.url, isolation_level=level, poolclass=sa.AsyncAdaptedQueuePool, pool_size=1, max_overflow=0
+    )
     transactional = engine.execution_options(isolation_level="SERIALIZABLE")
     session = async_scoped_session(async_sessionmaker(transactional), asyncio.current_task)
     async with (
