@@ -74,7 +74,7 @@ class Shop:
         when, method = step.split()
 
         async def stop(now, work):
-            if now == when and method in work.__code__.co_names and "orders" in running._partitions:
+            if now == when and method in work.__code__.co_names:
                 reached.set()
                 await resumed.wait()
 

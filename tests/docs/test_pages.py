@@ -144,6 +144,7 @@ def test_metrics_in_the_manual_exist() -> None:
         "checkpoints",
         "checkpoints_history",
         "outbox",
+        "stored_outbox",
         "worker",
         "key",
         "dedup_id",
