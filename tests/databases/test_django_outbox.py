@@ -11,21 +11,15 @@ from uuid import uuid4
 
 import pytest
 
+from databases.django_databases import database_settings
 from databases.sql_servers import case
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
-SERIALIZABLE = 4  # psycopg's number
 SQLITE, POSTGRESQL, MYSQL = "sqlite+pysqlite", "postgresql+psycopg", "mysql+pymysql"
 MYSQL_IN_CAMPAIGN = [pytest.mark.integration("mariadb"), pytest.mark.campaign]
-ENGINES = {"sqlite": "sqlite3", "postgresql": "postgresql", "mysql": "mysql"}
-OPTIONS = {
-    "sqlite": {"timeout": PATIENCE_S, "transaction_mode": "IMMEDIATE"},
-    "postgresql": {"isolation_level": SERIALIZABLE},
-    "mysql": {"isolation_level": "serializable"},
-}
 
 
 @pytest.mark.parametrize("driver", [case(SQLITE), case(POSTGRESQL), case(MYSQL)])
@@ -54,12 +48,6 @@ def test_a_pool_of_one_connection_suffices(servers, url):
 @pytest.mark.parametrize(("driver", "level"), [case(MYSQL, "read uncommitted"), case(MYSQL, "serializable")])
 def test_open_transaction_delays_no_task(servers, url, level):
     check(servers, url, "open_transaction", isolation_level=level)
-
-
-def database_settings(url, options):
-    backend = url.get_backend_name()
-    address = {"NAME": url.database, "USER": url.username, "HOST": url.host, "PORT": url.port}
-    return {"ENGINE": f"django.db.backends.{ENGINES[backend]}", "OPTIONS": OPTIONS[backend] | options, **address}
 
 
 def check(servers, url, part, **options):

@@ -16,9 +16,9 @@ import corgi
 from corgi.contrib.sqlalchemy import AsyncStoredOutbox, StoredOutbox
 from corgi.contrib.stored_outbox import relay
 from corgi.contrib.stored_outbox.rows import MESSAGE_BYTES_MAX
+from databases.django_databases import database_settings
 from databases.outbox_kinds import KINDS, Shop
 from databases.sql_servers import case
-from databases.test_django_outbox import database_settings
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
