@@ -126,10 +126,13 @@ def _settle_copy(state: GroupState, entry: RetryEntry, offset: int) -> None:
     log = state.partitions.get((TopicId(entry.topic), entry.partition))
     if log is None:
         return
-    for group in entry.settled_for:
-        if group in log.settings.settling_groups:
-            key = SettledKey(group, log.topic, log.partition)
-            settled = state.settled_set(group, log)
-            if state.settled.find(key) is None:
-                settled = settled._replace(created_ms=state.elapsed_ms, unstarted=True)
-            state.settled.put(key, with_ranges(settled, [(offset, log.end)]))
+    declared = set(log.settings.settling_groups)
+    groups = declared.intersection(entry.settled_for)
+    if groups:  # a retry is not meant for undeclared consumer groups either
+        groups |= set(state.settled.by_partition.get((log.topic, log.partition), ())) - declared
+    for group in sorted(groups):
+        key = SettledKey(group, log.topic, log.partition)
+        settled = state.settled_set(group, log)
+        if state.settled.find(key) is None:
+            settled = settled._replace(created_ms=state.elapsed_ms, unstarted=True)
+        state.settled.put(key, with_ranges(settled, [(offset, log.end)]))

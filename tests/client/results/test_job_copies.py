@@ -164,18 +164,36 @@ async def test_retry_beside_another_cleanup_group_reaches_only_its_own(virtual_c
     assert await mq.queues.stats(TOPIC, group="audit") == before
 
 
-@pytest.mark.parametrize("redrive", [False, True])
-async def test_cleanup_group_that_starts_after_a_retry_gets_the_job_once(virtual_cluster, redrive):
+async def test_cleanup_group_that_starts_after_a_retry_gets_the_job_once(virtual_cluster):
     mq = await connected(virtual_cluster, cleanup="settled", cleanup_groups=[GROUP, "audit"], results_group=GROUP)
-    if redrive:
-        await mq.topics.create("failed", queues=True, keyless=True, **SETTLED)
-        await mq.topics.alter(TOPIC, redrive_topic="failed", redrive_attempts=3)
     job = await mq.submit(TOPIC, b"x")
     await reject_all(mq)
     assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 0)
     async with working(mq, upper):
         assert await job.result() == b"X"
     assert (await mq.run(lambda _: None, TOPIC, group="audit", until_idle=True)).handled == 1
+
+
+async def test_retry_leaves_the_letters_of_another_group_in_a_redrive_topic(virtual_cluster):
+    settings = {**SETTLED, "cleanup_groups": [GROUP, "audit"]}
+    mq = await connected(virtual_cluster, results_group=GROUP, **settings)
+    await mq.topics.create("failed", queues=True, keyless=True, **settings)
+    await mq.topics.alter(TOPIC, redrive_topic="failed", redrive_attempts=3)
+    await mq.publish(TOPIC, b"x")
+    await acknowledge_all(mq)
+    await reject_all(mq, group="audit")
+    assert (await error_of(mq.dead_letters(TOPIC, group=GROUP).retry())).code == "invalid-argument"
+    assert await acknowledge_all(mq) == []
+
+
+async def test_retry_beside_another_cleanup_group_does_not_reach_an_undeclared_one(virtual_cluster):
+    mq = await connected(virtual_cluster, cleanup="settled", cleanup_groups=[GROUP, "audit"], results_group=GROUP)
+    await mq.publish(TOPIC, b"x")
+    await reject_all(mq)
+    assert (await mq.run(lambda _: None, TOPIC, group="guest", until_idle=True)).handled == 1
+    assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 0)
+    assert (await mq.run(lambda _: None, TOPIC, group="guest", until_idle=True)).handled == 0
+    assert len(await acknowledge_all(mq)) == 1
 
 
 async def test_retry_without_the_right_to_other_groups_reopens_the_original(virtual_cluster, monkeypatch):

@@ -235,15 +235,15 @@ class DeadLetters:
         settings = (await info_of(self._shell, self._topic)).settings
         if settings.cleanup == "settled" and settings.cleanup_groups == (self._group,):
             return await self._copy(select, is_retry=True, trust=False)  # no other group depends on the topic
+        if await self._redriven() is not None:  # its letters do not name the consumer group that failed
+            text = f"the letters of {self._topic!r} are in its redrive topic, and other consumer groups read it too"
+            raise CorgiError("invalid-argument", text, hint="replay them, which all consumer groups receive")
         if self._group in settings.settling_groups and self._shell.core.routing.level >= levels.CONTINUED_JOBS:
             try:
                 return await self._copy(select, is_retry=True, trust=False)
             except CorgiError as error:
                 if error.code != "permission-denied":  # reopening the originals needs fewer rights
                     raise
-        if await self._redriven() is not None:
-            text = f"the letters of {self._topic!r} are in its redrive topic, and other consumer groups read it too"
-            raise CorgiError("invalid-argument", text, hint="replay them, which all consumer groups receive")
         return await self._resolve(self._reopen, CHUNK_BYTES, select)
 
     async def _copy(self, select: Selection | None, *, is_retry: bool, trust: bool) -> Resolution:
