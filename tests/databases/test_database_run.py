@@ -6,6 +6,7 @@ import asyncio
 import random
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from itertools import cycle
@@ -15,6 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 import corgi
+from corgi.client.consume.handlers import database_source
 from corgi.contrib.sqlalchemy import Database
 from databases.sql_servers import SYNC_DRIVERS, backend_of, case, run_postgresql
 from effort import CAMPAIGN
@@ -223,10 +225,16 @@ async def test_error_may_be_caught_around_a_savepoint(shop):
 
 
 def end_transaction(connection, verb: str, way: str) -> None:
-    if way == "session":
-        with Session(connection) as session:
+    if way in ("session", "control_fully"):
+        with Session(connection, join_transaction_mode="rollback_only" if way == "session" else way) as session:
             session.execute(sa.select(1))
             getattr(session, verb)()
+    elif way == "statement":
+        connection.execute(sa.text(verb))
+    elif way == "unwrapped":
+        getattr(connection.connection.dbapi_connection, verb)()
+    elif way == "ddl":
+        connection.exec_driver_sql("CREATE TABLE IF NOT EXISTS other (n int)")
     else:
         targets = {"connection": connection, "transaction": connection.get_transaction()}
         getattr(targets.get(way, connection.connection), verb)()
@@ -244,7 +252,9 @@ async def test_rollback_statement_on_an_autocommit_engine_repeats_nothing(shop):
     await shop.consume(handler, shop.engine(isolation_level="AUTOCOMMIT"), dead=[BAD])
 
 
-@pytest.mark.parametrize(("driver", "way"), covering(["connection", "session"]))
+@pytest.mark.parametrize(
+    ("driver", "way"), covering(["connection", "session", "control_fully", "transaction", "driver", "statement"])
+)
 async def test_commit_by_the_handler_is_deferred(shop, way):
     def handler(connection, messages):
         for message in messages:
@@ -254,7 +264,7 @@ async def test_commit_by_the_handler_is_deferred(shop, way):
     await shop.consume(handler, dead=[BAD])
 
 
-@pytest.mark.parametrize(("driver", "way"), covering(["transaction", "driver"]))
+@pytest.mark.parametrize(("driver", "way"), covering(["unwrapped"]))
 async def test_forced_commit_at_the_end_is_accepted(shop, way):
     def handler(connection, messages):
         book(connection, messages)
@@ -263,16 +273,35 @@ async def test_forced_commit_at_the_end_is_accepted(shop, way):
     await shop.consume(handler)
 
 
-@pytest.mark.parametrize("driver", [case(driver) for driver in SYNC_DRIVERS])
-async def test_failure_after_a_forced_commit_ends_the_run(shop):
-    def commit_and_fail(connection):
-        connection.exec_driver_sql("COMMIT")
-        fail(connection)
+@pytest.mark.parametrize(("driver", "then"), covering(["rollback", "read"]))
+async def test_handler_may_rely_on_its_last_commit(shop, then):
+    def handler(connection, messages):
+        book(connection, messages)
+        connection.commit()
+        if then == "rollback":
+            connection.rollback()
+        else:
+            with connection.engine.connect() as other:
+                other.exec_driver_sql(f"SELECT n FROM booked WHERE n = {int(messages[0].value)}").one()
+
+    await shop.consume(handler, sa.create_engine(shop.url))
+
+
+@pytest.mark.parametrize(("driver", "way"), [*each(SYNC_DRIVERS, ["unwrapped"]), case(MYSQL, "ddl")])
+async def test_restart_does_not_skip_the_rest_of_a_partly_committed_batch(shop, way):
+    def commit_and_disconnect(connection):
+        end_transaction(connection, "commit", way)
+        connection.invalidate()
 
     await shop.publish(range(COUNT))
-    with pytest.raises(corgi.CorgiError, match="only partly written"):
-        async with shop.running(book_and(commit_and_fail)):
-            await eventually(shop.run.done)
+    for handler in (book_and(commit_and_disconnect), book):
+        with pytest.raises(corgi.CorgiError, match="only partly written"):
+            async with shop.running(handler, shop.observer):  # no pool for a late thread to refill
+                pass
+    Database(shop.observer).set_offset(shop.name, shop.name, BAD % PARTITIONS, BAD // PARTITIONS + 1)
+    async with shop.running(book):
+        pass
+    await shop.check()
 
 
 # Which errors use attempts
@@ -280,6 +309,7 @@ async def test_failure_after_a_forced_commit_ends_the_run(shop):
 LONG_TEXT = random.Random(1).randbytes(3000).hex()
 BAD_STATEMENTS = {
     "overflow": ["SELECT abs(-9223372036854775807 - 1)"],
+    "collation": ["SELECT convert(id USING latin1) = '\N{DOG}' FROM accounts"],
     "check": ["UPDATE accounts SET balance = -1"],
     "long": ["CREATE TABLE links (link text UNIQUE)", f"INSERT INTO links VALUES ('{LONG_TEXT}')"],
     "deferred": ["CREATE TABLE pairs (n int UNIQUE INITIALLY DEFERRED)", "INSERT INTO pairs VALUES (1), (1)"],
@@ -293,7 +323,7 @@ BAD_STATEMENTS = {
     [
         case(SQLITE, "overflow"),
         *each(POSTGRESQL_DRIVERS, ["long", "deferred", "statement_timeout"]),
-        *each([MYSQL], ["overflow", "check", "max_statement_time"]),
+        *each([MYSQL], ["overflow", "check", "collation", "max_statement_time"]),
     ],
 )
 async def test_error_of_a_statement_makes_a_dead_letter(shop, kind):
@@ -302,6 +332,28 @@ async def test_error_of_a_statement_makes_a_dead_letter(shop, kind):
             connection.exec_driver_sql(statement)
 
     await shop.consume(book_and(execute), dead=[BAD])
+
+
+@pytest.mark.parametrize("driver", [case(MYSQL)])
+async def test_oversized_packet_makes_a_dead_letter(shop):
+    [limit] = shop.execute("SELECT @@max_allowed_packet")
+    statement = sa.select(sa.func.length("x" * 8_000_000))  # more than the socket's buffers
+    shop.execute("SET GLOBAL max_allowed_packet = 65536")
+    try:
+        await shop.consume(book_and(lambda connection: connection.execute(statement)), dead=[BAD], batch=1)
+    finally:
+        shop.execute(f"SET GLOBAL max_allowed_packet = {limit}")
+
+
+@pytest.mark.parametrize("driver", [case(PSYCOPG)])
+async def test_batch_shrinks_until_the_server_accepts_it(shop):
+    def handler(connection, messages):
+        if len(messages) > 1:
+            connection.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = 1")
+            time.sleep(0.1)
+        book(connection, messages)
+
+    await shop.consume(handler)
 
 
 @pytest.mark.parametrize(("driver", "error"), each(SERVER_DRIVERS, ["raised", "caught"]))
@@ -360,6 +412,17 @@ async def test_lost_commits_are_repeated_without_any_error(shop, lost):
         shop.execute("UPDATE corgi_checkpoints SET next_offset = 0, owner_epoch = 0" if lost == "offsets"
                      else "DELETE FROM corgi_checkpoints")  # fmt: skip
         await shop.publish([COUNT])
+    await shop.check()
+
+
+@pytest.mark.parametrize("driver", [case(SQLITE)])
+async def test_idle_consumer_repeats_lost_commits(shop, monkeypatch):
+    monkeypatch.setattr(database_source, "IDLE_CHECK_S", 0.01)
+    await shop.publish(range(COUNT))
+    async with shop.running(book):
+        await shop.caught_up()
+        shop.execute("DELETE FROM booked")
+        shop.execute("UPDATE corgi_checkpoints SET next_offset = 0")
     await shop.check()
 
 

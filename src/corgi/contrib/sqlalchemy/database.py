@@ -4,10 +4,12 @@
     await database.run(mq, book, "orders", group="billing")
 
 The table `corgi_checkpoints` has one row per consumer group and partition, with the owner epoch and the next offset.
-Each transaction first moves that offset, on the condition that the row has its own owner epoch and the expected offset.
-This locks out other consumers, stops a consumer that has lost the partition, and detects a database that has lost
-commits. Before it commits, it checks that this write has survived the handler. Any transactional database that
-SQLAlchemy supports should work; SQLite, PostgreSQL and MariaDB are tested.
+Each transaction first marks that row, on the condition that it has its own owner epoch and the expected offset. This
+locks out other consumers, stops a consumer that has lost the partition, and detects a database that has lost commits.
+After the handler, it removes the mark and moves the offset. A missing mark reveals a rollback, and a committed mark
+reveals a partly committed batch, also after a crash. The mark is the owner epoch's complement, which is negative.
+
+Any transactional database that SQLAlchemy supports should work; SQLite, PostgreSQL and MariaDB are tested.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 import sqlalchemy as sa
@@ -28,9 +30,9 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 
 from corgi import Corgi, CorgiError, Delivered, Topic
 from corgi._internal import between
-from corgi.contrib.sqlalchemy.handler_transaction import lent, transaction, watch_errors
+from corgi.contrib.sqlalchemy.handler_transaction import lent, transaction, watch
 from corgi.contrib.sqlalchemy.offset_histories import OffsetHistories
-from corgi.contrib.sqlalchemy.sql_errors import blames_message, is_transient
+from corgi.contrib.sqlalchemy.sql_errors import blames_message, exceeds_packet_limit, is_transient
 from corgi.integration import (
     NAME_MAX,
     NOT_BEGUN,
@@ -93,7 +95,7 @@ class Database:
         self.concurrency = concurrency or (1 if engine.dialect.name == "sqlite" else CONCURRENCY)
         if isinstance(engine.pool, sa.StaticPool):  # all threads would share one transaction
             self.concurrency = 1
-        watch_errors(engine)
+        watch(engine)
         self.table = sa.Table(
             table,
             sa.MetaData(),
@@ -128,7 +130,7 @@ class Database:
             The stored offsets, sorted by topic and partition.
         """
         t = self.table.c
-        wanted = sa.select(t.cluster, t.topic, t.topic_id, t.partition_number, t.owner_epoch, t.next_offset)
+        wanted = sa.select(t.cluster, t.topic, t.topic_id, t.partition_number, _unmarked(t.owner_epoch), t.next_offset)
         with self.engine.connect() as connection:
             rows = connection.execute(wanted.where(t.consumer_group == group).order_by(t.topic, t.partition_number))
             return [StoredCheckpoint(*row) for row in rows]
@@ -147,8 +149,9 @@ class Database:
         """
         t = self.table.c
         where = (t.consumer_group == group) & (t.topic == topic) & (t.partition_number == partition)
+        update = sa.update(self.table).where(where).values(next_offset=offset, owner_epoch=_unmarked(t.owner_epoch))
         with self.engine.begin() as connection:
-            changed = connection.execute(sa.update(self.table).where(where).values(next_offset=offset)).rowcount
+            changed = connection.execute(update).rowcount
         self._histories.forget(consumer_group=group, topic=topic, partition_number=partition)
         return changed
 
@@ -299,8 +302,9 @@ class _Store:
         ]
 
     def _forget_owner(self, unit: LocalUnit) -> None:
+        lowest = sa.case((self._table.c.owner_epoch < 0, ~0), else_=0)
         with self._engine.begin() as connection:
-            connection.execute(sa.update(self._table).where(self._row(unit)).values(owner_epoch=0))
+            connection.execute(sa.update(self._table).where(self._row(unit)).values(owner_epoch=lowest))
 
     async def _bookkeeping(self, work: Callable[[], T]) -> T:
         try:
@@ -343,7 +347,9 @@ class _Store:
     def _claim(self, unit: LocalUnit, owner_epoch: int) -> int:
         """Write the owner epoch. The UPDATE waits for an open transaction of the previous owner."""
         mine, t = self._row(unit), self._table.c
-        claim = sa.update(self._table).where(mine, t.owner_epoch <= owner_epoch).values(owner_epoch=owner_epoch)
+        claim = (
+            sa.update(self._table).where(mine, t.owner_epoch.between(0, owner_epoch)).values(owner_epoch=owner_epoch)
+        )
         with transaction(self._engine) as connection:
             connection.execute(claim)
             offset = self._stored_offset(connection, unit, owner_epoch)
@@ -368,62 +374,50 @@ class _Store:
                 self._transact(move, messages, cancelled)
             else:
                 with transaction(self._engine) as connection:
-                    self._move(connection, move)
+                    self._update_expected(connection, move, next_offset=move.next_offset)
         except Exception as error:
             if is_transient(error):
                 raise StoreTroubleError(str(error)) from error
             raise
 
     def _transact(self, move: _Move, messages: Sequence[Delivered[bytes]], cancelled: threading.Event) -> None:
-        """Move the offset and call the handler. The meaning of an error depends on the stage that was reached."""
-        stage: Literal["moving", "handling", "ended by handler", "committing"] = "moving"
+        has_begun = False
         try:
             with transaction(self._engine) as connection:
-                self._move(connection, move)
+                self._update_expected(connection, move, owner_epoch=~move.owner_epoch)
                 if cancelled.is_set():
                     raise StoreTroubleError("the transaction was cancelled while it waited for a connection or a lock")
-                stage = "handling"
+                has_begun = True
                 with lent(connection):
                     self._handler(connection, messages if self._topic is None else _decoded(self._topic, messages))
-                    if not connection.in_transaction():
-                        stage = "ended by handler"
-                    if stage != "handling" or not self._has_moved(connection, move):
+                    if not (connection.in_transaction() and self._complete(connection, move)):
                         raise InvalidRequestError("the handler rolled back the transaction; use begin_nested()")
                 if cancelled.is_set():
                     raise TimeoutError
-                stage = "committing"
         except Exception as error:
-            if stage == "moving":
-                raise
-            if stage != "committing" and self._is_committed(move):
-                if stage == "ended by handler":
-                    return
-                raise _committed_early(move) from error
-            if blames_message(error):
+            if has_begun and (blames_message(error) or exceeds_packet_limit(error, self._engine)):
+                self._claim(move.unit, move.owner_epoch)  # raises if the mark was committed
                 raise HandlerFailedError(error) from error
             raise
 
-    def _move(self, connection: sa.Connection, move: _Move) -> None:
+    def _update_expected(self, connection: sa.Connection, move: _Move, **values: int) -> None:
         unit = move.unit
-        update = sa.update(self._table).where(self._row_at(move, move.expected_offset))
-        if not connection.execute(update.values(next_offset=move.next_offset)).rowcount:
+        if not connection.execute(self._update_at(move, move.owner_epoch).values(values)).rowcount:
             self._stored_offset(connection, unit, move.owner_epoch)
             raise CorgiError(
                 "checkpoint-moved",
                 f"the database is no longer at offset {move.expected_offset} of {unit.topic}/{unit.partition}",
             )
 
-    def _has_moved(self, connection: sa.Connection, move: _Move) -> bool:
-        wanted = sa.select(self._table.c.next_offset).where(self._row_at(move, move.next_offset))
-        return connection.scalar(wanted) is not None
+    def _complete(self, connection: sa.Connection, move: _Move) -> bool:
+        """Remove the mark and move the offset. Return False if the mark is gone."""
+        marked = self._update_at(move, ~move.owner_epoch)
+        update = marked.values(owner_epoch=move.owner_epoch, next_offset=move.next_offset)
+        return bool(connection.execute(update).rowcount)
 
-    def _is_committed(self, move: _Move) -> bool:
-        """Return whether the offset has outlasted a rollback. The claim waits until the server has finished that."""
-        return self._claim(move.unit, move.owner_epoch) == move.next_offset
-
-    def _row_at(self, move: _Move, offset: int) -> sa.ColumnElement[bool]:
-        t = self._table.c
-        return sa.and_(self._row(move.unit), t.owner_epoch == move.owner_epoch, t.next_offset == offset)
+    def _update_at(self, move: _Move, owner_epoch: int) -> sa.Update:
+        update = sa.update(self._table).where(self._row(move.unit))
+        return update.filter_by(owner_epoch=owner_epoch, next_offset=move.expected_offset)
 
     def _row(self, unit: LocalUnit) -> sa.ColumnElement[bool]:
         t = self._table.c
@@ -438,12 +432,18 @@ class _Store:
         """Return the offset if the row has this owner epoch. Raises "consumer-fenced" if it has a higher one."""
         t = self._table.c
         row = connection.execute(sa.select(t.owner_epoch, t.next_offset).where(self._row(unit))).first()
-        if row is None or row.owner_epoch < owner_epoch:
+        if row is None:
             return None
-        if row.owner_epoch > owner_epoch:
-            text = f"{unit.topic}/{unit.partition} was claimed in the database under owner epoch {row.owner_epoch}"
+        if (stored_epoch := max(row.owner_epoch, ~row.owner_epoch)) > owner_epoch:
+            text = f"{unit.topic}/{unit.partition} was claimed in the database under owner epoch {stored_epoch}"
             raise CorgiError("consumer-fenced", f"{text}, this consumer has {owner_epoch}")
-        return int(row.next_offset)
+        if row.owner_epoch < 0:
+            raise _committed_early(unit, row.next_offset)
+        return int(row.next_offset) if stored_epoch == owner_epoch else None
+
+
+def _unmarked(owner_epoch: sa.ColumnElement[int]) -> sa.ColumnElement[int]:
+    return sa.case((owner_epoch < 0, -1 - owner_epoch), else_=owner_epoch)
 
 
 def _decoded(topic: Topic[V], messages: Sequence[Delivered[bytes]]) -> Sequence[Delivered[V]]:
@@ -457,12 +457,11 @@ def _decoded(topic: Topic[V], messages: Sequence[Delivered[bytes]]) -> Sequence[
         raise Rejected(str(error)) from error
 
 
-def _committed_early(move: _Move) -> CorgiError:
-    unit = move.unit
+def _committed_early(unit: LocalUnit, offset: int) -> CorgiError:
     return CorgiError(
         "invalid-argument",
-        f"the handler committed the transaction and then failed, so offsets {move.expected_offset} to "
-        f"{move.next_offset - 1} of {unit.topic}/{unit.partition} may be only partly written",
-        hint="remove the statement that commits, such as COMMIT or DDL on MySQL; then call "
+        f"a handler forced a commit and did not finish, so the batch at offset {offset} of "
+        f"{unit.topic}/{unit.partition} may be only partly written",
+        hint="remove what commits, such as DDL on MySQL; then call "
         f"database.set_offset({unit.group!r}, {unit.topic!r}, {unit.partition}, OFFSET) with the first missing offset",
     )

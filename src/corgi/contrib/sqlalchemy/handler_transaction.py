@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -13,6 +15,8 @@ from corgi.contrib.sqlalchemy.sql_errors import is_consequence, is_read_only
 
 _SQLITE_LEGACY_CONTROL = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL, from Python 3.12
 _PSYCOPG2_IDLE = 0  # TRANSACTION_STATUS_IDLE
+_BOUNDARY = re.compile(r"\s*(?:(?P<commit>COMMIT|END)|BEGIN|START)(?:\s+(?:WORK|TRANSACTION))?[\s;]*", re.IGNORECASE)
+_deferred: ContextVar[sa.Connection | None] = ContextVar("deferred", default=None)  # whose last call was a commit
 _last_errors: WeakKeyDictionary[sa.Connection, Exception | None] = WeakKeyDictionary()  # of lent connections
 
 
@@ -68,10 +72,20 @@ def _suspend_autocommit(connection: sa.Connection, restore: ExitStack) -> None:
         raise sa.exc.OperationalError(None, None, error) from error
 
 
-def watch_errors(engine: sa.Engine) -> None:
-    """Let `lent` see the errors that a handler catches."""
+def watch(engine: sa.Engine) -> None:
+    """Let `lent` see the errors that a handler catches, and the other connections that it takes."""
     if not sa.event.contains(engine.dialect, "handle_error", _record_error):
         sa.event.listen(engine.dialect, "handle_error", _record_error)
+        sa.event.listen(engine.pool, "checkout", _commit_deferred)
+
+
+def _commit_deferred(*_: object) -> None:
+    """Commit after all, since the handler's second connection would miss the writes, or wait for their locks."""
+    connection = _deferred.get()
+    _deferred.set(None)
+    if connection is not None and connection in _last_errors:
+        driver: Any = connection.connection.dbapi_connection
+        driver.commit()
 
 
 def _record_error(context: sa.engine.ExceptionContext) -> None:
@@ -89,13 +103,45 @@ def _resynchronize_psycopg2(connection: sa.Connection, *_: object) -> None:
         driver.rollback()
 
 
+class _LentTransaction(sa.RootTransaction):
+    """Replaces the class of a transaction, whose slots allow no other override."""
+
+    __slots__ = ()
+
+    def commit(self) -> None:
+        _deferred.set(self.connection)
+
+    def rollback(self) -> None:
+        if _deferred.get() is None:
+            super().rollback()
+
+    def close(self) -> None:
+        """Leave the transaction to its owner."""
+
+
+def _skip_boundary(
+    connection: sa.Connection, _cursor: object, statement: str, parameters: object, *_: object
+) -> tuple[str, object]:
+    """Replace COMMIT and BEGIN with a statement that has no effect."""
+    _deferred.set(None)
+    if boundary := _BOUNDARY.fullmatch(statement):
+        if boundary["commit"]:
+            connection.commit()
+        statement = str(sa.select(1).compile(connection))
+    return statement, parameters
+
+
 @contextmanager
 def lent(connection: sa.Connection) -> Iterator[None]:
     """Defer `commit` and `close`. If a caught error has ended the transaction, raise it in place of its consequence."""
     if connection.dialect.driver == "psycopg2":
         sa.event.listen(connection, "after_cursor_execute", _resynchronize_psycopg2)
-    overrides = vars(connection)
-    overrides["commit"] = overrides["close"] = lambda: None
+    sa.event.listen(connection, "before_cursor_execute", _skip_boundary, retval=True)
+    root, pooled = connection.get_transaction(), connection.connection
+    assert root is not None
+    root.__class__ = _LentTransaction
+    vars(pooled)["commit"] = root.commit
+    vars(connection)["close"] = root.close
     _last_errors[connection] = None
     try:
         yield
@@ -105,4 +151,7 @@ def lent(connection: sa.Connection) -> Iterator[None]:
             raise caught from caught.__cause__
         raise
     finally:
-        del overrides["commit"], overrides["close"], _last_errors[connection]
+        root.__class__ = sa.RootTransaction
+        sa.event.remove(connection, "before_cursor_execute", _skip_boundary)
+        _deferred.set(None)
+        del vars(pooled)["commit"], vars(connection)["close"], _last_errors[connection]

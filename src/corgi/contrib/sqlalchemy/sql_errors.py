@@ -7,7 +7,9 @@ is an `OperationalError` in PyMySQL. The server's code therefore decides, and th
 from __future__ import annotations
 
 import re
+from contextlib import closing
 
+from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError, InterfaceError, InvalidRequestError, OperationalError, ProgrammingError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
@@ -28,8 +30,10 @@ _BAD_STATEMENT: Codes = {
     *("54", "53400", 1118, 1153, 1301, 1406, 2020, "too many SQL variables"),  # too large
     *(1264, 1365, 1690, "integer overflow"),  # arithmetic
     *(1265, 1292, 1300, 1366, 1367, 1411, 1416, 3140, 3141, "malformed JSON"),  # invalid values
+    *(1267, 1270, 1271, 3854, 3988),  # characters that a column lacks
     *(1048, 1242, 1364, 1526, 1644, 3819, 4025),  # constraints and triggers
 }
+_MYSQL_DISCONNECTED: Codes = {2006, 2013, 2055}
 _ALREADY_ABORTED = "25P02"
 _TABLE_ACCESS_DENIED = 1142
 _ROW_LOCK_CONTEXT = re.compile(r"while [a-z ]+ \(\d+,\d+\)")  # PostgreSQL: "while updating tuple (0,1) in relation"
@@ -50,6 +54,17 @@ def blames_message(error: Exception) -> bool:
     if codes & _TIMED_OUT and isinstance(error, DBAPIError):
         return not _ROW_LOCK_CONTEXT.search(str(error.orig))
     return bool(codes & _BAD_STATEMENT) or not is_transient(error)
+
+
+def exceeds_packet_limit(error: Exception, engine: Engine) -> bool:
+    """Return whether MySQL has disconnected for a statement's size. A client that is still sending gets no code."""
+    if not (isinstance(error, DBAPIError) and error.statement and _codes(error) & _MYSQL_DISCONNECTED):
+        return False
+    rows = error.params if isinstance(error.params, list) else [error.params]
+    with engine.connect() as connection, closing(connection.connection.cursor()) as cursor:
+        limit = connection.exec_driver_sql("SELECT @@max_allowed_packet").scalar_one()
+        render = getattr(cursor, "mogrify", "{}{}".format)
+        return any(len(render(error.statement, row or None).encode(errors="replace")) >= limit for row in rows)
 
 
 def is_consequence(error: Exception) -> bool:

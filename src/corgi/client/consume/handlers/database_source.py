@@ -12,7 +12,8 @@ epochs fence a consumer that has lost its partition:
 3. The old owner resumes. Its next transaction names an outdated epoch and is refused with "consumer-fenced".
 
 The offset in memory is only a cache. Each transaction names it, and after any doubt the stored one is read again. If
-that is neither the start nor the end of the transaction, as after a failover, the partition restarts there.
+that is neither the start nor the end of the transaction, as after a failover, the partition restarts there. The offsets
+of idle partitions are checked periodically.
 
 Invariant: each partition has one transaction at a time, in offset order.
 """
@@ -60,6 +61,8 @@ logger = logging.getLogger("corgi.client")
 QUEUED_BATCHES_MAX = 4  # per partition; beyond this or the next limit it is not read
 QUEUED_BYTES_MAX = 16 * MIB
 CLOSE_S = 5.0  # to learn the outcome of a transaction at shutdown
+IDLE_CHECK_S = 10.0  # between rounds over the idle partitions
+IDLE_CHECK_GAP_S = 0.05  # between the partitions of a round
 R = TypeVar("R")
 
 
@@ -129,6 +132,7 @@ class DatabaseSource:
         self._rotation: deque[_Backlog] = deque()
         self._recoveries: set[asyncio.Task[None]] = set()
         self._member = GroupMember(shell, options, self, None, self._find_offset)
+        self._idle_checks = shell.loop.create_task(self._check_idle_partitions())
 
     async def transact(self, first: Delivered[Any]) -> None:
         """Run the transaction of the batch that starts with this message."""
@@ -241,6 +245,7 @@ class DatabaseSource:
         return SourceStatistics(member.handovers, member.lost_units, member.committer.commits, 0)
 
     async def close(self) -> None:
+        self._idle_checks.cancel()
         try:
             if self._recoveries:
                 await asyncio.wait(self._recoveries, timeout=CLOSE_S)
@@ -282,9 +287,7 @@ class DatabaseSource:
         try:
             while messages := self._member.take(fair=True):
                 unit: AssignedUnit = messages[0].held
-                backlog = self._backlogs.get(unit)
-                if backlog is None:
-                    backlog = self._backlogs[unit] = _Backlog(unit, self._batch_max)
+                backlog = self._backlog_of(unit)
                 backlog.queue.extend(messages)
                 backlog.bytes += sum(map(_size, messages))
                 queued = len(backlog.queue) / self._batch_max
@@ -293,6 +296,11 @@ class DatabaseSource:
                     self._resume(backlog)
         except CorgiError as error:
             self._member.fail(error)
+
+    def _backlog_of(self, unit: AssignedUnit) -> _Backlog:
+        if unit not in self._backlogs:
+            self._backlogs[unit] = _Backlog(unit, self._batch_max)
+        return self._backlogs[unit]
 
     def _resume(self, backlog: _Backlog) -> None:
         backlog.timer = None
@@ -347,12 +355,34 @@ class DatabaseSource:
             return
         self.withdrawn += 1
         if next_offset == backlog.stored_offset:
-            self._finish(backlog, 0, delay_s)
+            self._roll_back(backlog, delay_s, batch_size=max(1, len(batch) // 2))  # its size may be the cause
         else:
             self._restart(backlog, next_offset)
 
+    async def _check_idle_partitions(self) -> None:
+        """Find lost commits where no transaction would."""
+        while self._exact_store is not None:
+            await asyncio.sleep(IDLE_CHECK_S)
+            for unit in list(self._member.units.values()):
+                if unit.may_begin() and not (backlog := self._backlog_of(unit)).busy:
+                    await self._check_idle(backlog)
+                    await asyncio.sleep(IDLE_CHECK_GAP_S)
+
+    async def _check_idle(self, backlog: _Backlog) -> None:
+        unit = backlog.unit
+        backlog.busy = True
+        try:
+            stored = await self._until_answered(unit, lambda: self._store.claim(self._identity(unit), unit.owner_epoch))
+        except Exception as error:  # noqa: BLE001 - classified in _give_up
+            await self._give_up(unit, error)
+            return
+        if stored == backlog.stored_offset:
+            self._resume(backlog)
+        else:
+            self._restart(backlog, stored)
+
     def _restart(self, backlog: _Backlog, stored: int) -> None:
-        """Restart a partition at its stored offset. Idle partitions restart too, since they would not notice a loss."""
+        """Restart a partition at its stored offset. Idle partitions restart too, since they may share the loss."""
         unit = backlog.unit
         if unit.state is UnitState.GONE:
             return
