@@ -5,6 +5,7 @@ import os
 from datetime import timedelta
 from importlib.util import find_spec
 from io import StringIO
+from tempfile import NamedTemporaryFile
 
 import django
 import pymysql
@@ -76,4 +77,7 @@ def check():
     waiting = note.enqueue("sent by the application")
     eventually_sync(lambda: not unsent())
     assert note.get_result(waiting.id).status == "READY"
+    with NamedTemporaryFile(suffix=".json") as dump:
+        call_command("dumpdata", output=dump.name)
+        call_command("loaddata", dump.name, verbosity=0)
     connection.close()

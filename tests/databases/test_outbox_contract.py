@@ -266,3 +266,26 @@ def test_relay_on_a_lagging_replica_discards_nothing(shop, servers, postgresql):
             eventually_sync(lambda: len(polls) >= 4)
         address.clear()
         assert shop.agreed() == ["apple"]
+
+
+@drivers(*(name for name in ASYNC_DRIVERS if name.startswith("postgresql")))
+@pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"] if CAMPAIGN else ["AUTOCOMMIT"])
+async def test_relay_replaces_a_lost_connection(shop, servers, postgresql, level):
+    engine = create_async_engine(shop.url, isolation_level=level)
+    other = shop.engine(shop.observer.url)
+    async with (
+        corgi.connect(servers, request_timeout=PATIENCE_S) as mq,
+        shop.kind.async_outbox(mq, engine, shop.kind.table, producer=shop.topic),
+    ):
+        shop.observer.dispose()
+        sessions = f"pg_stat_activity WHERE datname = '{shop.url.database}'"
+        postgresql.execute(f"SELECT pg_terminate_backend(pid) FROM {sessions}")
+
+        def order():
+            with other.begin() as connection, shop.outbox(other) as outbox:  # whose relay ends before the commit
+                shop.order(outbox, connection, "apple")
+            return shop.agreed()
+
+        items = await asyncio.to_thread(order)
+    await engine.dispose()
+    assert items == ["apple"]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import multiprocessing
 import os
 import socket
 import subprocess
@@ -10,14 +12,16 @@ import sys
 from pathlib import Path
 
 import pytest
+import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
 
 import corgi
 from corgi.contrib.sqlalchemy import AsyncStoredOutbox, StoredOutbox
 from corgi.contrib.stored_outbox import relay
 from corgi.contrib.stored_outbox.rows import MESSAGE_BYTES_MAX
 from databases.django_databases import database_settings
-from databases.outbox_kinds import KINDS, Shop
+from databases.outbox_kinds import KINDS, Order, Shop
 from databases.sql_servers import case
 from waiting import PATIENCE_S
 
@@ -121,3 +125,31 @@ def test_django_enqueues_during_an_outage(servers, down, url, name):
     done = subprocess.run(program, env=environment, capture_output=True, text=True, timeout=2 * PATIENCE_S, check=False)
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr, done.stderr
+
+
+@pytest.mark.parametrize("driver", [case("postgresql+asyncpg"), case("mysql+aiomysql")])
+async def test_cancelled_status_leaves_no_open_transaction(shop):
+    engine = create_async_engine(shop.url, isolation_level="AUTOCOMMIT", pool_size=1, max_overflow=0)
+    outbox = AsyncStoredOutbox(engine, TABLE, producer=shop.topic, relay=False)
+    for steps in range(1, 8):
+        await outbox.status()
+        request = asyncio.create_task(outbox.status())
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        request.cancel()
+        await asyncio.wait([request])
+        async with engine.begin() as connection:
+            await connection.execute(sa.insert(Order).values(item=str(steps)))
+        with Session(shop.observer) as session:
+            assert session.get(Order, str(steps))
+    await engine.dispose()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_child_leaves_the_relay_to_its_parent(shop, down):
+    with StoredOutbox(shop.engine(), TABLE, producer=shop.topic, servers=down) as outbox:
+        child = multiprocessing.get_context("fork").Process(target=outbox.close)
+        child.start()
+        child.join(10)
+        child.kill()
+        assert child.exitcode == 0

@@ -294,3 +294,38 @@ async def test_running_relay_follows_a_recreated_topic(shop):
         await shop.mq.topics.create("orders", partitions=3)
         shop.publish("a2")
         assert await eventually(shop.values) == ["a2"]
+
+
+async def test_many_refused_messages_starve_no_other(shop, monkeypatch):
+    async def slow(work):
+        await asyncio.sleep(0.05)
+        return await shop.transact(work)
+
+    monkeypatch.setattr(relay, "RELEASE_S", 2)  # less than it takes to try them all
+    shop.publish(*["refused"] * 40, key=None, partition=1)
+    shop.publish("a1")
+    async with shop.relaying(slow):
+        await asyncio.sleep(30)
+        assert await shop.values() == ["a1"]
+        shop.execute(sa.update(TABLE).where(TABLE.c.id == 40).values(partition_number=0))
+        await asyncio.sleep(30)
+        assert await shop.values() == ["a1", "refused"]
+
+
+@pytest.mark.parametrize("driver", [case("mysql+pymysql")])
+async def test_names_keep_their_case_in_the_collation_of_django(shop):
+    shop.execute(sa.text(f"ALTER TABLE {TABLE.name} CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_general_ci"))
+    await shop.mq.topics.create("Orders", partitions=1)
+    shop.publish("a1")
+    shop.publish("a2", topic="Orders")
+    shop.execute(sa.insert(TABLE).values(columns_for("Shop", "orders", "of another producer")))
+    await shop.flush()
+    assert (await shop.values(), await shop.values("Orders")) == (["a1"], ["a2"])
+
+
+async def test_refused_message_holds_back_its_key_with_a_named_partition(shop):
+    await shop.mq.topics.alter("orders", max_batch_bytes=2_000)
+    shop.publish("a" * 3_000)
+    shop.publish("a2", partition=0)
+    await shop.flush()
+    assert await shop.values() == []

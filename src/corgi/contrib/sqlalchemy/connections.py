@@ -72,12 +72,10 @@ def relay_transaction(connection: sa.Connection) -> Iterator[None]:
 
 def _postgresql_transaction(connection: sa.Connection) -> Iterator[None]:
     if commits_each_statement(connection):
-        _before_begin(connection, "BEGIN ISOLATION LEVEL READ COMMITTED")
-        with connection.begin():
+        with _begin_after(connection, "BEGIN ISOLATION LEVEL READ COMMITTED"):
             yield from _end_with_sql(connection)
     else:
-        _before_begin(connection, _READ_COMMITTED)
-        with connection.begin():
+        with _begin_after(connection, _READ_COMMITTED):
             yield
 
 
@@ -87,6 +85,15 @@ def _mysql_transaction(connection: sa.Connection) -> Iterator[None]:
         connection.exec_driver_sql(_READ_COMMITTED)
         connection.exec_driver_sql("START TRANSACTION")
         yield from _end_with_sql(connection)
+
+
+def _begin_after(connection: sa.Connection, statement: str) -> sa.RootTransaction:
+    try:
+        _before_begin(connection, statement)
+        return connection.begin()
+    except BaseException:  # such as a cancellation; the pool cannot end a transaction of which it knows nothing
+        connection.invalidate()
+        raise
 
 
 def _before_begin(connection: sa.Connection, statement: str) -> None:

@@ -28,7 +28,8 @@ POLL_GROWTH = 1.25
 LINGER_S = 0.04  # in which a busy lane collects rows, because each run has a fixed cost
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 5.0
-RELEASE_S = 60.0  # between attempts to send a refused message
+RELEASE_S = 60.0  # between rounds of attempts to send the refused messages
+RELEASE_STEP_S = 1.0  # between the parts of a round
 CLOSE_S = 5.0  # for sending the last messages
 WARNING_INTERVAL_S = 60.0
 LANES_MAX = 500  # including those that wait for a retry
@@ -60,6 +61,7 @@ class Relay:
         self._lanes: dict[Lane, asyncio.Task[None]] = {}
         self._failing: set[Lane] = set()
         self._flushes: list[asyncio.Event] = []
+        self._released_id = -1  # the last of this round
         self._warned_at = -inf
         self._task = asyncio.create_task(self._run())
 
@@ -102,8 +104,8 @@ class Relay:
         while not mq.closed:
             self.expected.clear()
             if self._loop.time() >= release_at:
-                await self._transact(Statements.release)
-                release_at = self._loop.time() + RELEASE_S
+                pause_s = await self._release_next()
+                release_at = self._loop.time() + pause_s
             started_at = self._loop.time()
             await self._start_lanes(mq, runs)
             if self._failing:  # each poll reads past their rows, which grow in number during an outage
@@ -115,13 +117,25 @@ class Relay:
                 poll_s = POLL_S_MIN
                 await asyncio.sleep(POLL_S_MIN)
 
+    async def _release_next(self) -> float:
+        """Release a few held rows, and return the next pause. Retrying all at once would starve the newer rows."""
+        held = await self._transact(lambda table: table.held(self._released_id))
+        if not held:
+            self._released_id = -1
+            return RELEASE_S
+        failing = list(self._failing)
+        if not await self._transact(lambda table: table.is_retrying(failing)):
+            await self._transact(lambda table: table.release(held))
+            self._released_id = held[-1]
+        return RELEASE_STEP_S
+
     async def _start_lanes(self, mq: Corgi, runs: Runs) -> None:
         busy = list(self._lanes)
         flushes = list(self._flushes) if self._failing.issuperset(busy) else []
         waiting = await self._transact(lambda table: table.waiting(busy))
-        for topic, slot in waiting:
+        for topic, place in waiting:
             partitions = self._partitions.get(topic, 1)
-            lane = Lane(topic, partitions, slot % partitions)
+            lane = Lane(topic, partitions, place % partitions)
             if lane not in self._lanes and len(self._lanes) < LANES_MAX:
                 self._lanes[lane] = asyncio.create_task(self._drain(mq, runs, lane))
                 self._lanes[lane].add_done_callback(partial(self._lane_ended, lane))

@@ -2,7 +2,7 @@
 
 Besides the fields of ``Row`` and ``Mark``, the table has these columns:
 
-- ``slot``: modulo the topic's number of partitions, it is the partition. Queries can thus select a partition's rows.
+- ``slot``: the hash of the key, or a random number. With it, queries can select a partition's rows.
 - ``after_id``: a row that must be sent first, in any topic.
 - ``error``: the last refusal.
 - ``held_slot``: a copy of ``slot`` while a refused row holds back its key. It has an index.
@@ -102,7 +102,7 @@ def columns_for(
         "slot": (fence if raw_key is None else murmur2(raw_key)) & 0x7FFF_FFFF,
     }
     if partition is not None:
-        columns["slot"] = columns["partition_number"] = between(partition, "partition", 0, PARTITIONS_MAX)
+        columns["partition_number"] = between(partition, "partition", 0, PARTITIONS_MAX)
     if fields := with_current_trace(job_headers(headers, priority, None)):
         columns["headers"] = msgspec.msgpack.encode(fields)
     size = len(raw_key or b"") + len(raw_value or b"") + len(columns.get("headers", b""))

@@ -18,6 +18,8 @@ from corgi.contrib.stored_outbox.rows import Lane, Mark, OutboxStatus, Row
 RUN_ROWS_MAX = 900  # MariaDB turns a list of 1,000 IDs into a join, which may lock other rows
 RUN_BYTES_MAX = 512 * 1024  # unless the run has one row
 ERRORS_SHOWN = 20
+RELEASED_ROWS_MAX = 20  # at a time, because each delays its lane while it is tried
+_PLACE = "COALESCE(partition_number, slot)"  # modulo the number of partitions, it is the partition
 _IDENTITY_ID = -1  # the row whose origin is the random part of the table's identity
 _SIZE = " + ".join(f"COALESCE(LENGTH({name}), 0)" for name in ("message_key", "message_value", "headers"))
 # The table is usually empty when it is analyzed, so the planner would read and sort a whole backlog for each run.
@@ -64,15 +66,17 @@ class Statements:
         self._is_mysql = dialect in MYSQL
         # MySQL would scan a small table, and wait for the rows of open transactions.
         self._by_id = f"{table} FORCE INDEX (PRIMARY)" if self._is_mysql else table
+        self._is_own = self._same_name("producer", ":producer")
         self._sendable = (
-            f"FROM {table} o WHERE producer = :producer AND held_slot IS NULL"
+            f"FROM {table} o WHERE {self._is_own} AND held_slot IS NULL"
             f" AND (after_id IS NULL OR (SELECT a.id FROM {table} a WHERE a.id = o.after_id) IS NULL)"
             f" AND (SELECT 1 FROM {table} h WHERE h.held_slot = o.slot AND h.id + 0 < o.id"  # "+ 0" avoids that index
-            " AND h.producer = o.producer AND h.topic = o.topic AND h.message_key = o.message_key LIMIT 1) IS NULL"
+            f" AND {self._same_name('h.producer', 'o.producer')} AND {self._same_name('h.topic', 'o.topic')}"
+            " AND h.message_key = o.message_key LIMIT 1) IS NULL"
         )
 
     def status(self) -> OutboxStatus:
-        own = f"FROM {self._table} WHERE producer = :producer"
+        own = f"FROM {self._table} WHERE {self._is_own}"
         ((unsent, oldest_ms, refused),) = self._read(f"SELECT COUNT(*), MIN(created_ms), COUNT(error) {own}")
         errors = self._read(f"SELECT id, error {own} AND error IS NOT NULL ORDER BY id LIMIT {ERRORS_SHOWN}")
         age_s = max(time.time() - oldest_ms / 1000, 0) if unsent else 0
@@ -89,17 +93,24 @@ class Statements:
         return self._identity()
 
     def waiting(self, busy: Sequence[Lane]) -> Sequence[Sequence[Any]]:
-        """Return the topics and slots of the oldest rows that can be sent, outside these lanes."""
-        self._on_postgresql(_POSTGRESQL_READS)
-        topics = {f"topic{number}": lane.topic for number, lane in enumerate(busy)}
-        others = "".join(f" AND NOT ({_in_lane(lane, name)})" for name, lane in zip(topics, busy, strict=True))
-        return self._read(f"SELECT topic, slot {self._sendable}{others} ORDER BY id LIMIT {RUN_ROWS_MAX}", **topics)
+        """Return the topics and places of the oldest rows that can be sent, outside these lanes."""
+        return self._oldest(f"topic, {_PLACE}", busy, RUN_ROWS_MAX)
+
+    def is_retrying(self, failing: Sequence[Lane]) -> bool:
+        """Return whether the next row outside these lanes is a refused one, which some relay has released."""
+        return any(row[0] for row in self._oldest("error", failing, 1))
+
+    def held(self, after_id: int) -> list[int]:
+        """Return the IDs of the next held rows."""
+        condition = f"held_slot >= 0 AND {self._is_own} AND id + 0 > {after_id:d}"
+        query = f"SELECT id FROM {self._table} WHERE {condition} ORDER BY id + 0 LIMIT {RELEASED_ROWS_MAX}"
+        return [row[0] for row in self._read(query)]
 
     def next_run(self, lane: Lane, limit: int) -> Run:
         """Return a lane's marked run, or else its oldest rows. A cursor could pass a row that commits late."""
         self._on_postgresql(_POSTGRESQL_READS)
-        query = f"SELECT id, {_SIZE}, run_id {self._sendable} AND {_in_lane(lane, 'topic')} ORDER BY id LIMIT {limit:d}"
-        found = self._read(query, topic=lane.topic)
+        query = f"SELECT id, {_SIZE}, run_id {self._sendable} AND {self._in_lane(lane, 'topic')}"
+        found = self._read(f"{query} ORDER BY id LIMIT {limit:d}", topic=lane.topic)
         if run_id := next((row[2] for row in found if row[2]), None):
             found = [row for row in found if row[2] == run_id]
         if not found:
@@ -136,8 +147,8 @@ class Statements:
         held = "slot" if hold else "held_slot"
         self._write(f"UPDATE {self._by_id} SET error = :error, held_slot = {held} WHERE {_these(rows)}", error=error)
 
-    def release(self) -> None:
-        self._write(f"UPDATE {self._table} SET held_slot = NULL WHERE held_slot >= 0 AND producer = :producer")
+    def release(self, ids: Sequence[int]) -> None:
+        self._write(f"UPDATE {self._by_id} SET held_slot = NULL WHERE {_among(ids)}")
 
     def is_abandoned(self, run_id: str) -> bool:
         """Fence a run. Return True if it belongs to this table, and can never be marked."""
@@ -145,6 +156,19 @@ class Statements:
         self._write(f"UPDATE {self._table} SET fence = fence + 1 WHERE id = {int(first_id):d}")
         is_marked = self._read(f"SELECT 1 FROM {self._table} WHERE run_id = :run_id LIMIT 1", run_id=run_id)
         return not is_marked and identity == self._identity()
+
+    def _oldest(self, columns: str, skipped: Sequence[Lane], limit: int) -> Sequence[Sequence[Any]]:
+        self._on_postgresql(_POSTGRESQL_READS)
+        topics = {f"topic{number}": lane.topic for number, lane in enumerate(skipped)}
+        others = "".join(f" AND NOT ({self._in_lane(lane, name)})" for name, lane in zip(topics, skipped, strict=True))
+        return self._read(f"SELECT {columns} {self._sendable}{others} ORDER BY id LIMIT {limit:d}", **topics)
+
+    def _in_lane(self, lane: Lane, parameter: str) -> str:
+        return f"{self._same_name('topic', f':{parameter}')} AND {_PLACE} % {lane.partitions:d} = {lane.partition:d}"
+
+    def _same_name(self, left: str, right: str) -> str:
+        """Compare exactly. On MySQL, Django's columns have the database's collation, which usually ignores case."""
+        return f"{left} = CAST({right} AS BINARY)" if self._is_mysql else f"{left} = {right}"
 
     def _identity(self) -> str:
         stored = self._read(f"SELECT origin FROM {self._table} WHERE id = {_IDENTITY_ID}")
@@ -163,10 +187,6 @@ class Statements:
     def _write(self, statement: str, **parameters: object) -> int:
         self._on_postgresql(_POSTGRESQL_WRITES)
         return self._execute(statement, {"producer": self._producer, **parameters}).changed
-
-
-def _in_lane(lane: Lane, parameter: str) -> str:
-    return f"topic = :{parameter} AND slot % {lane.partitions:d} = {lane.partition:d}"
 
 
 def _among(ids: Iterable[int]) -> str:

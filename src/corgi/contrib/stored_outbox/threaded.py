@@ -7,6 +7,7 @@ them with a blocking call of the client, which also works under gevent.
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import threading
 from collections.abc import Callable
@@ -34,12 +35,13 @@ class ThreadedRelay:
 
         self._client = client
         self._begin = begin
+        self._pid = os.getpid()  # a forked child has neither of the threads
         self._requests: asyncio.Queue[tuple[Callable[[Statements], Any], asyncio.Future[Any]]] = asyncio.Queue()
         self._relay = client.wait_for(start)
         threading.Thread(target=self._serve, name="corgi-stored-outbox", daemon=True).start()
 
     def expect(self) -> None:
-        if not self._relay.expected.is_set():
+        if not self._relay.expected.is_set() and self._pid == os.getpid():
             with suppress(CorgiError):  # it has just been closed
                 self._client.post(self._relay.expected.set)
 
@@ -53,6 +55,8 @@ class ThreadedRelay:
 
     def close(self) -> None:
         """Close the relay and its client."""
+        if self._pid != os.getpid():
+            return
         try:
             self._client.wait_for(self._relay.close)
         finally:

@@ -1,10 +1,19 @@
 """The table of the stored outbox. ``contrib/stored_outbox/rows`` describes its columns."""
 
+from typing import Any
+
 from django.db import models
 
 from corgi.contrib.outbox.rows import ID_CHARACTERS_MAX, ORIGIN_CHARACTERS_MAX
 from corgi.contrib.stored_outbox.rows import TABLE
 from corgi.integration import NAME_MAX
+
+
+class Messages(models.Manager):  # type: ignore[misc]
+    """Hides the identity row from ``dumpdata``. ``loaddata`` cannot set PostgreSQL's sequence to its negative ID."""
+
+    def get_queryset(self) -> Any:
+        return super().get_queryset().filter(id__gte=0)
 
 
 class StoredRow(models.Model):  # type: ignore[misc]
@@ -25,6 +34,8 @@ class StoredRow(models.Model):  # type: ignore[misc]
     run_partition = models.IntegerField(null=True)
     error = models.TextField(null=True)
     held_slot = models.IntegerField(null=True, db_index=True)
+
+    objects = Messages()
 
     class Meta:
         db_table = TABLE
