@@ -9,6 +9,7 @@ from tempfile import NamedTemporaryFile
 
 import django
 import pymysql
+import pytest
 from django.conf import settings
 from django.core.management import call_command
 from django.db import connection, transaction
@@ -50,9 +51,23 @@ def unsent():
     return json.loads(output.getvalue())["unsent"]
 
 
+def check_search_path():
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("CREATE SCHEMA tenant")
+        cursor.execute("CREATE TABLE tenant.corgi_stored_outbox (LIKE corgi_stored_outbox INCLUDING ALL)")
+        cursor.execute("SET LOCAL search_path = tenant, public")
+        with pytest.raises(Exception, match="search_path"):
+            note.enqueue("in a table that no relay reads")
+        cursor.execute("DROP TABLE tenant.corgi_stored_outbox")
+        note.enqueue("in the shared table")
+        transaction.set_rollback(True)
+
+
 def check():
     call_command("migrate", verbosity=0)
     call_command("makemigrations", "corgi_stored_outbox", check=True, verbosity=0)
+    if connection.vendor == "postgresql":
+        check_search_path()
     offline = note.using(backend="down")
     with transaction.atomic():
         committed = offline.enqueue("committed")

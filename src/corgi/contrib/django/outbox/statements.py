@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -11,19 +11,13 @@ from django.apps import apps
 from django.db import IntegrityError, OperationalError, connections, transaction
 
 from corgi import CorgiError
+from corgi.contrib.django.outbox.search_path import check_relayed, first_row
 from corgi.contrib.outbox.identity import identity_in, table_identity
 from corgi.contrib.outbox.rows import IDENTITY_ID, TABLE, Row, identity_row
 
 APP = "corgi.contrib.django.outbox"
 
 _FIND_TABLE = f"SELECT to_regclass('{TABLE}')::oid, pg_relation_filenode(to_regclass('{TABLE}'))"
-# Whether the database has one such table, and the search_path with which the connection started leads to it.
-_IS_ONLY_TABLE = f"""
-    SELECT count(*) = 1 AND bool_and(
-        setting = reset_val OR relnamespace::regnamespace::text = ANY(regexp_split_to_array(reset_val, ' *, *'))
-    )
-    FROM pg_class, pg_settings WHERE relname = '{TABLE}' AND name = 'search_path'
-"""
 _READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 
 
@@ -37,7 +31,6 @@ class _Storage(NamedTuple):
 
 # Reading the identity row in each transaction would make PostgreSQL's serializable transactions conflict.
 _identities: dict[tuple[str, _Storage], str] = {}  # by alias
-_relayed: dict[tuple[str, str], int | None] = {}  # by alias and database, the OID of the table that workers read
 
 
 class Statements:
@@ -57,7 +50,7 @@ class Statements:
         _check_savepoint(connection)
         storage = _storage_of(connection)
         if storage is not None:
-            self._check_relayed(storage)
+            check_relayed(connection, APP, TABLE, storage.oid)
             if known := _identities.get((self.alias, storage)):
                 return known
         if connection.vendor == "mysql":
@@ -116,29 +109,7 @@ class Statements:
     def _identity_from(self, stored: str, storage: _Storage | None) -> str:
         connection = connections[self.alias]
         oid = None if storage is None else storage.oid
-        return table_identity(stored, connection.vendor, partial(_first_row, connection), oid)
-
-    def _check_relayed(self, storage: _Storage) -> None:
-        """Refuse a table other than the one that a new connection finds, as that of a worker does."""
-        key = self.alias, storage.database
-        if storage.oid is None or _relayed.get(key) == storage.oid:  # the next query reports a missing table
-            return
-        [is_only_table] = _first_row(connections[self.alias], _IS_ONLY_TABLE)
-        _relayed[key] = storage.oid if is_only_table else self._table_of_new_connection()
-        if _relayed[key] != storage.oid:
-            raise CorgiError(
-                "invalid-argument",
-                f"the search_path of this transaction leads to a table {TABLE} that workers do not read",
-                hint=f"migrate {APP} only in the shared schema, and keep that schema in the search_path",
-            )
-
-    def _table_of_new_connection(self) -> int | None:
-        """Bypass the pool, all of whose connections may belong to transactions that are waiting here."""
-        with closing(connections.create_connection(self.alias)) as fresh:
-            options = fresh.settings_dict["OPTIONS"] | {"pool": False}
-            fresh.settings_dict = fresh.settings_dict | {"OPTIONS": options}
-            oid: int | None = _first_row(fresh, _FIND_TABLE)[0]
-        return oid
+        return table_identity(stored, connection.vendor, partial(first_row, connection), oid)
 
     @property
     def _rows(self) -> Any:
@@ -175,13 +146,7 @@ def _check_savepoint(connection: Any) -> None:
 def _storage_of(connection: Any) -> _Storage | None:
     if connection.vendor != "postgresql":
         return None
-    return _Storage(str(connection.settings_dict["NAME"]), *_first_row(connection, _FIND_TABLE))
-
-
-def _first_row(connection: Any, query: str) -> Sequence[Any]:
-    with connection.cursor() as cursor:
-        cursor.execute(query)
-        return tuple(cursor.fetchall()[0])
+    return _Storage(str(connection.settings_dict["NAME"]), *first_row(connection, _FIND_TABLE))
 
 
 def _as_rows(found: Any) -> list[Row]:

@@ -20,6 +20,7 @@ from corgi import Corgi
 from corgi._internal import feature_level, prepared_messages_of
 from corgi.base import levels
 from corgi.contrib.django.outbox.delays import DUE_AT
+from corgi.contrib.django.outbox.search_path import check_relayed, oid_of
 from corgi.contrib.jobs import ProcessClient, ResultStore, ensure_task_queue
 from corgi.contrib.jobs.results import EXPIRES_AT
 from corgi.contrib.jobs.topics import creating
@@ -45,9 +46,12 @@ class StoredOutbox:
     def add(self, status: Mapping[str, Any], task: Mapping[str, Any], committed: Callable[[], object]) -> None:
         """Insert the rows of a task, in the current transaction or in one of their own."""
         rows = apps.get_model("corgi_stored_outbox", "StoredRow").objects.using(self._alias)
+        connection = connections[self._alias]
+        if connection.vendor == "postgresql":
+            check_relayed(connection, STORED_APP, TABLE, oid_of(connection, TABLE))
         with transaction.atomic(self._alias, savepoint=False):
             rows.create(**task, after_id=rows.create(**status).id)
-            if not connections[self._alias].commit_on_exit:  # Django does not report a manual commit
+            if not connection.commit_on_exit:  # Django does not report a manual commit
                 return
             if self._relays:
                 transaction.on_commit(lambda: self.relay().expect(), using=self._alias)
