@@ -10,6 +10,7 @@ from model.steps import LONG_S, SHORT_S, Step, pick
 
 WORKERS_MAX = 2  # in a consumer group
 LEASE_AFTER_DEATH_S = 3.0
+COLD_READ_S = 2.0  # after a restart, a poll may need several reads from the object store
 KINDS = ("run", "run", "pattern", "threads", "exactly_once", "exactly_once", "batches", "reader", *RECEIVER_KINDS)
 VERDICTS = ("ack", "ack", "ack", "retry", "retry", "reject", "postpone")
 FURTHER_VERDICTS = {
@@ -210,8 +211,11 @@ class Poll(Step):
         return any(state.is_owed(job, self.group) for job in waiting) or ANY_RESULT
 
     async def perform(self, run, state):
-        is_predictable = self.apply(state) is True and run.taken[-1] is self
-        wait_s = run.site.patience_s if is_predictable else 0.3
+        is_owed = self.apply(state) is True
+        is_predictable = is_owed and run.taken[-1] is self
+        wait_s = COLD_READ_S if is_owed else 0.3
+        if is_predictable:
+            wait_s = run.site.patience_s
         options = {"limit": self.limit, "wait": wait_s, "lease": self.lease_s, "attempts": ATTEMPTS}
         leases = await run.mq.leases.receive(TOPIC, group=self.group, **options)
         if len(leases) > self.limit:
