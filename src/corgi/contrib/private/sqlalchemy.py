@@ -17,4 +17,5 @@ def check() -> None:
 def autoflush(session: Session | scoped_session[Any]) -> None:
     """Flush a session if a query would: unless autoflush is off, or the caller is an event handler of a flush."""
     current: Session = session() if isinstance(session, scoped_session) else session
-    current._autoflush()
+    if hasattr(current, "_autoflush"):  # an application's wrapper needs only ``connection`` and ``commit``
+        current._autoflush()
