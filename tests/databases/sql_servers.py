@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,7 +17,7 @@ import pytest
 import sqlalchemy as sa
 
 from suites.requirements import mariadb_server, postgres_programs
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually_sync
 
 SYNC_DRIVERS = ("sqlite+pysqlite", "postgresql+psycopg", "postgresql+psycopg2", "mysql+pymysql")
 ASYNC_DRIVERS = ("sqlite+aiosqlite", "postgresql+psycopg_async", "postgresql+asyncpg", "mysql+aiomysql")
@@ -131,11 +130,8 @@ def _serve(folder: Path, command: list, url: str, crash_signal: int) -> Iterator
     with log.open("w") as output:
         server = Server(url, subprocess.Popen(command, user=_OWNER, cwd=folder, stderr=output), crash_signal)
     try:
-        deadline = time.monotonic() + PATIENCE_S
-        while not _answers(server):
-            assert server.process.poll() is None, log.read_text()
-            assert time.monotonic() < deadline, log.read_text()
-            time.sleep(0.05)
+        eventually_sync(lambda: server.process.poll() is not None or _answers(server), log.read_text)
+        assert server.process.poll() is None, log.read_text()
         yield server
     finally:
         server.crash()

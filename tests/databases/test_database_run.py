@@ -6,7 +6,6 @@ import asyncio
 import random
 import sys
 import threading
-import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from itertools import cycle
@@ -20,7 +19,7 @@ from corgi.client.consume.handlers import database_source
 from corgi.contrib.sqlalchemy import Database
 from databases.sql_servers import SYNC_DRIVERS, backend_of, case, run_postgresql
 from effort import CAMPAIGN
-from waiting import PATIENCE_S, eventually
+from waiting import PATIENCE_S, eventually, eventually_sync
 
 SQLITE, PSYCOPG, MYSQL = "sqlite+pysqlite", "postgresql+psycopg", "mysql+pymysql"
 SERVER_DRIVERS = [driver for driver in SYNC_DRIVERS if driver != SQLITE]
@@ -350,7 +349,7 @@ async def test_batch_shrinks_until_the_server_accepts_it(shop):
     def handler(connection, messages):
         if len(messages) > 1:
             connection.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = 1")
-            time.sleep(0.1)
+            eventually_sync(lambda: not connection.exec_driver_sql("SELECT 1").scalar())  # until the server disconnects
         book(connection, messages)
 
     await shop.consume(handler)
