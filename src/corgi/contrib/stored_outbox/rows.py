@@ -11,6 +11,7 @@ Besides the fields of ``Row`` and ``Mark``, the table has these columns:
 from __future__ import annotations
 
 import time
+from dataclasses import dataclass
 from secrets import randbits
 from typing import Any, Final, NamedTuple
 
@@ -27,7 +28,8 @@ MESSAGE_BYTES_MAX = 8_000_000  # key, value and headers; it fits a prepared batc
 _decode_headers = msgspec.msgpack.Decoder(list[Header]).decode
 
 
-class OutboxStatus(msgspec.Struct, frozen=True):
+@dataclass(frozen=True)
+class OutboxStatus:
     """The backlog of a stored outbox.
 
     Attributes:

@@ -199,4 +199,5 @@ def _these(rows: Sequence[Row]) -> str:
 
 def _as_row(values: Sequence[Any]) -> Row:
     """Convert the buffers that some drivers return."""
-    return Row._make([bytes(value) if isinstance(value, (memoryview, bytearray)) else value for value in values])
+    fields: list[Any] = [bytes(value) if isinstance(value, (memoryview, bytearray)) else value for value in values]
+    return Row(*fields)
