@@ -289,3 +289,36 @@ async def test_relay_replaces_a_lost_connection(shop, servers, postgresql, level
         items = await asyncio.to_thread(order)
     await engine.dispose()
     assert items == ["apple"]
+
+
+@pytest.mark.integration("postgresql")
+@pytest.mark.parametrize(("kind", "copies"), [("prepared", 1), ("stored", 2)])
+def test_promoted_lagging_replica_loses_no_message(servers, name, postgresql, kind, copies):
+    """The replica lacks the deletion of a sent row, and a later order.
+
+    An open fault: the stored outbox sends that row again, because its mark is lost too.
+    """
+
+    def order_without_relay(engine, item):
+        with engine.begin() as connection, shop.outbox(engine) as outbox:
+            shop.order(outbox, connection, item)
+
+    with run_postgresql(copy_of=postgresql) as primary, corgi.connect_sync(servers, request_timeout=PATIENCE_S) as mq:
+        primary.promote()
+        shop = Shop(KINDS[kind], mq, primary.url, name)
+        shop.observer.dispose()
+        engine = shop.engine(poolclass=sa.NullPool)
+        order_without_relay(engine, "replicated")
+        with engine.connect() as late, run_postgresql(copy_of=primary) as replica:
+            with shop.outbox(engine) as outbox:
+                eventually_sync(shop.messages)
+                shop.order(outbox, late, "lost")
+            late.commit()
+            late.close()
+            primary.crash()
+            replica.promote()
+            shop.observer = promoted = shop.engine(replica.url, poolclass=sa.NullPool)
+            order_without_relay(promoted, "new")
+            with shop.outbox(promoted):
+                shop.drain()
+            assert shop.messages() == ["replicated"] * copies + ["new"]
