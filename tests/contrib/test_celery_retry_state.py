@@ -93,3 +93,10 @@ def test_retry_of_a_lost_process_precedes_the_next_attempt(backend, after_publis
     except WorkerLostError as error:
         request._retry_worker_lost(error, ExceptionInfo())
     assert backend.get_state("task") == "PROGRESS"
+
+
+def test_retry_of_a_cancelled_task_leaves_it_revoked(backend):
+    task = backend.app.task(flaky, bind=True, shared=False)
+    backend.mark_as_revoked("task")
+    run(task, "SUCCESS", retries=0)
+    assert backend.get_state("task") == "REVOKED"

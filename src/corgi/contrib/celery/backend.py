@@ -80,9 +80,12 @@ class CorgiBackend(private.Backend):
         """Store the state RETRY, unless `_store_retry` has, or another delivery has finished the task."""
         if getattr(request, "corgi_retry_stored", False):
             return exc
-        if self._persist(lambda: self.get_task_meta(task_id, cache=False))["status"] in states.READY_STATES:
+        if self._stored_state(task_id) in states.READY_STATES:
             return exc
         return super().mark_as_retry(task_id, exc, traceback, request, *arguments, **options)
+
+    def _stored_state(self, task_id: str) -> str:
+        return str(self._persist(lambda: self.get_task_meta(task_id, cache=False))["status"])
 
     # Keys and values
 
@@ -373,7 +376,8 @@ def _store_retry(headers: Any, body: Any, **_: Any) -> None:
         is_ignored = task.ignore_result
     if not is_ignored or task.store_errors_even_if_ignored:
         request.corgi_retry_stored = True  # also after an error, since a later write could be too late
-        task.backend.store_result(request.id, attempt.error, states.RETRY, attempt.traceback, request=request)
+        if task.backend._stored_state(request.id) != states.REVOKED:  # otherwise the retry is dropped
+            task.backend.store_result(request.id, attempt.error, states.RETRY, attempt.traceback, request=request)
 
 
 def _unfinished(result: Any) -> Iterator[str]:
