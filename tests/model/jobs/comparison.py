@@ -159,6 +159,8 @@ def _compare_status(state, number, status):
     may_be_deleted = job and (job.deleted or state.has("cleanup"))
     if state.reuses_name and caller.has_only_id and may_be_deleted and allowed[0] in _ONLY_IN_HISTORY:
         allowed.append("result_expired")
+    if job is None and caller.endings[:1] == ["cancelled"]:  # it may become "deleted", but a timer's history remains
+        allowed = [*allowed, "cancelled"]
     if status.state not in allowed:
         raise Mismatch(f"a job's status is {status.state} instead of {allowed[0]}", number, caller.endings)
     if status.state == "running" and not caller.endings:
