@@ -130,3 +130,15 @@ def test_stored_id_gets_no_ending_of_a_deleted_message():
 def test_id_in_a_topic_that_reuses_a_name():
     steps = Publish(1), RecreateTopic(), SetFilter("y"), SubmitBatch(2), Publish(9, expires=True), Wait()
     JobRun.check(*steps, features=["results", "cleanup"])
+
+
+def test_old_jobs_expire_behind_many_that_are_in_flight():
+    JobRun.check(
+        StartWorker(worker=1),
+        PublishMany(first=2, keys="baaaaabbcacb"),
+        Alter(setting="queue_age_ms", value=16000),
+        Wait(),
+        Finish(job=2, verdict="postpone"),
+        seed=31000142,
+        features=["small_limits"],
+    )

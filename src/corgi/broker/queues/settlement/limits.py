@@ -43,7 +43,7 @@ CHECK_S = 1.0
 COUNTED_PER_S = 1_000_000  # after counting more messages than this, the next count waits longer: 5 % of a core
 COMMAND_MESSAGES_MAX = 5_000  # messages that one command settles
 COMMANDS_MAX = 10  # of one check
-HELD_MAX = 5_000  # messages in flight that one command leaves out
+HELD_MAX = 5_000  # gaps for messages in flight in one command
 LETTERS_MAX = 10_000  # messages of one group that wait to become dead letters
 LETTERS_APART_S = 0.02  # between two commands with dead letters
 RETENTION = b"expired: it was not handled within retention_ms or retention_bytes"
@@ -225,13 +225,12 @@ class Limits(Service):
             old = (Offset(at) for at in dispatch.settled.open_in(first, end) if at not in busy)
             self._checks[work].letters.extend(islice(old, LETTERS_MAX))
             return
-        if len(held) > HELD_MAX:
-            end = held[HELD_MAX]
-            del held[HELD_MAX:]
         ranges = []
         for offset in (*held, end):
-            if first < offset:
+            if first < offset and dispatch.settled.next_open(first) < offset:
                 ranges.append((first, offset))
+            if len(ranges) > HELD_MAX:  # the next check continues
+                break
             first = Offset(max(first, offset + 1))
         if count := sum(dispatch.settled.count_open(*one) for one in ranges):
             self._settle(work, ranges, count)
