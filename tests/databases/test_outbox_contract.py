@@ -292,12 +292,9 @@ async def test_relay_replaces_a_lost_connection(shop, servers, postgresql, level
 
 
 @pytest.mark.integration("postgresql")
-@pytest.mark.parametrize(("kind", "copies"), [("prepared", 1), ("stored", 2)])
-def test_promoted_lagging_replica_loses_no_message(servers, name, postgresql, kind, copies):
-    """The replica lacks the deletion of a sent row, and a later order.
-
-    An open fault: the stored outbox sends that row again, because its mark is lost too.
-    """
+@pytest.mark.parametrize("kind", KINDS)
+def test_promoted_lagging_replica_loses_and_repeats_no_message(servers, name, postgresql, kind):
+    """The replica lacks the deletion of a sent row, and a later order."""
 
     def order_without_relay(engine, item):
         with engine.begin() as connection, shop.outbox(engine) as outbox:
@@ -321,4 +318,4 @@ def test_promoted_lagging_replica_loses_no_message(servers, name, postgresql, ki
             order_without_relay(promoted, "new")
             with shop.outbox(promoted):
                 shop.drain()
-            assert shop.messages() == ["replicated"] * copies + ["new"]
+            assert shop.messages() == ["replicated", "new"]

@@ -95,6 +95,11 @@ def test_message_keeps_its_fields(shop):
     assert [(one.key, one.value, list(one.headers)) for one in shop.mq.replay(shop.topic)] == sent
 
 
+def test_producer_name_must_fit_the_journal(shop):
+    with pytest.raises(corgi.CorgiError, match="part of the topic name"):
+        StoredOutbox(shop.engine(), TABLE, producer="my shop")
+
+
 def test_refused_publish_inserts_nothing(shop):
     def refusal(transaction, value=b"", **options):
         with pytest.raises(corgi.CorgiError) as raised:

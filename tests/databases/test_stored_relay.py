@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from contextlib import asynccontextmanager
 
 import pytest
@@ -13,19 +14,23 @@ from corgi.client.publish.prepared import PreparedMessages
 from corgi.contrib.jobs import Connection
 from corgi.contrib.sqlalchemy import stored_outbox_table
 from corgi.contrib.sqlalchemy.stored_table import StoredTable
-from corgi.contrib.stored_outbox import relay, statements
+from corgi.contrib.stored_outbox import journal, relay, statements
+from corgi.contrib.stored_outbox.journal import Journal
 from corgi.contrib.stored_outbox.relay import Relay
-from corgi.contrib.stored_outbox.rows import Lane, Mark, columns_for
-from corgi.contrib.stored_outbox.statements import OvertakenError, Statements
+from corgi.contrib.stored_outbox.rows import Lane, columns_for
+from corgi.contrib.stored_outbox.runs import Runs
+from corgi.contrib.stored_outbox.statements import Statements
 from databases.sql_servers import case
-from effort import CAMPAIGN
+from effort import CAMPAIGN, cases
 from waiting import eventually
 
 pytestmark = pytest.mark.long
 
 TABLE = stored_outbox_table(sa.MetaData())
 DRIVERS = ("sqlite+pysqlite", "postgresql+psycopg", "mysql+pymysql")
-STEPS = ("after next_run", "before mark", "after mark", "before delete")
+JOURNAL = "corgi-outbox.shop"
+METHODS = {"prepare": (PreparedMessages, "store"), "claim": (Journal, "claim"), "finish": (Runs, "finish")}
+STEPS = ("before prepare", "before claim", "after claim", "before finish", "before delete")
 FORGOTTEN_S = 150  # after which the cluster no longer knows how a batch has ended
 every_database = pytest.mark.parametrize("driver", [case(name) for name in DRIVERS])
 
@@ -46,6 +51,16 @@ class Shop:
         for value in values:
             columns = columns_for("shop", topic, value, **{"key": value[0], **options})
             self.execute(sa.insert(TABLE).values(**columns, after_id=after_id))
+
+    def rows(self):
+        with self.engine.connect() as connection:
+            return [row._asdict() for row in connection.execute(sa.select(TABLE))]
+
+    def fail_over(self, rows):
+        """Return to an earlier state of the table, as a replica that lags does."""
+        self.execute(sa.delete(TABLE))
+        for row in rows:
+            self.execute(sa.insert(TABLE).values(row))
 
     async def transact(self, work):
         with self.engine.connect() as connection, self.table.begin(connection) as table:
@@ -71,26 +86,36 @@ class Shop:
     async def stopped_at(self, step, *, dies=False):
         """Run a relay that stops at a step. It continues after the block, unless it dies."""
         reached, resumed = asyncio.Event(), asyncio.Event()
-        when, method = step.split()
+        when, name = step.split()
 
-        async def stop(now, work):
-            if now == when and method in work.__code__.co_names:
+        async def stop(now):
+            if now == when and not reached.is_set():
                 reached.set()
                 await resumed.wait()
 
         async def transact(work):
-            await stop("before", work)
-            result = await self.transact(work)
-            await stop("after", work)
+            if name == "delete" and name in getattr(work, "func", work).__code__.co_names:
+                await stop("before")
+            return await self.transact(work)
+
+        async def stopping(*arguments):
+            await stop("before")
+            result = await original(*arguments)
+            await stop("after")
             return result
 
-        async with self.relaying(transact) as running:
-            await reached.wait()
-            if dies:
-                await running.close()
-            yield
-            if not dies:
-                resumed.set()
+        with pytest.MonkeyPatch.context() as patch:
+            if name in METHODS:
+                original = getattr(*METHODS[name])
+                patch.setattr(*METHODS[name], stopping)
+            async with self.relaying(transact) as running:
+                await reached.wait()
+                patch.undo()
+                if dies:
+                    await running.close()
+                yield
+                if not dies:
+                    resumed.set()
 
 
 @pytest.fixture
@@ -142,28 +167,126 @@ async def test_relay_that_stops_repeats_and_loses_nothing(shop, forget, step, di
 
 
 @every_database
-@pytest.mark.parametrize(("step", "abandoned"), [("before mark", True), ("after mark", False)])
+@pytest.mark.parametrize(("step", "abandoned"), [("before claim", True), ("after claim", False)])
 async def test_check_fences_a_paused_relay(shop, forget, step, abandoned):
     shop.publish("a1", "a2")
     async with shop.stopped_at(step):
-        [batch] = await shop.mq.transactions()
-        assert not await shop.transact(lambda table: table.is_abandoned("other-99-run"))
-        assert await shop.transact(lambda table: table.is_abandoned(batch.id)) == abandoned
-        if abandoned:
-            await shop.mq.settle(batch, commit=False)
+        await asyncio.sleep(15)
+        assert len(await shop.mq.transactions()) == (0 if abandoned else 1)
         await forget()
     await shop.flush()
     assert await shop.values() == ["a1", "a2"]
 
 
+async def test_check_leaves_the_batch_of_another_table(shop):
+    await shop.mq.prepare("orders", "other", producer="shop", id="other-99-run", check_after="1s")
+    async with shop.relaying():
+        await asyncio.sleep(5)
+    assert len(await shop.mq.transactions()) == 1
+
+
 @every_database
-async def test_mark_takes_all_rows_or_none(shop):
-    shop.publish("a1", "b1")
-    rows = (await shop.transact(lambda table: table.next_run(Lane("orders", 1, 0), 9))).rows
-    shop.execute(sa.delete(TABLE).where(TABLE.c.id == rows[1].id))
-    with pytest.raises(OvertakenError):
-        await shop.transact(lambda table: table.mark(rows, Mark("run", "", 1, 0)))
+@pytest.mark.parametrize("relay_has_run", [False, True])
+async def test_rows_that_reappear_are_not_sent_again(shop, forget, relay_has_run):
+    shop.publish("a1")
+    if relay_has_run:
+        await shop.flush()
+    shop.publish("a2", "b1")
+    replica = shop.rows()
+    shop.publish("lost")
+    lost_id = max(row["id"] for row in shop.rows())
     await shop.flush()
+    await forget()
+    shop.fail_over(replica)
+    shop.execute(sa.insert(TABLE).values(id=lost_id, **columns_for("shop", "orders", "with a reused ID")))
+    await shop.flush()
+    assert await shop.values() == ["a1", "a2", "b1", "lost", "with a reused ID"]
+    assert ((await shop.status()).unsent, await shop.mq.transactions()) == (0, [])
+
+
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("dies", [False, True])
+@pytest.mark.parametrize("is_brief", [False, True])
+async def test_failover_at_each_step_repeats_and_loses_nothing(shop, forget, step, dies, is_brief):
+    shop.publish("a1")
+    await shop.flush()
+    shop.publish("a2", "a3")
+    replica = shop.rows()
+    async with shop.stopped_at(step, dies=dies):
+        shop.fail_over(replica)
+        shop.publish("a4")
+        if is_brief:
+            await shop.flush()
+        else:
+            await forget()
+    async with shop.relaying():
+        await asyncio.sleep(25)
+    assert await shop.values() == ["a1", "a2", "a3", "a4"]
+    assert ((await shop.status()).unsent, await shop.mq.transactions()) == (0, [])
+
+
+@pytest.mark.parametrize("seed", range(cases(3)))
+async def test_racing_relays_survive_repeated_failovers(shop, monkeypatch, seed):
+    async def slow(work):
+        await asyncio.sleep(chance.choice((0, 0, 0.01, 0.1, 12)) * chance.random() ** 4)
+        return await shop.transact(work)
+
+    chance = random.Random(seed)
+    monkeypatch.setattr(relay, "RUN_ROWS_MAX", 3)
+    monkeypatch.setattr(journal, "CACHED_MAX", 2)
+    monkeypatch.setattr(journal, "PAGE_MAX", 2)
+    await shop.mq.topics.create("wide", partitions=2)
+    wanted = [f"{key}{number}" for key in "abcd" for number in range(8)]
+    async with shop.relaying(slow), shop.relaying(slow), shop.relaying(slow):
+        for number in range(8):
+            shop.publish(*wanted[number::8], topic="wide")
+            replica = shop.rows()
+            await asyncio.sleep(chance.choice((0.02, 0.2, 2)))
+            shop.fail_over(replica)
+        await asyncio.sleep(60)
+    await shop.flush()
+    assert sorted(await shop.values("wide"), key=lambda value: value[0]) == wanted
+
+
+@pytest.mark.parametrize("step", STEPS)
+async def test_deleted_journal_repeats_and_loses_nothing(shop, step):
+    shop.publish("a1", "a2")
+    async with shop.stopped_at(step):
+        await shop.mq.topics.delete(JOURNAL)
+        shop.publish("a3")
+        await shop.flush()
+    async with shop.relaying():
+        await asyncio.sleep(25)
+    assert await shop.values() == ["a1", "a2", "a3"]
+    assert ((await shop.status()).unsent, await shop.mq.transactions()) == (0, [])
+
+
+async def test_restore_from_before_the_journal_is_reported(shop, forget, caplog):
+    shop.publish("a1")
+    await shop.flush()
+    shop.publish("a2")
+    backup = shop.rows()
+    await shop.flush()
+    await shop.mq.topics.alter(JOURNAL, retention_ms=60_000)
+    await forget()
+    shop.fail_over(backup)
+    await shop.flush()
+    assert (await shop.status()).unsent == 0
+    assert "rows may be sent again" in caplog.text
+
+
+async def test_journal_that_refuses_leaves_no_batches_prepared(shop):
+    await shop.mq.topics.create(JOURNAL, cleanup="compact")
+    shop.publish("a1")
+    async with shop.relaying():
+        await asyncio.sleep(5)
+        assert ((await shop.status()).refused, await shop.mq.transactions()) == (1, [])
+
+
+async def test_foreign_message_in_the_journal_is_ignored(shop):
+    shop.publish("a1")
+    async with shop.stopped_at("before claim"):
+        await shop.mq.publish(JOURNAL, "hello")
     assert await shop.values() == ["a1"]
 
 
@@ -264,7 +387,7 @@ async def test_stalled_partition_delays_no_other(shop, monkeypatch):
 
 async def test_batch_that_an_operator_rolls_back_is_sent_again(shop):
     shop.publish("a1")
-    async with shop.stopped_at("after mark"):
+    async with shop.stopped_at("before finish"):
         await shop.mq.settle((await shop.mq.transactions())[0], commit=False)
     assert await shop.values() == ["a1"]
 
@@ -272,7 +395,7 @@ async def test_batch_that_an_operator_rolls_back_is_sent_again(shop):
 @pytest.mark.parametrize("replaced", ["topic", "cluster"])
 async def test_batch_with_an_unknown_outcome_waits_for_the_operator(shop, replaced):
     shop.publish("a1")
-    async with shop.stopped_at("after mark", dies=True):
+    async with shop.stopped_at("before finish", dies=True):
         if replaced == "topic":
             await shop.mq.topics.delete("orders")
             await shop.mq.topics.create("orders", partitions=1)

@@ -18,6 +18,7 @@ from corgi.contrib.sqlalchemy.connections import relay_transaction
 from corgi.contrib.sqlalchemy.database import NAME
 from corgi.contrib.sqlalchemy.outbox import check_producer
 from corgi.contrib.sqlalchemy.outbox_sql import check_engine, check_pool, qualified
+from corgi.contrib.stored_outbox.journal import journal_name
 from corgi.contrib.stored_outbox.rows import TABLE
 from corgi.contrib.stored_outbox.statements import Result, Statements
 
@@ -47,11 +48,12 @@ def stored_outbox_table(metadata: sa.MetaData, name: str = TABLE) -> sa.Table:
         sa.Column("partition_number", sa.Integer),
         sa.Column("slot", sa.Integer, nullable=False),
         sa.Column("after_id", sa.BigInteger),
-        sa.Column("fence", sa.BigInteger, nullable=False),
+        sa.Column("token", sa.BigInteger, nullable=False),
         sa.Column("run_id", sa.String(ID_CHARACTERS_MAX)),
         sa.Column("origin", sa.String(ORIGIN_CHARACTERS_MAX)),
         sa.Column("run_topic", sa.BigInteger),
         sa.Column("run_partition", sa.Integer),
+        sa.Column("journal_offset", sa.BigInteger),
         sa.Column("error", sa.Text),
         sa.Column("held_slot", sa.Integer, index=True),
         sqlite_autoincrement=True,  # a paused relay must not find another message under an ID
@@ -66,6 +68,7 @@ class StoredTable:
     def __init__(self, engine: sa.Engine, table: sa.Table, producer: str) -> None:
         check_pool(engine)
         check_producer(producer)
+        journal_name(producer)
         if engine.dialect.name not in ("sqlite", "postgresql", *MYSQL):
             text = f"a stored outbox needs SQLite, PostgreSQL, MySQL or MariaDB, not {engine.dialect.name}"
             raise CorgiError("invalid-argument", text)

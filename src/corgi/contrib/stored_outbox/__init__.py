@@ -4,12 +4,16 @@ The application inserts a whole message as a row, and calls no node. A relay sen
 partition:
 
 1. It prepares their messages as one batch, under a new ID.
-2. It marks the rows with that ID: all of them, or none if one is marked or gone.
-3. It commits the batch. Any relay that reads a mark does this too, and the cluster appends the batch once.
-4. It deletes the rows.
+2. It claims the rows for that batch in the *journal*, a topic. The order of its entries decides between relays.
+3. It applies the journal to the table, which marks the rows of each valid claim with their batch.
+4. It commits the batch. Any relay that reads a mark does this too, and the cluster appends the batch once.
+5. It deletes the rows.
 
-If a relay stops after step 1, the cluster checks with another one. That changes the fence of the run's first row, so
-that step 2 can no longer succeed, and rolls the batch back unless it finds the mark.
+The table stores how much of the journal it has applied. A database that loses commits also loses that position, so
+step 3 marks the rows again that were sent since.
+
+If a relay stops after step 1, the cluster checks with another one. That appends a fence to the journal, so that a later
+claim is invalid, applies the journal, and rolls the batch back unless it finds the mark.
 
 Invariants:
 

@@ -18,8 +18,8 @@ from corgi import Check, Corgi, CorgiError
 from corgi._internal import prepared_messages_of
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.stored_outbox.rows import Lane
-from corgi.contrib.stored_outbox.runs import EnsureTopic, Runs, Transact
-from corgi.contrib.stored_outbox.statements import RUN_ROWS_MAX, OvertakenError, Run, Statements
+from corgi.contrib.stored_outbox.runs import EnsureTopic, OvertakenError, Runs, Transact
+from corgi.contrib.stored_outbox.statements import RUN_ROWS_MAX, Run, Statements
 
 logger = logging.getLogger("corgi.outbox")
 POLL_S_MIN = 0.01  # after a publish or a send
@@ -89,7 +89,7 @@ class Relay:
             try:
                 mq = await self._connection.client()
                 runs = Runs(mq, self._transact, self._producer, await self._transact(Statements.ensure_identity))
-                async with mq.answer(self._producer, partial(self._answer, mq)):
+                async with mq.answer(self._producer, partial(self._answer, runs)):
                     await self._poll(mq, runs)
             except Exception as error:  # noqa: BLE001 - of the cluster or of any database driver
                 self._warn(error)
@@ -171,6 +171,9 @@ class Relay:
         """Send a run of up to ``limit`` rows. Return the next limit, or 0 to end the lane."""
         run = await self._transact(lambda table: table.next_run(lane, limit))
         try:
+            if run.rows and not runs.can_claim(run):
+                await runs.open_journal()
+                return limit
             if not run.rows or not await self._send(mq, runs, lane, run):
                 return 0
         except CorgiError as error:
@@ -196,17 +199,14 @@ class Relay:
         if route.partitions != lane.partitions:
             return False
         if run.mark is None:
-            await runs.send(run.rows, route, lane.partition)
+            await runs.send(run, route, lane.partition)
         else:
             await runs.finish(run.rows, route, run.mark)
         return True
 
-    async def _answer(self, mq: Corgi, check: Check) -> None:
-        """Roll back an abandoned batch. The lanes commit the marked ones."""
+    async def _answer(self, runs: Runs, check: Check) -> None:
         try:
-            if check.id.count("-") == 2 and await self._transact(lambda table: table.is_abandoned(check.id)):
-                with suppress(CorgiError):  # it has been sent since the check, or the cluster asks again
-                    await mq.settle(check, commit=False)
+            await runs.answer(check)
         except Exception as error:  # noqa: BLE001 - of any database driver
             self._warn(error)
 

@@ -6,11 +6,13 @@ Besides the fields of ``Row`` and ``Mark``, the table has these columns:
 - ``after_id``: a row that must be sent first, in any topic.
 - ``error``: the last refusal.
 - ``held_slot``: a copy of ``slot`` while a refused row holds back its key. It has an index.
+- ``journal_offset``: with ``origin``, a producer's ``Position``. It is stored in a row with a negative ``id``.
 """
 
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from secrets import randbits
 from typing import Any, Final, NamedTuple
@@ -46,10 +48,10 @@ class OutboxStatus:
 
 
 class Row(NamedTuple):
-    """An unsent message. Its ``fence`` starts at random, so that a new row with a reused ``id`` differs."""
+    """An unsent message. Its ``token`` is random, because a database that has lost commits can reuse an ``id``."""
 
     id: int
-    fence: int
+    token: int
     message_key: bytes | None
     message_value: bytes | None
     headers: bytes | None
@@ -67,6 +69,29 @@ class Mark(NamedTuple):
     origin: str
     run_topic: int
     run_partition: int
+
+
+class Claim(NamedTuple):
+    """A run's batch, and the IDs and tokens of its rows."""
+
+    mark: Mark
+    ids: Sequence[int]
+    tokens: Sequence[int]
+
+
+class Position(NamedTuple):
+    """An offset in the journal with this identity. A table's position is that of the next entry to apply."""
+
+    journal: str = ""
+    offset: int = 0
+
+
+class Page(NamedTuple):
+    """The valid claims that take a table from one position to another."""
+
+    start: Position
+    end: Position
+    claims: Sequence[Claim]
 
 
 class Lane(NamedTuple):
@@ -93,15 +118,15 @@ def columns_for(
     if unknown:
         raise CorgiError("invalid-argument", f"the publish of an outbox has no option {', '.join(sorted(unknown))}")
     raw_key, raw_value = as_bytes(key, "key"), as_bytes(value, "value")
-    fence = randbits(62)
+    token = randbits(62)
     columns: dict[str, Any] = {
         "producer": producer,
         "topic": topic_name(topic),
         "message_key": raw_key,
         "message_value": raw_value,
         "created_ms": int(time.time() * 1000),
-        "fence": fence,
-        "slot": (fence if raw_key is None else murmur2(raw_key)) & 0x7FFF_FFFF,
+        "token": token,
+        "slot": (token if raw_key is None else murmur2(raw_key)) & 0x7FFF_FFFF,
     }
     if partition is not None:
         columns["partition_number"] = between(partition, "partition", 0, PARTITIONS_MAX)

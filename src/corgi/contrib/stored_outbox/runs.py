@@ -1,24 +1,32 @@
-"""Sending one run: the four steps of the protocol, and what a refusal does to its rows."""
+"""Sending one run: the steps of the protocol, and what a refusal does to its rows."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import Protocol, TypeVar
 from uuid import uuid4
 
-from corgi import Corgi, CorgiError
+from corgi import Check, Corgi, CorgiError
 from corgi._internal import CHECK_LIMIT_MAX, Draft, TopicRoute, history_of, prepared_messages_of
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch
-from corgi.contrib.stored_outbox.rows import Mark, Row
-from corgi.contrib.stored_outbox.statements import OvertakenError, Statements
+from corgi.contrib.stored_outbox.journal import Journal
+from corgi.contrib.stored_outbox.rows import Claim, Mark, Position, Row
+from corgi.contrib.stored_outbox.statements import Run, Statements
 
 logger = logging.getLogger("corgi.outbox")
 CHECK_MS = 10_000  # until the cluster asks about the batch of a relay that has stopped
 T = TypeVar("T")
 EnsureTopic = Callable[[Corgi, str, Sequence[Row]], Awaitable[None]]  # makes a topic ready for these rows
+
+
+class OvertakenError(Exception):
+    """The journal has an entry for one of a run's rows, which the table did not show when they were read."""
 
 
 class Transact(Protocol):
@@ -36,21 +44,34 @@ class Runs:
         self._transact = transact
         self._producer = producer
         self._identity = identity
+        self._journal = Journal(mq, producer)
+        self._applying = asyncio.Lock()
+        self._position = Position()  # the table's, as last seen
 
-    async def send(self, rows: Sequence[Row], route: TopicRoute, partition: int) -> None:
+    def can_claim(self, run: Run) -> bool:
+        """Return whether the journal works, and the table follows it. Otherwise, call ``open_journal``."""
+        return run.base.journal == self._journal.identity
+
+    async def open_journal(self) -> None:
+        """Write to the journal and apply it, so that a journal that fails leaves no batches prepared."""
+        await self._apply(await self._journal.open())
+
+    async def send(self, run: Run, route: TopicRoute, partition: int) -> None:
         """Send rows that have no mark. Raises OvertakenError if another relay was faster."""
+        rows = run.rows
         if any(row.partition_number not in (None, partition) for row in rows):
             raise CorgiError("unknown-partition", f"{route.name} has partitions 0 to {route.partitions - 1}")
         now_ms = int(time.time() * 1000)  # after a long outage, the retention could delete an older message at once
         batch = encode_batch([(row.message_key, row.message_value, row.header_list(), now_ms) for row in rows])
-        mark = Mark(f"{self._identity}-{rows[0].id}-{uuid4().hex}", self._history, int(route.topic), partition)
+        mark = Mark(f"{self._identity}-{rows[0].token}-{uuid4().hex}", self._history, int(route.topic), partition)
         draft = Draft(route, partition, None, batch)
         prepared = await self._prepared.store(draft, mark.run_id, self._producer, CHECK_MS, CHECK_LIMIT_MAX)
-        try:
-            await self._transact(lambda table: table.mark(rows, mark))
-        except OvertakenError:  # after any other error the mark may be stored, so a check decides
-            await prepared.rollback()
-            raise
+        claim = Claim(mark, [row.id for row in rows], [row.token for row in rows])
+        claimed_at = await self._journal.claim(run.base, claim)  # after an error it may be stored, so a check decides
+        if not await self._apply(claimed_at, mark.run_id, claim.ids):
+            with suppress(CorgiError):  # another relay has finished the run, or a check follows
+                await prepared.rollback()
+            raise OvertakenError
         await self.finish(rows, route, mark)
 
     async def finish(self, rows: Sequence[Row], route: TopicRoute, mark: Mark) -> None:
@@ -65,10 +86,34 @@ class Runs:
             hint = "set the row's run_id to NULL to send it again, or delete the row"
             await self.refuse(rows, CorgiError("outcome-unknown", text, hint=hint), hold=True)
 
+    async def answer(self, check: Check) -> None:
+        """Roll back an abandoned batch of this table. The lanes commit the marked ones."""
+        if check.id.count("-") != 2:
+            return
+        identity, first_token, _ = check.id.split("-")
+        if identity != await self._transact(Statements.identity):
+            return
+        if not await self._apply(await self._journal.fence(int(first_token)), check.id):
+            with suppress(CorgiError):  # it has been sent since the check, or the cluster asks again
+                await self._mq.settle(check, commit=False)
+
     async def refuse(self, rows: Sequence[Row], error: CorgiError, *, hold: bool) -> None:
         await self._transact(lambda table: table.refuse(rows, str(error), hold=hold))
         if hold:
             logger.error("the outbox %r cannot send its row %d: %s", self._producer, rows[0].id, error)
+
+    async def _apply(self, last: Position, run_id: str = "", ids: Sequence[int] = ()) -> bool:
+        """Apply the journal up to and including ``last``, and return whether the table then has a batch's mark."""
+        async with self._applying:
+            while True:
+                async with aclosing(self._journal.pages(self._position, last)) as pages:
+                    async for page in pages:
+                        applied = await self._transact(partial(Statements.apply, page=page, run_id=run_id, ids=ids))
+                        self._position = applied.position
+                        if applied.position.journal == last.journal and applied.position.offset > last.offset:
+                            return applied.is_marked
+                        if applied.position != page.end:  # another relay has moved it, or the database has lost commits
+                            break
 
     async def _commit(self, route: TopicRoute, mark: Mark) -> str | None:
         """Return None, or the code of an error that a repetition would not change."""

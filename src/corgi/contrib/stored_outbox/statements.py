@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from hashlib import sha256
 from itertools import accumulate
 from typing import Any, NamedTuple
 from uuid import uuid4
 
 from corgi.contrib.outbox.identity import MYSQL, table_identity
-from corgi.contrib.stored_outbox.rows import Lane, Mark, OutboxStatus, Row
+from corgi.contrib.stored_outbox.rows import Claim, Lane, Mark, OutboxStatus, Page, Position, Row
 
 RUN_ROWS_MAX = 900  # MariaDB turns a list of 1,000 IDs into a join, which may lock other rows
 RUN_BYTES_MAX = 512 * 1024  # unless the run has one row
@@ -44,12 +45,16 @@ class Run(NamedTuple):
     """Rows to send together, and their batch if it is prepared already."""
 
     rows: list[Row]
+    base: Position  # the table's position before the rows were read
     mark: Mark | None = None
     is_last: bool = False  # the lane had no further row
 
 
-class OvertakenError(Exception):
-    """Another relay has marked, deleted or fenced a row. Raising this rolls the transaction back."""
+class Applied(NamedTuple):
+    """A table's position, and whether a batch had a mark after that was read."""
+
+    position: Position
+    is_marked: bool
 
 
 Execute = Callable[[str, Mapping[str, object]], Result]  # parameters are written as ":name"
@@ -66,6 +71,8 @@ class Statements:
         self._is_mysql = dialect in MYSQL
         # MySQL would scan a small table, and wait for the rows of open transactions.
         self._by_id = f"{table} FORCE INDEX (PRIMARY)" if self._is_mysql else table
+        self._position_id = _IDENTITY_ID - 1 - int.from_bytes(sha256(producer.encode()).digest()[:7])
+        self._is_writing = False
         self._is_own = self._same_name("producer", ":producer")
         self._sendable = (
             f"FROM {table} o WHERE {self._is_own} AND held_slot IS NULL"
@@ -84,13 +91,15 @@ class Statements:
 
     def ensure_identity(self) -> str:
         """Return the identity of the table, with which the IDs of its runs start."""
-        conflict = "ON DUPLICATE KEY UPDATE id = id" if self._is_mysql else "ON CONFLICT DO NOTHING"
-        self._write(
-            f"INSERT INTO {self._table} (id, producer, topic, created_ms, fence, slot, origin)"
-            f" VALUES ({_IDENTITY_ID}, '', '', 0, 0, 0, :origin) {conflict}",
-            origin=uuid4().hex,
-        )
-        return self._identity()
+        self._ensure_row(_IDENTITY_ID, uuid4().hex)
+        return self.identity()
+
+    def identity(self) -> str:
+        stored = self._read(f"SELECT origin FROM {self._table} WHERE id = {_IDENTITY_ID}")
+        table = None
+        if self._dialect == "postgresql":
+            table = self._read(f"SELECT MIN(tableoid) FROM {self._table} WHERE id = {_IDENTITY_ID}")[0][0]
+        return table_identity(stored[0][0] if stored else "", self._dialect, lambda query: self._read(query)[0], table)
 
     def waiting(self, busy: Sequence[Lane]) -> Sequence[Sequence[Any]]:
         """Return the topics and places of the oldest rows that can be sent, outside these lanes."""
@@ -109,31 +118,33 @@ class Statements:
     def next_run(self, lane: Lane, limit: int) -> Run:
         """Return a lane's marked run, or else its oldest rows. A cursor could pass a row that commits late."""
         self._on_postgresql(_POSTGRESQL_READS)
+        base = self._position()
         query = f"SELECT id, {_SIZE}, run_id {self._sendable} AND {self._in_lane(lane, 'topic')}"
         found = self._read(f"{query} ORDER BY id LIMIT {limit:d}", topic=lane.topic)
         if run_id := next((row[2] for row in found if row[2]), None):
             found = [row for row in found if row[2] == run_id]
         if not found:
-            return Run([])
+            return Run([], base)
         fitting = sum(total <= RUN_BYTES_MAX for total in accumulate(row[1] for row in found))
         chosen = f"FROM {self._table} WHERE {_among(row[0] for row in found[: max(fitting, 1)])}"
         rows = [_as_row(values) for values in self._read(f"SELECT {', '.join(Row._fields)} {chosen} ORDER BY id")]
         query = f"SELECT {', '.join(Mark._fields)} {chosen} AND run_id = :run_id LIMIT 1"
         if run_id and (marks := self._read(query, run_id=run_id)):
-            return Run(rows, Mark(*marks[0]))
-        return Run([] if run_id else rows, is_last=fitting == len(found) < limit)
+            return Run(rows, base, Mark(*marks[0]))
+        return Run([] if run_id else rows, base, is_last=fitting == len(found) < limit)
 
-    def mark(self, rows: Sequence[Row], mark: Mark) -> None:
-        """Mark all of these rows, or raise OvertakenError."""
-        first = rows[0]
-        changes = ", ".join(f"{name} = :{name}" for name in Mark._fields)
-        unchanged = f"run_id IS NULL AND (id <> {first.id:d} OR fence = {first.fence:d})"
-        condition = f"WHERE {_these(rows)} AND {unchanged}"
-        statement = f"UPDATE {self._by_id} SET {changes} {condition}"
-        if self._dialect == "sqlite":  # in autocommit mode, nothing would undo a partial update
-            statement += f" AND (SELECT COUNT(*) FROM {self._table} {condition}) = {len(rows)}"
-        if self._write(statement, **mark._asdict()) != len(rows):
-            raise OvertakenError
+    def apply(self, page: Page, run_id: str, ids: Sequence[int]) -> Applied:
+        """Apply a page if the table is at its start. Then search for a batch's mark, among ``ids`` if there are any."""
+        self._ensure_row(self._position_id, "")
+        position = self._position()
+        if position == page.start != page.end:
+            for claim in self._relevant(page.claims):
+                self._mark(claim)
+            self._move(page.start, page.end)  # last, because SQLite may commit each statement
+            position = page.end
+        among = f" AND {_among(ids)}" if ids else ""
+        marks = self._read(f"SELECT 1 FROM {self._table} WHERE run_id = :run_id{among} LIMIT 1", run_id=run_id)
+        return Applied(position, bool(marks))
 
     def unmark(self, mark: Mark) -> None:
         self._write(f"UPDATE {self._table} SET run_id = NULL WHERE run_id = :run_id", run_id=mark.run_id)
@@ -150,12 +161,40 @@ class Statements:
     def release(self, ids: Sequence[int]) -> None:
         self._write(f"UPDATE {self._by_id} SET held_slot = NULL WHERE {_among(ids)}")
 
-    def is_abandoned(self, run_id: str) -> bool:
-        """Fence a run. Return True if it belongs to this table, and can never be marked."""
-        identity, first_id, _ = run_id.split("-")
-        self._write(f"UPDATE {self._table} SET fence = fence + 1 WHERE id = {int(first_id):d}")
-        is_marked = self._read(f"SELECT 1 FROM {self._table} WHERE run_id = :run_id LIMIT 1", run_id=run_id)
-        return not is_marked and identity == self._identity()
+    def _ensure_row(self, row_id: int, origin: str) -> None:
+        """Insert one of the relay's own rows if it is missing, and lock it."""
+        conflict = "ON DUPLICATE KEY UPDATE" if self._is_mysql else "ON CONFLICT (id) DO UPDATE SET"
+        self._write(
+            f"INSERT INTO {self._table} (id, producer, topic, created_ms, token, slot, origin, journal_offset)"
+            f" VALUES ({row_id:d}, '', '', 0, 0, 0, :origin, 0) {conflict} slot = 0",
+            origin=origin,
+        )
+
+    def _position(self) -> Position:
+        found = self._read(f"SELECT origin, journal_offset FROM {self._table} WHERE id = {self._position_id}")
+        return Position(*found[0]) if found else Position()
+
+    def _move(self, start: Position, end: Position) -> None:
+        self._write(
+            f"UPDATE {self._by_id} SET origin = :new, journal_offset = {end.offset:d}"
+            f" WHERE id = {self._position_id} AND origin = :old AND journal_offset = {start.offset:d}",
+            old=start.journal,
+            new=end.journal,
+        )
+
+    def _relevant(self, claims: Sequence[Claim]) -> Sequence[Claim]:
+        """Omit the claims outside the range of the table's IDs, which are most of a long journal."""
+        if len(claims) <= 1:
+            return claims
+        ((lowest, highest),) = self._read(f"SELECT MIN(id), MAX(id) FROM {self._table} WHERE id >= 0")
+        if lowest is None:
+            return []
+        return [claim for claim in claims if claim.ids[0] <= highest and claim.ids[-1] >= lowest]
+
+    def _mark(self, claim: Claim) -> None:
+        changes = ", ".join(f"{name} = :{name}" for name in Mark._fields)
+        condition = f"{_among(claim.ids)} AND {_among(claim.tokens, 'token')}"
+        self._write(f"UPDATE {self._by_id} SET {changes} WHERE {condition}", **claim.mark._asdict())
 
     def _oldest(self, columns: str, skipped: Sequence[Lane], limit: int) -> Sequence[Sequence[Any]]:
         self._on_postgresql(_POSTGRESQL_READS)
@@ -170,13 +209,6 @@ class Statements:
         """Compare exactly. On MySQL, Django's columns have the database's collation, which usually ignores case."""
         return f"{left} = CAST({right} AS BINARY)" if self._is_mysql else f"{left} = {right}"
 
-    def _identity(self) -> str:
-        stored = self._read(f"SELECT origin FROM {self._table} WHERE id = {_IDENTITY_ID}")
-        table = None
-        if self._dialect == "postgresql":
-            table = self._read(f"SELECT MIN(tableoid) FROM {self._table} WHERE id = {_IDENTITY_ID}")[0][0]
-        return table_identity(stored[0][0] if stored else "", self._dialect, lambda query: self._read(query)[0], table)
-
     def _on_postgresql(self, query: str) -> None:
         if self._dialect == "postgresql":
             self._read(query)
@@ -185,12 +217,14 @@ class Statements:
         return self._execute(query, {"producer": self._producer, **parameters}).rows
 
     def _write(self, statement: str, **parameters: object) -> int:
-        self._on_postgresql(_POSTGRESQL_WRITES)
+        if not self._is_writing:
+            self._is_writing = True
+            self._on_postgresql(_POSTGRESQL_WRITES)
         return self._execute(statement, {"producer": self._producer, **parameters}).changed
 
 
-def _among(ids: Iterable[int]) -> str:
-    return f"id IN ({','.join(map(str, ids))})"
+def _among(numbers: Iterable[int], column: str = "id") -> str:
+    return f"{column} IN ({','.join(map(str, numbers))})"
 
 
 def _these(rows: Sequence[Row]) -> str:

@@ -10,7 +10,7 @@ from corgi.integration import NAME_MAX
 
 
 class Messages(models.Manager):  # type: ignore[misc]
-    """Hides the identity row from ``dumpdata``. ``loaddata`` cannot set PostgreSQL's sequence to its negative ID."""
+    """Hides the relay's own rows from ``dumpdata``. ``loaddata`` cannot set PostgreSQL's sequence to a negative ID."""
 
     def get_queryset(self) -> Any:
         return super().get_queryset().filter(id__gte=0)
@@ -27,11 +27,12 @@ class StoredRow(models.Model):  # type: ignore[misc]
     partition_number = models.IntegerField(null=True)
     slot = models.IntegerField()
     after_id = models.BigIntegerField(null=True)
-    fence = models.BigIntegerField()
+    token = models.BigIntegerField()
     run_id = models.CharField(max_length=ID_CHARACTERS_MAX, null=True)
     origin = models.CharField(max_length=ORIGIN_CHARACTERS_MAX, null=True)
     run_topic = models.BigIntegerField(null=True)
     run_partition = models.IntegerField(null=True)
+    journal_offset = models.BigIntegerField(null=True)
     error = models.TextField(null=True)
     held_slot = models.IntegerField(null=True, db_index=True)
 
