@@ -29,7 +29,7 @@ from corgi.state.settlement_records import SettledKey, Settlement, encode_settle
 from corgi.state.snapshot import Capture
 from corgi.state.snapshot_restore import Restorer
 from corgi.state.transaction_rules import encode_marker, encode_transaction_open
-from corgi.wire.messages import AlterTopic
+from corgi.wire.messages import AlterTopic, DeleteTopic
 from effort import cases
 from memory_cluster import Cluster
 
@@ -127,6 +127,20 @@ def test_a_settled_message_stays_until_it_reaches_the_minimum_age() -> None:
     assert world.stored() == [12, *range(20, 40)]
     world.wait(4.0)
     assert world.stored() == [12, *range(30, 40)], "the newest batch stays while an earlier message does"
+
+
+def test_deleted_topic_leaves_no_progress_behind() -> None:
+    world = ReclaimingCluster()
+    world.publish(10, 10)
+    world.ack("a", all_but(20, 2))
+    world.wait()
+    [term] = world.nodes[world.leader()].services.reclaiming._terms.values()
+    assert term.progress
+    deletion = encode_settlement(SettledKey("a", TOPIC, 0), None, world.clock.wall_ms())
+    assert not world.command(CommandKind.DATA, encode_append(CHECKPOINTS, 0, deletion))
+    world.reply_to(DeleteTopic("t"))
+    world.wait()
+    assert not term.progress
 
 
 def test_a_message_is_deleted_when_every_declared_group_has_settled_it() -> None:

@@ -91,9 +91,12 @@ class Reclaiming(Service):
         return self._running is log
 
     def applied(self, group: PaxosGroup) -> None:
-        if not group.machine.settled.by_partition or not group.replica.leading:
+        if not group.replica.leading:
             return
         term = self._terms.get(group.id)
+        has_progress = term is not None and bool(term.progress)  # a round removes that of deleted partitions
+        if not (group.machine.settled.by_partition or has_progress):
+            return
         if term is not None and term.current:
             if not term.stale:
                 term.stale = True
