@@ -273,7 +273,7 @@ async def test_an_old_owner_is_fenced_in_the_database(engine: sa.Engine) -> None
     with pytest.raises(CorgiError) as again:
         await store.act(UNIT, 6, [message(2)], 3)
     assert again.value.code == "checkpoint-moved"
-    store.close()
+    await store.close()
 
 
 async def test_new_owner_continues_after_the_old_owners_transaction(engine: sa.Engine) -> None:
@@ -297,8 +297,8 @@ async def test_new_owner_continues_after_the_old_owners_transaction(engine: sa.E
     await acting
     assert await asyncio.wait_for(claiming, PATIENCE_S) == 1
     assert booked(engine) == Counter(["0"])
-    old.close()
-    new.close()
+    await old.close()
+    await new.close()
 
 
 async def test_the_writes_of_a_failed_handler_are_rolled_back(engine: sa.Engine) -> None:
@@ -316,7 +316,7 @@ async def test_the_writes_of_a_failed_handler_are_rolled_back(engine: sa.Engine)
     assert isinstance(failed.value.error, ZeroDivisionError)
     assert await store.claim(UNIT, 1) == -1
     assert booked(engine) == Counter()
-    store.close()
+    await store.close()
 
 
 async def test_a_missing_database_fails_no_message(tmp_path: Path) -> None:
@@ -324,7 +324,7 @@ async def test_a_missing_database_fails_no_message(tmp_path: Path) -> None:
     store = _Store(database, book)
     with pytest.raises(StoreTroubleError):
         await store.claim(UNIT, 1)
-    store.close()
+    await store.close()
 
 
 async def test_a_recreated_group_is_reported(mq: corgi.Corgi, name: str, engine: sa.Engine) -> None:
@@ -401,4 +401,4 @@ async def test_groups_whose_names_differ_by_case_have_checkpoints_of_their_own(e
     await store.act(UNIT, 1, (), 7)
     assert await store.claim(UNIT._replace(group="G"), 1) == -1
     assert [row.next_offset for row in database.checkpoints("g")] == [7]
-    store.close()
+    await store.close()

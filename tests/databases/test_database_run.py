@@ -85,7 +85,8 @@ class Shop:
     @asynccontextmanager
     async def running(self, handler, engine: sa.Engine | None = None, **options) -> AsyncIterator[None]:
         """Run with one attempt, so that any error that is blamed on a message makes a dead letter."""
-        database, stop = Database(engine or self.engine(), concurrency=PARTITIONS), asyncio.Event()
+        database = Database(engine or self.engine(), concurrency=PARTITIONS)
+        stop = self.stop = asyncio.Event()
         database.create_table()
         options = {"start": "earliest", "attempts": 1, "backoff": "1ms", "session_timeout": PATIENCE_S, **options}
         self.run = asyncio.create_task(database.run(self.mq, handler, self.name, group=self.name, stop=stop, **options))
@@ -423,6 +424,39 @@ async def test_idle_consumer_repeats_lost_commits(shop, monkeypatch):
         shop.execute("DELETE FROM booked")
         shop.execute("UPDATE corgi_checkpoints SET next_offset = 0")
     await shop.check()
+
+
+@pytest.mark.parametrize("driver", [case(SQLITE)])
+async def test_run_returns_its_connections_before_it_ends(shop, monkeypatch):
+    """The application disposes of the engine next, which closes only the connections in the pool."""
+    monkeypatch.setattr(database_source, "IDLE_CHECK_S", 0.01)
+    monkeypatch.setattr("corgi.contrib.sqlalchemy.database.CLOSE_S", PATIENCE_S)
+    engine = shop.engine()
+    armed, checking, released = threading.Event(), threading.Event(), threading.Event()
+
+    @sa.event.listens_for(engine, "begin")
+    def stall(_connection):
+        if armed.is_set():
+            checking.set()
+            released.wait(PATIENCE_S)
+
+    async def has_left() -> bool:
+        return not (await shop.mq.groups.describe(shop.name)).members
+
+    await shop.publish(range(COUNT))
+    async with shop.running(book, engine):
+        await shop.caught_up()
+        armed.set()
+        try:
+            await eventually(checking.is_set)
+            shop.stop.set()
+            await eventually(has_left)
+            await asyncio.wait([shop.run], timeout=0.1)
+            assert not shop.run.done()
+        finally:
+            released.set()
+        await shop.run
+        assert not engine.pool.checkedout()
 
 
 @pytest.mark.integration("postgresql")

@@ -18,7 +18,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -54,6 +54,7 @@ NAME = (
 )
 CONCURRENCY = 4
 CONCURRENCY_MAX = 512  # threads
+CLOSE_S = 5.0  # how long the end of a run waits for its own statements
 T = TypeVar("T")
 V = TypeVar("V")
 Handler = Callable[[sa.Connection, Sequence[Delivered[V]]], object]
@@ -241,7 +242,7 @@ class Database:
                 stop=stop,
             )
         finally:
-            store.close()
+            await store.close()
 
 
 class _Move(NamedTuple):
@@ -264,13 +265,24 @@ class _Store:
         self._handler = future_safe(handler)
         self._topic = topic
         self._pool = ThreadPoolExecutor(database.concurrency, thread_name_prefix="corgi-database")
+        self._own_work: set[Future[Any]] = set()  # calls no handler, and continues if its caller is cancelled
 
-    def close(self) -> None:
-        """Start no more transactions. Those that are running continue to their end."""
+    async def close(self) -> None:
+        """Start no more transactions, and wait for those without a handler. An abandoned handler continues.
+
+        `Engine.dispose`, which the application may call next, does not close a connection that is still in use.
+        """
         self._pool.shutdown(wait=False, cancel_futures=True)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                await asyncio.gather(*map(asyncio.wrap_future, self._own_work.copy()), return_exceptions=True)
 
-    async def in_thread(self, work: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._pool, work)
+    def in_thread(self, work: Callable[[], T], *, calls_handler: bool = False) -> asyncio.Future[T]:
+        future = self._pool.submit(work)
+        if not calls_handler:
+            self._own_work.add(future)
+            future.add_done_callback(self._own_work.discard)
+        return asyncio.wrap_future(future)
 
     async def claim(self, unit: LocalUnit, owner_epoch: int) -> int:
         return await self._bookkeeping(partial(self._claim, unit, owner_epoch))
@@ -333,7 +345,7 @@ class _Store:
         cancelled = threading.Event()
         move = _Move(unit, owner_epoch, expected_offset, next_offset)
         work = partial(copy_context().run, self._act, move, messages, cancelled)
-        future = asyncio.get_running_loop().run_in_executor(self._pool, work)
+        future = self.in_thread(work, calls_handler=bool(messages))
         future.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may be abandoned at shutdown
         try:
             await asyncio.shield(future)
