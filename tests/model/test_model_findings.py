@@ -3,7 +3,7 @@
 import pytest
 
 from model.jobs.administration import Alter, Configure, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter
-from model.jobs.consuming import Finish, Poll, Settle, StartWorker, StopWorker
+from model.jobs.consuming import Finish, KillWorker, Poll, Settle, StartWorker, StopWorker
 from model.jobs.publishing import FollowUp, Publish, PublishMany, Request, SubmitBatch
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
@@ -142,3 +142,7 @@ def test_old_jobs_expire_behind_many_that_are_in_flight():
         seed=31000142,
         features=["small_limits"],
     )
+
+
+def test_first_filter_spares_suspects():
+    JobRun.check(PublishMany(first=15, keys="aaaa"), StartWorker(22), KillWorker(22), SetFilter("x"))

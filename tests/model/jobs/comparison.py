@@ -63,6 +63,7 @@ def _compare_listing(state, group, items):
         allowed = listed_states(state, view)
         if actual not in allowed:
             raise Mismatch(f"a job is {actual} instead of {allowed[0]}", group, job.number)
+        view.listed_as_retrying = actual == "retrying"
         if item and not view.settled:
             expect("listed attempts", item.attempts, view.attempts, group, job.number)
         if view.not_before > state.now:

@@ -190,7 +190,8 @@ class JobModel(State, kw_only=True):
         for name, group in self.groups.items():
             may_be_spared = self.has_open_transaction or (to_backlog and self.consumers(name))
             for job, view in self.views(name) if group.filter else ():
-                is_new = not (view.examined or view.settled or view.holder or view.attempts or view.postponed)
+                is_retrying = view.attempts or view.postponed or (view.suspect and view.listed_as_retrying)
+                is_new = not (view.examined or view.settled or view.holder or is_retrying)
                 if is_new and job.kind != group.filter and job.retried_for != name:
                     if may_be_spared:
                         if not view.may_end or either():
