@@ -381,6 +381,19 @@ def test_failure_of_an_unindexed_message_makes_the_worker_reattach() -> None:
     assert partition.take(worker, 10) == [0, 1]
 
 
+def test_settled_lease_is_kept_if_the_index_has_just_reached_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    partition, holder = Partition(), Worker("holder")
+    partition.publish(1, 1, indexed=False)
+    partition.done(0)
+    handover = partition.dispatch.handover
+    handover.keep(holder, [Offset(0)])
+    monkeypatch.setattr(partition.dispatch, "step", lambda: None)
+    partition.catch_up()
+    handover.named(holder, dict.fromkeys(handover.unnamed(holder)))
+    assert list(holder.out) == [0]
+    assert partition.take(Worker("other"), 10) == []
+
+
 def drain(partition: Partition, worker: Worker, until: int, scans: int = 10_000) -> int:
     """Handle messages until one with the key ``until`` arrives, and return how many came before it."""
     for handled in range(0, len(partition.keys), 10):

@@ -59,6 +59,7 @@ class Handover:
     @scoped()
     def named(self, taker: Taker, names: Mapping[Offset, int | None]) -> None:
         """Accept the queues that a taker names for its deleted messages. None: no message has to wait for it."""
+        self.resolve()  # the index may have reached a settled message since the last call, and can then name it
         named = {offset: names[offset] for offset in self.unnamed(taker) if offset in names}
         self.reports = [report for report in self.reports if report.taker is not taker or report.offset not in named]
         for offset, name in named.items():
