@@ -146,3 +146,15 @@ def test_old_jobs_expire_behind_many_that_are_in_flight():
 
 def test_first_filter_spares_suspects():
     JobRun.check(PublishMany(first=15, keys="aaaa"), StartWorker(22), KillWorker(22), SetFilter("x"))
+
+
+def test_job_with_a_result_stays_succeeded_beside_its_copy():
+    JobRun.check(
+        StartWorker(1, "results"),
+        Publish(2, submit=True),
+        Finish(2, "reject"),
+        Reopen(2),
+        ReplayLetter(2, copy=3),
+        Finish(3),
+        features=["results"],
+    )

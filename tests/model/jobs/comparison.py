@@ -155,6 +155,8 @@ def _compare_status(state, number, status):
     for earlier, reopened in state.unsettled(MAIN):
         if earlier.continued_by == number:  # the job has two messages
             allowed += listed_states(state, reopened)
+    if "succeeded" in caller.endings and any(earlier.continued_by == number for earlier in state.log):
+        allowed.append("succeeded")  # the manual's exception for an unfinished copy of its dead letter
     if allowed == ["deleted"]:  # the new topic can tell only by a stored message at the job's offset
         allowed.append("result_expired")
     may_be_deleted = job and (job.deleted or state.has("cleanup"))
