@@ -129,22 +129,51 @@ def kafka_transactions(servers: str, name: str) -> None:
         assert polled(lambda: reader.consume(2, 0.1)) == VALUES
 
 
-def kafka_shares(servers: str) -> None:
-    """Check that both leaders start the share group at the earliest offset and dead-letter rejected messages."""
+def kafka_shares(servers: str, native: str) -> None:
+    """Check that both leaders start the share group at the earliest offset and dead-letter rejected messages.
+
+    Leadership returns to a new node some seconds after it has joined. A rejection that meets this handover is refused,
+    and the new leader delivers the message again. So the consumer stays until the dead letters are stored.
+    """
     admin, group = AdminClient({"bootstrap.servers": servers}), ConfigResource(ConfigResource.Type.GROUP, "sharing")
     key = "share.auto.offset.reset"
     group.add_incremental_config(ConfigEntry(key, "earliest", incremental_operation=AlterConfigOpType.SET))
     admin.incremental_alter_configs([group])[group].result(PATIENCE_S)
     assert admin.describe_configs([group])[group].result(PATIENCE_S)[key].value == "earliest"
     settings = {"bootstrap.servers": servers, "group.id": "sharing", "share.acknowledgement.mode": "explicit"}
-    with closing(kafka.ShareConsumer(settings)) as consumer:
+    received: list[bytes] = []
+    outcomes: list[tuple[bytes, str]] = []  # of the rejections; commit_sync omits those that a poll has sent
 
-        def reject() -> list[Any]:
-            messages = [message for message in consumer.poll(0.1) if not message.error()]
-            for message in messages:
-                consumer.acknowledge(message, kafka.AcknowledgeType.REJECT)
-            return messages
+    def record(offsets: dict[kafka.TopicPartition, set[int]], error: kafka.KafkaException | None) -> None:
+        outcomes.extend((VALUES[one.partition], error.args[0].name() if error else "confirmed") for one in offsets)
 
+    def explain() -> str:
+        return f"received: {received}; rejections: {outcomes}; dead letters by partition: {letter_counts(mq)}"
+
+    with corgi.connect_sync(native) as mq, closing(kafka.ShareConsumer(settings)) as consumer:
+
+        def reject() -> bool:
+            for message in consumer.poll(0.1):
+                if not message.error():
+                    received.append(message.value())
+                    consumer.acknowledge(message, kafka.AcknowledgeType.REJECT)
+            return sum(letter_counts(mq).values()) >= len(VALUES)
+
+        consumer.set_acknowledgement_commit_callback(record)
         consumer.subscribe(["orders"])
-        assert polled(reject) == VALUES
-        consumer.commit_sync(PATIENCE_S)
+        eventually_sync(reject, explain)
+        consumer.close()  # reports the remaining outcomes
+        refused = [value for value, outcome in outcomes if outcome == "NOT_LEADER_FOR_PARTITION"]
+        confirmed = [value for value, outcome in outcomes if outcome == "confirmed"]
+        assert sorted(received) == sorted(refused + confirmed), explain()
+        assert len(confirmed) == len(set(confirmed)), explain()
+        assert letter_counts(mq) == dict.fromkeys(PARTITIONS, 1), explain()
+
+
+def letter_counts(mq: corgi.sync.Corgi) -> dict[int, int]:
+    try:
+        return dict(mq.topics.offsets("orders.dead.sharing", "latest"))
+    except corgi.CorgiError as error:
+        if error.code != "unknown-topic":
+            raise
+        return {}

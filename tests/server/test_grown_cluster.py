@@ -54,7 +54,7 @@ async def use(cluster: ProcessCluster) -> None:
         await asyncio.gather(
             *[feature(mq) for feature in (groups, transactions, prepared, timers, queues, traces)],
             *[asyncio.to_thread(kafka_transactions, cluster.kafka, name) for name in NAMES],
-            asyncio.to_thread(kafka_shares, cluster.kafka),
+            asyncio.to_thread(kafka_shares, cluster.kafka, cluster.native),
         )
         assert await arriving(mq, "orders.dead.sharing") == VALUES
         await asyncio.to_thread(kafka_administration, cluster, replicas)

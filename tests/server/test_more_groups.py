@@ -74,7 +74,7 @@ async def test_all_features_work_in_added_groups(tmp_path: Path) -> None:
         await asyncio.gather(
             *[feature(mq) for feature in (groups, transactions, prepared, timers, queues, schedules)],
             *[asyncio.to_thread(kafka_transactions, cluster.kafka, name) for name in NAMES],
-            asyncio.to_thread(kafka_shares, cluster.kafka),
+            asyncio.to_thread(kafka_shares, cluster.kafka, cluster.native),
         )
         assert await arriving(mq, "orders.dead.sharing") == VALUES
         for topic in ("inbox", "orders", "orders.dead.sharing", "invoices", "moves", "placed", "later", "ticks"):
