@@ -20,10 +20,11 @@ import corgi
 from corgi.contrib.sqlalchemy import AsyncStoredOutbox, StoredOutbox
 from corgi.contrib.stored_outbox import relay
 from corgi.contrib.stored_outbox.rows import MESSAGE_BYTES_MAX
+from corgi.testing.embedded import Broker
 from databases.django_databases import database_settings
 from databases.outbox_kinds import KINDS, Order, Shop
 from databases.sql_servers import case
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -93,6 +94,27 @@ def test_message_keeps_its_fields(shop):
                 outbox.publish(connection, shop.topic, value, key=key, headers=headers)
         shop.drain()
     assert [(one.key, one.value, list(one.headers)) for one in shop.mq.replay(shop.topic)] == sent
+
+
+async def test_relay_needs_only_the_rights_in_the_guide(url):
+    def order(servers):
+        with StoredOutbox(engine, TABLE, producer="shop", servers=servers, connect=login) as outbox:
+            with engine.begin() as connection:
+                outbox.publish(connection, "orders", "apple")
+            eventually_sync(lambda: not outbox.status().unsent, outbox.status)
+
+    engine = sa.create_engine(url, poolclass=sa.NullPool)
+    TABLE.create(engine)
+    login, journal = {"user": "shop", "password": "password-1234"}, "corgi-outbox.shop"
+    async with (
+        Broker(admin_password="secret") as broker,
+        corgi.connect(broker.servers, user="admin", password="secret") as mq,
+    ):
+        await mq.topics.create("orders")
+        rights = {"publish": ["orders", journal], "consume": [journal], "transactional_ids": ["shop"]}
+        await mq.users.add("shop", password=login["password"], **rights)
+        await asyncio.to_thread(order, broker.servers)
+        assert [message.value async for message in mq.replay("orders")] == [b"apple"]
 
 
 def test_producer_name_must_fit_the_journal(shop):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import sqlalchemy as sa
@@ -17,7 +17,7 @@ from corgi.contrib.sqlalchemy.stored_table import StoredTable
 from corgi.contrib.stored_outbox import journal, relay, statements
 from corgi.contrib.stored_outbox.journal import Journal
 from corgi.contrib.stored_outbox.relay import Relay
-from corgi.contrib.stored_outbox.rows import Lane, columns_for
+from corgi.contrib.stored_outbox.rows import ClaimPage, Lane, Position, columns_for
 from corgi.contrib.stored_outbox.runs import Runs
 from corgi.contrib.stored_outbox.statements import Statements
 from databases.sql_servers import case
@@ -179,7 +179,7 @@ async def test_check_fences_a_paused_relay(shop, forget, step, abandoned):
 
 
 async def test_check_leaves_the_batch_of_another_table(shop):
-    await shop.mq.prepare("orders", "other", producer="shop", id="other-99-run", check_after="1s")
+    await shop.mq.prepare("orders", "other", producer="shop", id="other-99-0-run", check_after="1s")
     async with shop.relaying():
         await asyncio.sleep(5)
     assert len(await shop.mq.transactions()) == 1
@@ -261,13 +261,35 @@ async def test_deleted_journal_repeats_and_loses_nothing(shop, step):
     assert ((await shop.status()).unsent, await shop.mq.transactions()) == (0, [])
 
 
-async def test_restore_from_before_the_journal_is_reported(shop, forget, caplog):
+async def test_second_restore_finds_its_claimed_row_sent(shop, forget):
     shop.publish("a1")
     await shop.flush()
+    early = shop.rows()
+    shop.publish("a2")
+    late = shop.rows()
+    async with shop.stopped_at("before finish", dies=True):
+        shop.fail_over(early)
+    async with shop.relaying():
+        await asyncio.sleep(25)
+    await forget()
+    shop.fail_over(late)
+    await shop.flush()
+    assert await shop.values() == ["a1", "a2"]
+
+
+@pytest.mark.parametrize("loss", ["expired", "expired before any send", "deleted"])
+async def test_restore_without_the_journal_is_reported(shop, forget, caplog, loss):
+    if loss != "expired before any send":
+        shop.publish("a1")
+        await shop.flush()
     shop.publish("a2")
     backup = shop.rows()
     await shop.flush()
-    await shop.mq.topics.alter(JOURNAL, retention_ms=60_000)
+    assert "sent again" not in caplog.text
+    if loss == "deleted":
+        await shop.mq.topics.delete(JOURNAL)
+    else:
+        await shop.mq.topics.alter(JOURNAL, retention_ms=60_000)
     await forget()
     shop.fail_over(backup)
     await shop.flush()
@@ -275,12 +297,59 @@ async def test_restore_from_before_the_journal_is_reported(shop, forget, caplog)
     assert "rows may be sent again" in caplog.text
 
 
-async def test_journal_that_refuses_leaves_no_batches_prepared(shop):
-    await shop.mq.topics.create(JOURNAL, cleanup="compact")
+async def test_idle_relay_reports_no_gap_that_the_table_has_passed(shop, forget, caplog):
     shop.publish("a1")
-    async with shop.relaying():
+    async with shop.relaying() as idle:
+        await idle.flush()
+        await shop.mq.topics.alter(JOURNAL, retention_ms=60_000)
+        await asyncio.sleep(10)
+        shop.publish("a2")
+        await shop.flush()
+        await forget()
+        shop.publish("a3")
+    assert (await shop.values(), "sent again" in caplog.text) == (["a1", "a2", "a3"], False)
+
+
+async def test_journal_ignores_the_default_retention(shop):
+    await shop.mq.nodes.configure(retention_ms=60_000)
+    shop.publish("a1")
+    await shop.flush()
+    config = (await shop.mq.topics.describe(JOURNAL)).config
+    assert (config.get("retention_ms", "-1"), config["retention_bytes"]) == ("-1", str(journal.RETENTION_BYTES))
+
+
+@pytest.mark.parametrize("after_first_send", [False, True])
+async def test_journal_that_refuses_holds_no_rows_and_few_batches(shop, after_first_send):
+    await shop.mq.topics.create(JOURNAL)
+    async with shop.relaying() as running:
+        if after_first_send:
+            shop.publish("a0")
+            await running.flush()
+        await shop.mq.topics.alter(JOURNAL, cleanup="compact")
+        shop.publish("a1", "b1")
         await asyncio.sleep(5)
-        assert ((await shop.status()).refused, await shop.mq.transactions()) == (1, [])
+        assert (await shop.status()).refused == 2
+        assert len(await shop.mq.transactions()) == after_first_send
+        assert [row for row in shop.rows() if row["held_slot"] is not None] == []
+
+
+@pytest.mark.parametrize("driver", [case("mysql+pymysql")])
+async def test_mysql_ends_the_transaction_of_a_paused_relay(shop, monkeypatch):
+    def wait_timeout_s():
+        with shop.engine.connect() as connection:
+            return connection.scalar(sa.text("SELECT @@session.wait_timeout"))
+
+    before = wait_timeout_s()
+    shop.publish("a1")
+    await shop.flush()
+    assert wait_timeout_s() == before
+    shop.publish("a2")
+    with shop.engine.connect() as paused, suppress(sa.exc.OperationalError), shop.table.begin(paused) as table:
+        with monkeypatch.context() as patch:
+            patch.setattr(statements, "PAUSE_S_MAX", 1)
+            table.apply(ClaimPage(Position(), Position(), []), "", ())
+        await shop.flush()
+    assert await shop.values() == ["a1", "a2"]
 
 
 async def test_foreign_message_in_the_journal_is_ignored(shop):

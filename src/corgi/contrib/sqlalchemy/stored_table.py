@@ -101,8 +101,13 @@ class StoredTable:
         """Run a transaction of the relay."""
         parts = connection.schema_for_object(self._table), self._table.name
         name = ".".join(connection.dialect.identifier_preparer.quote(part) for part in parts if part)
-        with relay_transaction(connection):
-            yield Statements(partial(_execute, connection), connection.dialect.name, name, self.producer)
+        statements = Statements(partial(_execute, connection), connection.dialect.name, name, self.producer)
+        try:
+            with relay_transaction(connection):
+                yield statements
+        finally:
+            if not connection.invalidated:
+                statements.restore_session()
 
 
 def _execute(connection: sa.Connection, statement: str, parameters: Mapping[str, object]) -> Result:

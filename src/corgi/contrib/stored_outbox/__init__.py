@@ -13,12 +13,12 @@ The table stores how much of the journal it has applied. A database that loses c
 step 3 marks the rows again that were sent since.
 
 If a relay stops after step 1, the cluster checks with another one. That appends a fence to the journal, so that a later
-claim is invalid, applies the journal, and rolls the batch back unless it finds the mark.
+claim is invalid, and rolls the batch back unless it finds a valid one.
 
 Invariants:
 
-- A batch is committed only after its mark, and rolled back only if it can never have one. So a marked batch that its
-  cluster has forgotten was committed.
+- A batch is committed only after a valid claim, and rolled back only if it can never have one. So a marked batch that
+  its cluster has forgotten was committed.
 - A run has every earlier unsent row of each of its keys.
 - No transaction of the database is open while a relay waits for the cluster.
 """

@@ -1,13 +1,12 @@
 """The journal of a stored outbox: a topic with one partition, in which relays claim rows.
 
 A claim names its *base*, the position up to which the table had applied the journal when the rows were read. It is
-valid if no entry between the base and the claim names one of its rows. Every reader therefore reaches the same verdict,
-whatever has happened to the database.
+valid if no entry between the base and the claim names one of its rows. That does not depend on the database, so it
+stays valid through a failover, until those entries are deleted.
 """
 
 from __future__ import annotations
 
-import logging
 import struct
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, contextmanager
@@ -20,15 +19,14 @@ from corgi._internal import history_of, prepared_messages_of
 from corgi.base.limits import MIB
 from corgi.base.topic_names import check_topic_name
 from corgi.contrib.jobs.topics import ensure_topic
-from corgi.contrib.stored_outbox.rows import Claim, Mark, Page, Position
+from corgi.contrib.stored_outbox.rows import Claim, ClaimPage, Mark, Position
 
-logger = logging.getLogger("corgi.outbox")
 RETENTION_BYTES = 256 * MIB  # not a time, because the entries must outlast any outage
 CACHED_MAX = 256  # entries
 PAGE_MAX = 128  # entries that are applied in one transaction
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
+class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
     """A claim, or a fence if it has no mark. ``ids`` and ``tokens`` are those of its rows, packed."""
 
     base: Position = Position()
@@ -37,7 +35,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     tokens: bytes = b""
 
 
-_decode = msgspec.msgpack.Decoder(Entry).decode
+_decode = msgspec.msgpack.Decoder(JournalEntry).decode
 
 
 def journal_name(producer: str) -> str:
@@ -63,46 +61,59 @@ class Journal:
         self.identity: str | None = None
         self._mq = mq
         self._name = journal_name(producer)
-        self._cache: dict[Position, Entry] = {}
+        self._cache: dict[Position, JournalEntry] = {}
 
     async def open(self) -> Position:
         """Create the topic if necessary, and return the position of a new, empty entry."""
-        await ensure_topic(self._mq, self._name, partitions=1, retention_bytes=RETENTION_BYTES)
-        position = await self._append(Entry())
+        await ensure_topic(self._mq, self._name, partitions=1, retention_ms=-1, retention_bytes=RETENTION_BYTES)
+        position = await self._append(JournalEntry())
         self.identity = position.journal
         return position
 
     async def claim(self, base: Position, claim: Claim) -> Position:
-        return await self._append(Entry(base, claim.mark, _pack(claim.ids), _pack(claim.tokens)))
+        return await self._append(JournalEntry(base, claim.mark, _pack(claim.ids), _pack(claim.tokens)))
 
     async def fence(self, token: int) -> Position:
         """Invalidate each later claim whose relay has already read this row."""
-        return await self._append(Entry(tokens=_pack([token])))
+        return await self._append(JournalEntry(tokens=_pack([token])))
 
-    async def pages(self, start: Position, last: Position) -> AsyncGenerator[Page, None]:
+    async def pages(self, start: Position, last: Position) -> AsyncGenerator[ClaimPage, None]:
         """Yield the valid claims from ``start`` to ``last``, inclusive. Another journal's position is the beginning."""
         offset = start.offset
+        has_gap = start.journal not in ("", last.journal)
         if start.journal != last.journal:
             offset = 0
             self._cache.clear()  # only a read shows that the journal of ``last`` is the current one
         elif offset > last.offset:
-            yield Page(start, start, [])
+            yield ClaimPage(start, start, [])
             return
         claims: list[Claim] = []
         async with aclosing(self._read(offset, last)) as entries:
             async for position, entry in entries:
-                if position.offset > offset:
-                    self._report_gap(offset, position.offset)
+                has_gap |= position.offset > offset
                 offset = position.offset + 1
                 if entry.mark is not None and await self._is_valid(position, entry):
                     claims.append(Claim(entry.mark, _unpack(entry.ids), _unpack(entry.tokens)))
                 if len(claims) == PAGE_MAX:
                     end = Position(last.journal, offset)
-                    yield Page(start, end, claims)
-                    start, claims = end, []
-        yield Page(start, Position(last.journal, last.offset + 1), claims)
+                    yield ClaimPage(start, end, claims, has_gap)
+                    start, claims, has_gap = end, [], False
+        yield ClaimPage(start, Position(last.journal, last.offset + 1), claims, has_gap or offset <= last.offset)
 
-    async def _append(self, entry: Entry) -> Position:
+    async def is_valid(self, position: Position) -> bool:
+        """Return whether the entry at a position is a valid claim."""
+        return any([bool(page.claims) async for page in self.pages(position, position)])
+
+    async def has_valid_claim(self, run_id: str, offset: int, last: Position) -> bool:
+        """Return whether a batch has a valid claim between an offset and ``last``, as the topic is stored now."""
+        self._cache.clear()
+        async with aclosing(self.pages(Position(last.journal, offset), last)) as pages:
+            async for page in pages:
+                if any(claim.mark.run_id == run_id for claim in page.claims):
+                    return True
+        return False
+
+    async def _append(self, entry: JournalEntry) -> Position:
         with self._closing_on_error():
             journal = await self._current()
             receipt = await self._mq.publish(self._name, msgspec.msgpack.encode(entry), partition=0)
@@ -113,7 +124,7 @@ class Journal:
         self._remember(position, entry)
         return position
 
-    async def _is_valid(self, position: Position, claim: Entry) -> bool:
+    async def _is_valid(self, position: Position, claim: JournalEntry) -> bool:
         if claim.base.journal != position.journal:
             return False
         tokens = set(_unpack(claim.tokens))
@@ -125,7 +136,7 @@ class Journal:
                 unseen -= 1
         return unseen == 0  # an entry that has been deleted may have named the rows
 
-    async def _read(self, offset: int, last: Position) -> AsyncGenerator[tuple[Position, Entry], None]:
+    async def _read(self, offset: int, last: Position) -> AsyncGenerator[tuple[Position, JournalEntry], None]:
         """Yield the entries from an offset to ``last``, inclusive, except those that have been deleted."""
         while offset <= last.offset and (position := Position(last.journal, offset)) in self._cache:
             yield position, self._cache[position]
@@ -152,7 +163,7 @@ class Journal:
             self.identity = None
             raise
 
-    def _remember(self, position: Position, entry: Entry) -> None:
+    def _remember(self, position: Position, entry: JournalEntry) -> None:
         self._cache[position] = entry
         if len(self._cache) > CACHED_MAX:
             del self._cache[next(iter(self._cache))]
@@ -166,18 +177,13 @@ class Journal:
         if await self._current() != journal:
             raise CorgiError("outcome-unknown", f"the topic {self._name} was deleted and created again")
 
-    def _report_gap(self, start: int, end: int) -> None:
-        if start > 0:  # otherwise the table is new
-            text = "%s no longer has the offsets %d to %d; if this database was restored, rows may be sent again"
-            logger.warning(text, self._name, start, end - 1)
 
-
-def _as_entry(value: bytes | None) -> Entry:
+def _as_entry(value: bytes | None) -> JournalEntry:
     """Decode an entry. A message that no relay has written names no rows."""
     try:
         return _decode(value or b"")
     except msgspec.DecodeError:
-        return Entry()
+        return JournalEntry()
 
 
 def _pack(numbers: Sequence[int]) -> bytes:

@@ -179,7 +179,8 @@ class Relay:
         except CorgiError as error:
             if is_transient(error):
                 raise
-            if error.code not in MESSAGE_FAULTS:  # it applies to the whole lane, as a missing topic does
+            has_journal_failed = not runs.can_claim(run)
+            if has_journal_failed or error.code not in MESSAGE_FAULTS:  # it applies to the whole lane
                 await runs.refuse(run.rows, error, hold=False)
                 raise
             if len(run.rows) > 1:

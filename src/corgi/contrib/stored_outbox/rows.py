@@ -86,12 +86,13 @@ class Position(NamedTuple):
     offset: int = 0
 
 
-class Page(NamedTuple):
-    """The valid claims that take a table from one position to another."""
+class ClaimPage(NamedTuple):
+    """The valid claims that take a table from one position to another. ``has_gap``: some entries were deleted."""
 
     start: Position
     end: Position
     claims: Sequence[Claim]
+    has_gap: bool = False
 
 
 class Lane(NamedTuple):

@@ -8,8 +8,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
+from secrets import token_hex
 from typing import Protocol, TypeVar
-from uuid import uuid4
 
 from corgi import Check, Corgi, CorgiError
 from corgi._internal import CHECK_LIMIT_MAX, Draft, TopicRoute, history_of, prepared_messages_of
@@ -21,6 +21,10 @@ from corgi.contrib.stored_outbox.statements import Run, Statements
 
 logger = logging.getLogger("corgi.outbox")
 CHECK_MS = 10_000  # until the cluster asks about the batch of a relay that has stopped
+GAP_WARNING = (
+    "the outbox %r lacks a part of its journal, which was deleted or is in another cluster;"
+    " if its database has lost commits in a restore or a failover, rows may be sent again"
+)
 T = TypeVar("T")
 EnsureTopic = Callable[[Corgi, str, Sequence[Row]], Awaitable[None]]  # makes a topic ready for these rows
 
@@ -54,7 +58,7 @@ class Runs:
 
     async def open_journal(self) -> None:
         """Write to the journal and apply it, so that a journal that fails leaves no batches prepared."""
-        await self._apply(await self._journal.open())
+        await self._is_marked_at(await self._journal.open(), "", ())
 
     async def send(self, run: Run, route: TopicRoute, partition: int) -> None:
         """Send rows that have no mark. Raises OvertakenError if another relay was faster."""
@@ -63,16 +67,19 @@ class Runs:
             raise CorgiError("unknown-partition", f"{route.name} has partitions 0 to {route.partitions - 1}")
         now_ms = int(time.time() * 1000)  # after a long outage, the retention could delete an older message at once
         batch = encode_batch([(row.message_key, row.message_value, row.header_list(), now_ms) for row in rows])
-        mark = Mark(f"{self._identity}-{rows[0].token}-{uuid4().hex}", self._history, int(route.topic), partition)
+        run_id = f"{self._identity}-{rows[0].token}-{run.base.offset}-{token_hex(12)}"
+        mark = Mark(run_id, self._history, int(route.topic), partition)
         draft = Draft(route, partition, None, batch)
-        prepared = await self._prepared.store(draft, mark.run_id, self._producer, CHECK_MS, CHECK_LIMIT_MAX)
+        prepared = await self._prepared.store(draft, run_id, self._producer, CHECK_MS, CHECK_LIMIT_MAX)
         claim = Claim(mark, [row.id for row in rows], [row.token for row in rows])
         claimed_at = await self._journal.claim(run.base, claim)  # after an error it may be stored, so a check decides
-        if not await self._apply(claimed_at, mark.run_id, claim.ids):
-            with suppress(CorgiError):  # another relay has finished the run, or a check follows
+        if await self._is_marked_at(claimed_at, run_id, claim.ids):
+            await self.finish(rows, route, mark)
+            return
+        if not await self._journal.is_valid(claimed_at):
+            with suppress(CorgiError):  # a check follows
                 await prepared.rollback()
-            raise OvertakenError
-        await self.finish(rows, route, mark)
+        raise OvertakenError
 
     async def finish(self, rows: Sequence[Row], route: TopicRoute, mark: Mark) -> None:
         """Commit the batch of marked rows, and delete them."""
@@ -87,29 +94,40 @@ class Runs:
             await self.refuse(rows, CorgiError("outcome-unknown", text, hint=hint), hold=True)
 
     async def answer(self, check: Check) -> None:
-        """Roll back an abandoned batch of this table. The lanes commit the marked ones."""
-        if check.id.count("-") != 2:
+        """Settle an abandoned batch of this table, unless it has a mark. The lanes commit those.
+
+        A valid claim without a mark has lost its rows in a failover or a restore. Its batch is committed, because a
+        later restore could bring the rows back, and would take a forgotten rollback for a commit.
+        """
+        if check.id.count("-") != 3:
             return
-        identity, first_token, _ = check.id.split("-")
+        identity, first_token, base_offset, _ = check.id.split("-")
         if identity != await self._transact(Statements.identity):
             return
-        if not await self._apply(await self._journal.fence(int(first_token)), check.id):
-            with suppress(CorgiError):  # it has been sent since the check, or the cluster asks again
-                await self._mq.settle(check, commit=False)
+        fenced_at = await self._journal.fence(int(first_token))
+        if not await self._is_marked_at(fenced_at, check.id, ()):
+            is_claimed = await self._journal.has_valid_claim(check.id, int(base_offset), fenced_at)
+            with suppress(CorgiError):  # it has been settled since the check, or the cluster asks again
+                await self._mq.settle(check, commit=is_claimed)
 
     async def refuse(self, rows: Sequence[Row], error: CorgiError, *, hold: bool) -> None:
         await self._transact(lambda table: table.refuse(rows, str(error), hold=hold))
         if hold:
             logger.error("the outbox %r cannot send its row %d: %s", self._producer, rows[0].id, error)
 
-    async def _apply(self, last: Position, run_id: str = "", ids: Sequence[int] = ()) -> bool:
-        """Apply the journal up to and including ``last``, and return whether the table then has a batch's mark."""
+    async def _is_marked_at(self, last: Position, run_id: str, ids: Sequence[int]) -> bool:
+        """Apply the journal up to and including ``last``, and return whether the table then has a batch's mark.
+
+        The transaction that reads the position also searches for the mark, so that no failover separates the two.
+        """
         async with self._applying:
             while True:
                 async with aclosing(self._journal.pages(self._position, last)) as pages:
                     async for page in pages:
                         applied = await self._transact(partial(Statements.apply, page=page, run_id=run_id, ids=ids))
                         self._position = applied.position
+                        if page.has_gap and applied.position == page.end:
+                            logger.warning(GAP_WARNING, self._producer)
                         if applied.position.journal == last.journal and applied.position.offset > last.offset:
                             return applied.is_marked
                         if applied.position != page.end:  # another relay has moved it, or the database has lost commits

@@ -14,11 +14,12 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from corgi.contrib.outbox.identity import MYSQL, table_identity
-from corgi.contrib.stored_outbox.rows import Claim, Lane, Mark, OutboxStatus, Page, Position, Row
+from corgi.contrib.stored_outbox.rows import Claim, ClaimPage, Lane, Mark, OutboxStatus, Position, Row
 
 RUN_ROWS_MAX = 900  # MariaDB turns a list of 1,000 IDs into a join, which may lock other rows
 RUN_BYTES_MAX = 512 * 1024  # unless the run has one row
 ERRORS_SHOWN = 20
+PAUSE_S_MAX = 10  # inside a transaction that writes; the database then ends it, so that other relays can continue
 RELEASED_ROWS_MAX = 20  # at a time, because each delays its lane while it is tried
 _PLACE = "COALESCE(partition_number, slot)"  # modulo the number of partitions, it is the partition
 _IDENTITY_ID = -1  # the row whose origin is the random part of the table's identity
@@ -31,7 +32,8 @@ _POSTGRESQL_READS = (
 # A paused relay loses its locks, and a mark is durable before its batch is committed.
 _POSTGRESQL_WRITES = (
     f"{_POSTGRESQL_READS},"
-    " set_config('lock_timeout', '1s', true), set_config('idle_in_transaction_session_timeout', '10s', true),"
+    " set_config('lock_timeout', '1s', true),"
+    f" set_config('idle_in_transaction_session_timeout', '{PAUSE_S_MAX}s', true),"
     " set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"
 )
 
@@ -73,6 +75,7 @@ class Statements:
         self._by_id = f"{table} FORCE INDEX (PRIMARY)" if self._is_mysql else table
         self._position_id = _IDENTITY_ID - 1 - int.from_bytes(sha256(producer.encode()).digest()[:7])
         self._is_writing = False
+        self._wait_timeout_s: int | None = None  # the session's own, while it is changed
         self._is_own = self._same_name("producer", ":producer")
         self._sendable = (
             f"FROM {table} o WHERE {self._is_own} AND held_slot IS NULL"
@@ -133,7 +136,7 @@ class Statements:
             return Run(rows, base, Mark(*marks[0]))
         return Run([] if run_id else rows, base, is_last=fitting == len(found) < limit)
 
-    def apply(self, page: Page, run_id: str, ids: Sequence[int]) -> Applied:
+    def apply(self, page: ClaimPage, run_id: str, ids: Sequence[int]) -> Applied:
         """Apply a page if the table is at its start. Then search for a batch's mark, among ``ids`` if there are any."""
         self._ensure_row(self._position_id, "")
         position = self._position()
@@ -160,6 +163,11 @@ class Statements:
 
     def release(self, ids: Sequence[int]) -> None:
         self._write(f"UPDATE {self._by_id} SET held_slot = NULL WHERE {_among(ids)}")
+
+    def restore_session(self) -> None:
+        """Undo the changes of the session's settings. Call it after the transaction, unless the connection is lost."""
+        if self._wait_timeout_s is not None:
+            self._read(f"SET SESSION wait_timeout = {self._wait_timeout_s:d}")
 
     def _ensure_row(self, row_id: int, origin: str) -> None:
         """Insert one of the relay's own rows if it is missing, and lock it."""
@@ -220,6 +228,9 @@ class Statements:
         if not self._is_writing:
             self._is_writing = True
             self._on_postgresql(_POSTGRESQL_WRITES)
+            if self._is_mysql:  # it has no setting for one transaction
+                ((self._wait_timeout_s,),) = self._read("SELECT @@session.wait_timeout")
+                self._read(f"SET SESSION wait_timeout = {PAUSE_S_MAX}")
         return self._execute(statement, {"producer": self._producer, **parameters}).changed
 
 

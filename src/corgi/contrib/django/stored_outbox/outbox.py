@@ -85,8 +85,10 @@ class StoredOutbox:
             if connection.vendor == "mysql":
                 _execute(connection, f"SET TRANSACTION {isolation}", {})
             _execute(connection, f"BEGIN {isolation}" if connection.vendor == "postgresql" else "BEGIN", {})
-            yield self._statements()
+            statements = self._statements()
+            yield statements
             _execute(connection, "COMMIT", {})
+            statements.restore_session()
         except BaseException:
             with closing(connection):
                 connection.rollback()
