@@ -3,7 +3,7 @@
 import pytest
 
 from model.jobs.administration import Alter, Configure, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter
-from model.jobs.consuming import Finish, KillWorker, Poll, Settle, StartWorker, StopWorker
+from model.jobs.consuming import Finish, KillWorker, Poll, SetPrefetch, Settle, StartWorker, StopWorker
 from model.jobs.publishing import FollowUp, Publish, PublishMany, Request, SubmitBatch
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
@@ -157,4 +157,18 @@ def test_job_with_a_result_stays_succeeded_beside_its_copy():
         ReplayLetter(2, copy=3),
         Finish(3),
         features=["results"],
+    )
+
+
+def test_key_does_not_wait_for_the_deadline_of_a_settled_lease():
+    JobRun.check(
+        Configure(limit="key_concurrency", value=2),
+        StartWorker(1, "receiver", slots=0),
+        PublishMany(first=3, keys="aaa"),
+        Poll(),
+        SetPrefetch(1, 64),
+        Configure(limit="key_concurrency", value=None),
+        SetFilter("y"),
+        Finish(4),
+        Settle(3),
     )

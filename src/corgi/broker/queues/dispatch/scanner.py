@@ -185,9 +185,12 @@ class Scanner:
             queues.add_new(new)
 
     def _wait_for_retry(self, queue: Queue) -> bool:
-        """Have a new queue wait if its first message has a backoff, so that it takes no turn. Return whether it has."""
+        """Have a new queue wait if its first message has a backoff, so that it takes no turn. Return whether it has.
+
+        A timed lease is no backoff. Its message may be in flight as a single, whose end would not end this wait.
+        """
         tried = self._backlog.settled.tries.get(queue.head)
-        if tried is None or not queue.known or self._backlog.is_unordered(queue.name):
+        if tried is None or tried.holder or not queue.known or self._backlog.is_unordered(queue.name):
             return False
         left_ms = tried.not_before_ms - self._host.elapsed_ms()
         if left_ms <= 0:
