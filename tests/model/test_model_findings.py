@@ -172,3 +172,8 @@ def test_key_does_not_wait_for_the_deadline_of_a_settled_lease():
         Finish(4),
         Settle(3),
     )
+
+
+def test_purged_job_stays_purged_when_its_handler_rejects_it():
+    steps = SubmitBatch(1), StartWorker(4, "results"), Purge(), Finish(1, "reject")
+    JobRun.check(*steps, seed=129480162, features=["cleanup", "results"])
