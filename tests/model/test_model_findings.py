@@ -4,7 +4,7 @@ import pytest
 
 from model.jobs.administration import Alter, Configure, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter
 from model.jobs.consuming import Finish, KillWorker, Poll, SetPrefetch, Settle, StartWorker, StopWorker
-from model.jobs.publishing import FollowUp, Publish, PublishMany, Request, SubmitBatch
+from model.jobs.publishing import FollowUp, FreeDedupId, Publish, PublishMany, Request, SubmitBatch
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
 from model.jobs.steering import Cancel, Purge, Reopen, ReplayLetter, RetryLetter
@@ -177,3 +177,7 @@ def test_key_does_not_wait_for_the_deadline_of_a_settled_lease():
 def test_purged_job_stays_purged_when_its_handler_rejects_it():
     steps = SubmitBatch(1), StartWorker(4, "results"), Purge(), Finish(1, "reject")
     JobRun.check(*steps, seed=129480162, features=["cleanup", "results"])
+
+
+def test_two_calls_free_one_id():
+    JobRun.check(Publish(1, named=True), Together(FreeDedupId("published-a", "a"), FreeDedupId("published-a", "a")))

@@ -130,9 +130,12 @@ class FreeDedupId(Step):
         return used and cls(*used)
 
     def apply(self, state):
-        was_used = self.name in state.dedup_ids
-        state.dedup_ids.pop(self.name, None)
-        return was_used
+        """Return whether the ID was in use during the call. That can hold for two calls at once."""
+        if self.name not in state.dedup_ids:
+            return self.name in state.freed_ids and either()
+        del state.dedup_ids[self.name]
+        state.freed_ids.add(self.name)
+        return True
 
     async def perform(self, run, state):
         return await run.mq.topics.free_dedup_id(TOPIC, self.name, key=self.key)

@@ -36,6 +36,7 @@ class JobModel(State, kw_only=True):
     prepared: dict[int, Job] = field(default_factory=dict)
     schedules: dict[str, Schedule] = field(default_factory=dict)
     dedup_ids: dict[str, str | None] = field(default_factory=dict)  # with their keys
+    freed_ids: set[str] = field(default_factory=set)  # during this step
     groups: dict[str, Group] = field(default_factory=dict)
     workers: dict[int, Worker] = field(default_factory=dict)
     callers: dict[int, Caller] = field(default_factory=dict)
@@ -174,6 +175,7 @@ class JobModel(State, kw_only=True):
 
     def begin_step(self):
         super().begin_step()
+        self.freed_ids.clear()
         for job in self.log:
             for view in job.views.values():
                 view.overtaken_by.clear()
