@@ -112,8 +112,11 @@ class Reset(GroupStep):
     def applies(self, state):
         if not super().applies(state) or not state.groups[self.group].exists or state.running(self.group):
             return False
-        has_reader = any(worker.key for worker in state.consumers(self.group).values())
-        return not has_reader and not (state.has("cleanup") and self.to == "earliest")
+        workers = state.consumers(self.group).values()
+        may_start = any(not state.obstacle(job, self.group) for job, _ in state.waiting(self.group))
+        if may_start and any(worker.slots for worker in workers):  # as after a racing step, so it would be running
+            return False
+        return not any(worker.key for worker in workers) and not (state.has("cleanup") and self.to == "earliest")
 
     def apply(self, state):
         if self.to == "earliest":

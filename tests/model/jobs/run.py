@@ -69,6 +69,13 @@ class JobRun(Run):
             settings |= by_feature.get(feature, {})
         await self.mq.topics.create(TOPIC, queues=True, partitions=self.program.partitions, **settings)
 
+    def can_race(self, first, second):
+        """The model does not reset running jobs, and a new worker may start one at once."""
+        kinds = {type(first), type(second)}
+        if kinds == {administration.Reset, consuming.StartWorker} and first.group == second.group:
+            return False
+        return super().can_race(first, second)
+
     async def look(self, *, thorough):
         state = next(iter(self.states))
         if state.settings and any(view.may_end for group in state.groups for _, view in state.waiting(group)):
