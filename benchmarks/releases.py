@@ -47,7 +47,7 @@ RETURN_S = 7.0  # for leadership to return to a node that has restarted, or was 
 PAUSE_S = 1.5
 PARTS = (
     "idle", "publish", "queue", "bulk", "stream", "awaited", "steady", "keyed", "keyless", "ordered", "trickle",
-    "receiver", "atomic", "results", "pause", "failover",
+    "receiver", "atomic", "results", "pause", "failover", "get",
 )  # fmt: skip
 STREAM_ROWS = {
     "published_1024": "stream: published/s",
@@ -150,6 +150,23 @@ async def publish(cluster: LocalCluster, count: int, *, queues: bool) -> Figures
         used = cpu_s(cluster) - before
     name = "publish to a queue" if queues else "publish"
     return {f"{name}: CPU, ms": used / count * 1000, f"{name}: p50, ms": statistics.median(waits) * 1000}
+
+
+async def get(cluster: LocalCluster, count: int) -> Figures:
+    """Read the newest message of a key, one read at a time."""
+    async with corgi.connect(cluster.native) as mq:
+        topic = fresh_topic()
+        await mq.topics.create(topic, partitions=1, cleanup="compact")
+        await mq.publish(topic, VALUE, key="key")
+        for _ in range(WARM_UP):
+            await mq.get(topic, "key")
+        before, waits = cpu_s(cluster), []
+        for _ in range(count):
+            began = time.perf_counter()
+            await mq.get(topic, "key")
+            waits.append(time.perf_counter() - began)
+        used = cpu_s(cluster) - before
+    return {"get: CPU, ms": used / count * 1000, "get: p50, ms": statistics.median(waits) * 1000}
 
 
 async def bulk(cluster: LocalCluster) -> Figures:
@@ -321,6 +338,7 @@ def main() -> None:
         "idle": partial(idle, seconds=options.idle_seconds),
         "publish": partial(publish, count=options.messages, queues=False),
         "queue": partial(publish, count=options.messages, queues=True),
+        "get": partial(get, count=options.messages),
         "bulk": bulk,
         "stream": partial(workload, test="throughput", seconds=2.0, rows=STREAM_ROWS),
         "awaited": partial(workload, test="awaited", seconds=8.0, rows=AWAITED_ROWS),

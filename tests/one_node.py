@@ -320,6 +320,9 @@ class OneNode:
         body = encode_append(topic, partition, batch)
         self.submit(group, CommandKind.DATA, body, lambda outcome: receiver.appended(outcome, 0), timeout_s=timeout_s)
 
+    def barrier(self, group: GroupId, done: Callable[[Outcome], None], **options: Any) -> None:
+        self.submit(group, CommandKind.BARRIER, b"", done, **options)
+
     def submit(
         self,
         group: GroupId,

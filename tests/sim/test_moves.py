@@ -375,6 +375,25 @@ def test_remote_outcome_waits_for_its_metadata() -> None:
     assert [outcome.error for outcome in told] == [errors.OK]
 
 
+@pytest.mark.parametrize("has_missed_an_update", [False, True])
+def test_barrier_at_a_non_replica_brings_the_metadata(has_missed_an_update: bool) -> None:
+    scene, ends = Moves(4), []
+    reader, leader = scene.node(4), scene.node(scene.node(1).groups[0].replica.leader)
+    send, written = leader.membership.meta_sync._send, reader.counters.get("barriers_written", 0)
+
+    def read() -> None:
+        leader.membership.meta_sync._send = send
+        reader.barrier(0, lambda outcome: ends.append((outcome.error, reader.meta.end)), timeout_s=1.0)
+
+    if has_missed_an_update:
+        leader.membership.meta_sync._send = lambda *_: None
+    scene.record(placement_change(BUSY, GroupPlacement((1, 2, 3))))
+    scene.call(4, read)
+    scene.run(0.1)
+    assert ends == [(errors.OK, leader.meta.end)]
+    assert has_missed_an_update or reader.counters.get("barriers_written", 0) == written
+
+
 def test_removed_replica_cannot_rejoin_until_it_has_caught_up() -> None:
     """The node is about to drop the group, and would become a member that cannot vote."""
     scene = Moves(4)

@@ -92,6 +92,26 @@ def test_an_idle_worker_is_almost_silent_and_writes_nothing(fleet: Fleet) -> Non
     assert fleet.attached() == 1
 
 
+def test_heartbeats_of_a_busy_worker_write_nothing(fleet: Fleet) -> None:
+    fleet.worker("a", job_s=100 * SESSION_S)
+    fleet.publish(b"long")
+    fleet.wait(SESSION_S)
+    node = fleet.leader().node
+    slot, questions = node.groups[0].replica.prefix, node.counters["read_questions"]
+    fleet.wait(5 * SESSION_S)
+    assert node.counters["read_questions"] > questions
+    assert (node.groups[0].replica.prefix, len(fleet.runs)) == (slot, 1)
+
+
+@pytest.mark.extended
+def test_a_hundred_idle_workers_write_nothing(fleet: Fleet) -> None:
+    for number in range(100):
+        fleet.worker(f"worker {number}")
+    slot = fleet.leader().node.groups[0].replica.prefix
+    fleet.wait(5 * SESSION_S)
+    assert (fleet.leader().node.groups[0].replica.prefix, fleet.attached()) == (slot, 100)
+
+
 def test_the_heartbeats_of_sleeping_workers_coincide(fleet: Fleet) -> None:
     machines, times = [fleet.worker(name) for name in "abcd"], []
     fleet.wait(ASLEEP_S)

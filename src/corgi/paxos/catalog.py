@@ -6,7 +6,10 @@ from corgi.base.levels import NEWEST, PEER_VERSIONS
 from corgi.paxos.messages import (
     Accept,
     Accepted,
+    AskReadSlot,
+    BallotConfirmed,
     Commit,
+    ConfirmBallot,
     Forward,
     ForwardRefused,
     Handover,
@@ -16,6 +19,7 @@ from corgi.paxos.messages import (
     PeerMessage,
     Prepare,
     Promise,
+    ReadSlotFound,
     Recall,
     Refuse,
     Rejoin,
@@ -62,6 +66,7 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         Handover, Recall, Remembered, Rejoin, Rejoined, ReadSlot, SlotRead, SnapshotOffer, AskSnapshot, SnapshotPart,
         ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate, WantLeader,
         CutRequest, CutReply, KeepCopy, CopyKept, LoadReport, LinkProbe, Round, Part,
+        ConfirmBallot, BallotConfirmed, AskReadSlot, ReadSlotFound,
         Heartbeat, PeerHello,
         DirectorySync,
     )

@@ -10,7 +10,7 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from corgi.base.ids import Ballot, GroupId, NodeId, Slot
+from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Origin, Slot
 from corgi.base.replica_sets import ReplicaSet
 
 
@@ -114,6 +114,58 @@ class Commit(PeerMessage, frozen=True, array_like=True, gc=False):
     group: GroupId
     ballot: Ballot
     commit: Slot
+
+
+class ConfirmBallot(PeerMessage, frozen=True, array_like=True, gc=False):
+    """Asks a voter whether it has promised no ballot above the leader's. Since feature level 8.
+
+    ``origin`` and ``number`` identify the question. The answer is ``BallotConfirmed`` or ``Refuse``.
+    """
+
+    TYPE: ClassVar[int] = 122
+    group: GroupId
+    ballot: Ballot
+    origin: Origin
+    number: int
+
+
+class BallotConfirmed(PeerMessage, frozen=True, array_like=True, gc=False):
+    """The sender may vote, and had promised no higher ballot when it received this ``ConfirmBallot``."""
+
+    TYPE: ClassVar[int] = 123
+    group: GroupId
+    ballot: Ballot
+    origin: Origin
+    number: int
+
+
+class AskReadSlot(PeerMessage, frozen=True, array_like=True, gc=False):
+    """Asks the leader of ``ballot`` which slot a read must wait for. Since feature level 8.
+
+    ``origin`` and ``number`` identify the question. ``prefix`` is the sender's chosen prefix.
+    """
+
+    TYPE: ClassVar[int] = 124
+    group: GroupId
+    ballot: Ballot
+    origin: Origin
+    number: int
+    prefix: Slot
+
+
+class ReadSlotFound(PeerMessage, frozen=True, array_like=True, gc=False):
+    """The response to ``AskReadSlot``: a chosen slot, or 0 if the sender could not confirm its ballot.
+
+    In the Paxos group of `__meta`, ``meta_end`` is the end of that topic, for a node without a replica.
+    """
+
+    TYPE: ClassVar[int] = 125
+    group: GroupId
+    ballot: Ballot
+    origin: Origin
+    number: int
+    slot: Slot
+    meta_end: Offset
 
 
 class Forward(PeerMessage, frozen=True, array_like=True, gc=False):

@@ -25,7 +25,19 @@ from corgi.paxos.host import Host
 from corgi.paxos.leader import Tenure
 from corgi.paxos.leader_view import UNHEARD, LeaderView
 from corgi.paxos.learner import Learner
-from corgi.paxos.messages import Accept, Accepted, Commit, Handover, LeaderLives, Learned, Prepare, Promise, Refuse
+from corgi.paxos.messages import (
+    Accept,
+    Accepted,
+    BallotConfirmed,
+    Commit,
+    ConfirmBallot,
+    Handover,
+    LeaderLives,
+    Learned,
+    Prepare,
+    Promise,
+    Refuse,
+)
 from corgi.paxos.proposer import PREPARE_RETRY_S, RENEWAL_S, Proposer
 from corgi.paxos.quorum import Members
 from corgi.paxos.takeover import Takeover
@@ -366,6 +378,13 @@ class Replica:
             return
         self._follow(message.ballot)
         self.learner.commit(message.ballot, message.commit, sender)
+
+    def on_confirm_ballot(self, sender: NodeId, message: ConfirmBallot) -> None:
+        """Answer as for a vote, without writing anything (rule 32, a majority confirms the ballot)."""
+        if message.ballot < self.acceptor.promised:
+            self.host.send(sender, Refuse(self.group, message.ballot, self.acceptor.promised, self.prefix))
+        elif self.acceptor.voting:
+            self.host.send(sender, BallotConfirmed(self.group, message.ballot, message.origin, message.number))
 
     def on_learned(self, sender: NodeId, message: Learned, payload: memoryview) -> None:
         self.learned(self.learner.on_learned(sender, message, payload))

@@ -149,6 +149,13 @@ class Faults:
             if kind != "clock-jump":
                 self.observer.disturbed()
 
+    def wipe(self, node: NodeId) -> bool:
+        """Erase a node's disk and restart it, unless that could lose a majority. Return whether it did."""
+        if not self._calm():
+            return False
+        self._lose(node, lambda: self.cluster.wipe(node))
+        return True
+
     # ---- helpers
 
     def _lasting(self) -> float:
@@ -461,7 +468,7 @@ class Faults:
         if not self._calm():
             return False
         node = self.chance.choice(self.cluster.members)
-        self._lose(node, lambda: self.cluster.wipe(node))
+        self.wipe(node)
         if len(self.cluster.recorded().nodes) > 3 and self.chance.random() < 0.5:
             self.cluster.computers[node].dead = True
         return True

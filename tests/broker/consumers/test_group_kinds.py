@@ -13,6 +13,7 @@ from corgi.broker.consumers.consumer_members import ConsumerHeartbeat
 from corgi.broker.consumers.protocol import encode_subscription
 from corgi.broker.consumers.queries import NAMES, NamesOf
 from corgi.broker.consumers.share_groups import ShareHeartbeat
+from corgi.broker.election import leadership
 from corgi.broker.service.group_settings import settings_of
 from corgi.kafka.apis import list_groups
 from corgi.wire import group_messages as g
@@ -173,7 +174,8 @@ def test_future_topic_is_refused_too(first, second):
 
 
 @with_share
-def test_first_kind_keeps_its_topic_under_a_new_coordinator(first, second):
+def test_first_kind_keeps_its_topic_under_a_new_coordinator(monkeypatch, first, second):
+    monkeypatch.setattr(leadership, "RETURN_AFTER_S", 3_600)
     cluster = KindsCluster(3)
     assert cluster.join(first, "orders") == ""
     cluster.hand_over()

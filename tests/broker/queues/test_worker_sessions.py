@@ -97,6 +97,9 @@ class Host:
 
     def count(self, _name: str, _by: int = 1) -> None: ...
 
+    def barrier(self, group: int, done: Any, **options: Any) -> None:
+        self.submit(group, CommandKind.BARRIER, b"", done, **options)
+
     def submit(self, _group: int, kind: CommandKind, body: bytes, done: Any, **_options: Any) -> None:
         if self.alone:
             done(Outcome(0, 0, errors.TIMEOUT, (), 0))

@@ -23,7 +23,7 @@ class Host:
         parts = {"proposals": SimpleNamespace(pending_bytes=0), "replica": SimpleNamespace(undecided=0)}
         self.groups = [SimpleNamespace(machine=SimpleNamespace(applied=0, work=4), **parts) for _ in "ab"]
         self.done: list[tuple[int, int]] = []
-        self.applying = ApplyQueue(self, self)  # type: ignore[arg-type]
+        self.applying = ApplyQueue(self, self, ())  # type: ignore[arg-type]
         self.applying.flush()
 
     def apply(self, group: int, slot: int, value: Any) -> None:

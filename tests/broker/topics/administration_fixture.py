@@ -81,6 +81,9 @@ class Node:
         self.administration = Administration(self, None, self.sleeps)  # type: ignore[arg-type] # all groups are local
         self.services = (self.administration, self.sleeps)
 
+    def barrier(self, group: GroupId, done: Callable[[Outcome], None], **options: Any) -> None:
+        self.submit(group, CommandKind.BARRIER, b"", done, **options)
+
     def submit(
         self,
         group: GroupId,

@@ -36,7 +36,7 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
-from corgi.broker.service.waits import barrier, stepwise, write
+from corgi.broker.service.waits import stepwise, write
 from corgi.state.commands import CoordinatorTerm, guard_group_at
 from corgi.state.consumer_groups import encode_group
 from corgi.state.coordinators import kept_in
@@ -396,6 +396,7 @@ class Terms(Service):
         """
         replica = self._host.groups[term.group].replica
         ballot = Ballot(term.ballot)
-        await barrier(self._host, term.group, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True, fence=ballot)
+        kind = CommandKind.BARRIER  # as a command, because only votes count after an accepted loss
+        await write(self._host, term.group, kind, b"", timeout_s=SUBMIT_TIMEOUT_S, frees_space=True, fence=ballot)
         if replica.ballot == ballot:
             replica.prepare_fresh_ballot()

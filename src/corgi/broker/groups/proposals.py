@@ -109,6 +109,7 @@ class Proposals:
         self._applied_ballot = Ballot(0)  # of the last epoch record that was applied
         self._resolved_early_to = 0  # commands up to this counter were unresolved when one was resolved out of order
         self.fence = Ballot(0)  # the oldest ballot that fences a queued command, or 0; see ``depose``
+        self.abandoned_to = 0  # 0, or the last counter when a command was given up that may still be applied
         self.due_at = 0.0  # the queued commands need no value of their own before this time
         self.shared: SharedCommand | None = None  # this iteration's small batches; goes after everything queued
 
@@ -134,6 +135,20 @@ class Proposals:
 
     def is_pending(self, counter: int) -> bool:
         return counter in self._unresolved
+
+    def has_resolved(self, counter: int) -> bool:
+        """Return whether every command up to this one has an outcome."""
+        return next(iter(self._unresolved), inf) > counter
+
+    def ordered_after(self, counter: int) -> None:
+        """Record that a barrier with this counter was applied. No command that was given up before can follow it."""
+        if counter > self.abandoned_to:
+            self.abandoned_to = 0
+
+    def hurry(self) -> None:
+        """Let all commands so far leave in this iteration, because a barrier waits for them."""
+        self.close()
+        self.due_at = 0.0
 
     def submit(
         self,
@@ -202,7 +217,7 @@ class Proposals:
         self.origin = origin
         given_up = list(self._unresolved.values())
         for pending in given_up:
-            self._drop(pending)
+            self._abandon(pending)
         return given_up
 
     def take(
@@ -264,6 +279,11 @@ class Proposals:
         self.pending_bytes -= len(pending.encoded)
         if pending.ballot:
             self._count_given(pending, -1)
+
+    def _abandon(self, pending: Pending) -> None:
+        self._drop(pending)
+        if pending.given_at and pending.kind is not CommandKind.BARRIER:
+            self.abandoned_to = self._counter
 
     def _own_breaks(self, pending: Pending, outcome: Outcome, *, late: bool) -> tuple[int, ...]:
         """Return the appends rejected for a break whose missing predecessor is, or may have been, unresolved here."""
@@ -392,7 +412,7 @@ class Proposals:
         refused = [pending for pending in self.queue if not pending.resolved and which(pending.encoded)]
         outcomes: list[tuple[Pending, Outcome]] = []
         for pending in refused:
-            self._drop(pending)
+            self._abandon(pending)
             error = reason if not pending.given_at and pending.partial is None else errors.TIMEOUT
             outcomes.append((pending, Outcome(self.origin, pending.counter, error, (), -1)))
         self.queue = self._make_queue(self.queue)
@@ -404,7 +424,7 @@ class Proposals:
             return
         late = [p for p in self._unresolved.values() if p.deadline <= now]
         for pending in late:
-            self._drop(pending)
+            self._abandon(pending)
         self._soonest = min((p.deadline for p in self._unresolved.values()), default=float("inf"))
         for pending in late:
             error = reason if pending.ballot == 0 and pending.partial is None else errors.TIMEOUT

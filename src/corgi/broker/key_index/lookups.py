@@ -14,7 +14,6 @@ from typing import NamedTuple
 import msgspec
 
 from corgi.auth.access import Operation
-from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, OK, CorgiError, error_from_number
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
@@ -139,7 +138,7 @@ class KeyLookups(Service):
         unconfirmed, self._unconfirmed = self._unconfirmed, {}
         for group, lookups in unconfirmed.items():
             confirmed = partial(self._confirmed, lookups)
-            self._host.submit(group, CommandKind.BARRIER, b"", confirmed, timeout_s=BARRIER_TIMEOUT_S)
+            self._host.barrier(group, confirmed, timeout_s=BARRIER_TIMEOUT_S)
 
     def _confirmed(self, lookups: list[_Lookup], outcome: Outcome) -> None:
         for lookup in lookups:

@@ -49,12 +49,13 @@ class Iteration:
         self._applier = replication.applier
         self._apply_queue = replication.apply_queue
         self._outgoing = replication.outgoing
+        self._reads = replication.reads
         self._agenda = requests.agenda
         self._backups_scope = services.supervisor.service_scope(backups)
         self._flushed_options = ctx.options
         self.maintenance_left = False
 
-    def flush(self) -> None:
+    def flush(self) -> None:  # noqa: C901 - the hot path avoids calls
         """Propose or forward the waiting commands, apply chosen values, and send replies and deliveries."""
         ctx = self._ctx
         ctx.turns_ended += 1
@@ -64,11 +65,17 @@ class Iteration:
             applies.resume()
         if self._submitter.shared:
             self._submitter.close()
+        if self._reads.waiting:
+            self._reads.ask()
+            if not self._heartbeats.pace.active:
+                self._heartbeats.active()
         if ctx.sending and self._outgoing.flush() and not self._heartbeats.pace.active:
             self._heartbeats.active()
         ctx.flush_again |= applies.urgent  # commands held back by the apply queue go out in the next iteration
         if applies.has_worked or applies.urgent:
             applies.flush()
+        if self._reads.waiting:
+            self._reads.finish()
         if self._backups.busy:
             self._backups_scope.run(self._backups.proceed)
         if ctx.spread and ctx.sending:
@@ -96,7 +103,7 @@ class Iteration:
         if self._paxos_host.hedges and min(self._paxos_host.hedges.values()) < self._timers.deadline:
             return True
         return (
-            bool(waiting or watching or self._agenda.ready)
+            bool(waiting or watching or self._agenda.ready or self._reads.waiting)
             or self._ctx.tick_at < self._timers.deadline
             or self._heartbeats.at < self._timers.deadline
         )

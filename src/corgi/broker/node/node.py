@@ -134,6 +134,7 @@ class Node(NodeContext):
             *shared, leader_changed=self._leader_changed, meta_applied=lambda: self.membership.meta_sync.applied()
         )
         self.submit = self.replication.submitter.submit
+        self.barrier = self.replication.reads.barrier
         self.append = self.replication.submitter.append
         self.elapsed_ms = self.replication.elapsed.now_ms
         self.storage: StorageParts = StorageParts(

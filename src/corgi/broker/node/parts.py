@@ -39,6 +39,7 @@ from corgi.broker.recovery.witness import Witness
 from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.outgoing import Outgoing
+from corgi.broker.replication.reads import Reads
 from corgi.broker.replication.rounds import Rounds
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.storage.catch_up import CatchUp
@@ -70,8 +71,9 @@ class ReplicationParts:
         self.restart_work = RestartWork(ctx.options.all_groups, ctx.options.restart_work_max)
         self.submitter = Submitter(ctx, disk_space)
         self.applier = Applier(ctx, self.submitter, values, self.restart_work, leader_changed, meta_applied)
-        self.apply_queue = ApplyQueue(ctx, self.applier)
         self.rounds = Rounds(ctx)
+        self.reads = Reads(ctx, self.submitter, self.rounds)
+        self.apply_queue = ApplyQueue(ctx, self.applier, self.reads.waiting)
         self.outgoing = Outgoing(ctx, detector, disk_space, self.apply_queue, self.elapsed, self.rounds)
 
 

@@ -14,7 +14,7 @@ from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.recovery.unsynced_votes import MemoryDoubt
 from corgi.broker.service.peer_handlers import PeerHandler, PeerReceiver
-from corgi.paxos.messages import Forward, ForwardRefused, PeerMessage, Rejoin, Rejoined
+from corgi.paxos.messages import AskReadSlot, Forward, ForwardRefused, PeerMessage, ReadSlotFound, Rejoin, Rejoined
 from corgi.paxos.node_messages import (
     AskSnapshot,
     CutReply,
@@ -28,7 +28,7 @@ from corgi.paxos.node_messages import (
 
 _WHERE_ABSENT = frozenset({
     Forward, ForwardRefused, Outcomes, Question, AskSnapshot, ReadSlot, ReadSlots, Rejoin, Rejoined, SnapshotOffer,
-    SnapshotPart, CutReply,
+    SnapshotPart, CutReply, AskReadSlot, ReadSlotFound,
 })  # fmt: skip
 
 

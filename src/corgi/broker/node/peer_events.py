@@ -69,6 +69,7 @@ class PeerEvents:
         receivers: tuple[PeerReceiver, ...] = (
             PaxosMessages(ctx, detector, disk_space, recovery.peer_disks),
             Forwarding(ctx, detector, replication.submitter, membership.meta_sync),
+            replication.reads,
             storage.repairs,
             recovery.identity,
             recovery.witness,

@@ -114,6 +114,8 @@ class Timers:
                 self._ctx.groups[number].replica.tick(now)
         if self._ctx.sending:
             self._outgoing.expire(now)
+        if self._replication.reads.waiting:
+            self._replication.reads.check(now)
         self._recovery.identity.tick(now)
         self._storage.repairs.tick(now)
         self._recovery.replay.tick(now)

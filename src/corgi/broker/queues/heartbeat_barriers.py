@@ -1,6 +1,6 @@
 """The barriers that confirm a leader before it answers its workers' heartbeats.
 
-Thousands of idle readers would otherwise keep the log syncing. Beyond a few per tick, heartbeats share one barrier.
+Beyond a few per tick, heartbeats share one barrier, so that thousands of idle readers cause few messages between nodes.
 
 Invariant: a heartbeat is answered only by a barrier in its workers' ballot. The barrier was submitted after the
 heartbeat arrived, or else the answer states its age.
@@ -13,7 +13,6 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from corgi.base.command import CommandKind
 from corgi.base.ids import Ballot, GroupId
 from corgi.broker.queues.led_partitions import BEGIN_S
 from corgi.broker.service.host import ServiceHost
@@ -74,4 +73,4 @@ class HeartbeatBarriers:
                 self._passed_at[tenure.group] = tenure.ballot, submitted_at
             done(outcome)
 
-        self._host.submit(tenure.group, CommandKind.BARRIER, b"", passed, timeout_s=BEGIN_S, fence=tenure.ballot)
+        self._host.barrier(tenure.group, passed, timeout_s=BEGIN_S, fence=tenure.ballot)

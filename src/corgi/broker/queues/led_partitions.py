@@ -174,9 +174,7 @@ class LedPartitions(Service):
                 index.grown, index.shrunk = part.grown, part.shrunk
             else:
                 self._unkeyed.setdefault(number, {})[part] = log.end
-            self._host.submit(
-                number, CommandKind.BARRIER, b"", partial(self._passed, part), timeout_s=BEGIN_S, fence=part.ballot
-            )
+            self._host.barrier(number, partial(self._passed, part), timeout_s=BEGIN_S, fence=part.ballot)
         return part
 
     def _passed(self, part: Partition, outcome: Outcome) -> None:

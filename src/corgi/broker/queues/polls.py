@@ -16,7 +16,6 @@ from heapq import heappop, heappush
 from itertools import count, islice
 
 from corgi.base import levels
-from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, OK, UNSETTLED, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
@@ -311,9 +310,7 @@ class _Poll:
             self._polls.end_after(self, self.request.wait_ms / 1000)
         else:
             part = work.part
-            self._polls.host.submit(
-                part.group, CommandKind.BARRIER, b"", self._passed, timeout_s=BEGIN_S, fence=part.ballot
-            )
+            self._polls.host.barrier(part.group, self._passed, timeout_s=BEGIN_S, fence=part.ballot)
 
     def _passed(self, outcome: Outcome) -> None:
         if outcome.error:

@@ -18,7 +18,6 @@ from functools import partial
 from math import ceil, inf
 from typing import Any, Protocol, cast
 
-from corgi.base.command import CommandKind
 from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
@@ -195,7 +194,7 @@ class WorkerSessions(Service):
             self._led.write_settlement(work.part, work.name, joined, confirmed)
 
     def _barrier(self, part: Partition, done: Callable[[Outcome], None]) -> None:
-        self._host.submit(part.group, CommandKind.BARRIER, b"", done, timeout_s=BEGIN_S, fence=part.ballot)
+        self._host.barrier(part.group, done, timeout_s=BEGIN_S, fence=part.ballot)
 
     def _welcome(self, work: GroupConsumers, message: q.Work, queue: int | None, attachment: Attachment) -> Worker:
         """Return the worker, new or attached again. Raises CorgiError if it cannot be attached."""

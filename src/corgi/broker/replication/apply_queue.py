@@ -7,7 +7,8 @@ which bounds its queue. On followers, APPLY_WAITING_BYTES bounds it.
 
 A follower also defers the values that nobody waits for, until it sends its next heartbeat, or receives one while it has
 readers. Its votes and its own clients then do not wait for those values, and several applies share one flush. It defers
-nothing in a group in which it has a command, nor in the group of `__meta`, nor a change of the replica set.
+nothing in a group in which it has a command or a barrier, nor in the group of `__meta`, nor a change of the replica
+set.
 
 Invariant: the values of a group are applied in slot order, each exactly once.
 """
@@ -15,6 +16,7 @@ Invariant: the values of a group are applied in slot order, each exactly once.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Container
 
 from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Slot
@@ -33,9 +35,10 @@ class ApplyQueue:
         has_worked: Whether a value was applied since the budget was renewed.
     """
 
-    def __init__(self, ctx: NodeContext, applier: Applier) -> None:
+    def __init__(self, ctx: NodeContext, applier: Applier, being_read: Container[GroupId]) -> None:
         self._ctx = ctx
         self._applier = applier
+        self._being_read = being_read
         self.waiting: dict[GroupId, deque[tuple[Slot, Buffer]]] = {}
         self.deferring = False
         self.deferred = 0
@@ -49,7 +52,8 @@ class ApplyQueue:
         defer = self.deferring and self.deferred < APPLY_DEFERRED_MAX
         if defer:
             hosted = self._ctx.groups[group]
-            defer = not (group == META_GROUP or hosted.proposals.pending_bytes or hosted.replica.undecided)
+            is_awaited = hosted.proposals.pending_bytes or group in self._being_read
+            defer = not (group == META_GROUP or is_awaited or hosted.replica.undecided)
         waiting = self.waiting.get(group)
         if waiting is None:
             if self._ctx.groups[group].machine.applied + 1 != slot:

@@ -1,7 +1,7 @@
 """The answering side of queries about a Paxos group's state, for local services and, on the leader, for other nodes.
 
 Each ``QueryKind`` reads a group's state and yields rows. A query that must be current runs after a barrier in the
-group's log. Once the barrier is applied here, the local state contains everything that was acknowledged anywhere before
+group. Once the barrier has passed, the local state contains everything that was acknowledged anywhere before
 the query arrived, whichever node leads by then. Queries in the same event loop iteration share a barrier.
 
 Invariant: a query changes nothing, and is answered only from a group that was hosted here throughout.
@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from corgi.base.command import Buffer, CommandKind
+from corgi.base.command import Buffer
 from corgi.base.errors import BY_CODE, NOT_LEADER, OK, OVERLOADED, UNSETTLED, CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import KIB, MIB
@@ -145,7 +145,7 @@ class Answers:
         barrier = self._barriers.get(group)
         if barrier is None or barrier.over or barrier.turn != turn or not 0 <= barrier.timeout_s - timeout_s <= LATE_S:
             barrier = self._barriers[group] = _Barrier(turn, timeout_s)
-            self._host.submit(group, CommandKind.BARRIER, b"", barrier.passed, timeout_s=timeout_s)
+            self._host.barrier(group, barrier.passed, timeout_s=timeout_s)
         barrier.wait(self._host.scopes.bind(then))
 
     def _read(

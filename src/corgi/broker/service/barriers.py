@@ -1,6 +1,6 @@
-"""Linearizable reads from a local replica, by means of a BARRIER command in the group's log.
+"""Linearizable reads from a local replica, by means of a barrier (``replication/reads``).
 
-Once the barrier is applied here, the local state contains everything that was acknowledged anywhere before the request
+Once the barrier has passed, the local state contains everything that was acknowledged anywhere before the request
 arrived. The barriers of a client are cancelled when it disconnects. Memory groups without topics are skipped, because
 they are empty and may be stalled.
 """
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from corgi.base.command import CommandKind
 from corgi.base.errors import NOT_LEADER, CorgiError, error_from_number
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
@@ -119,4 +118,4 @@ class Barriers(Service):
         def applied(outcome: Outcome) -> None:
             barrier.answered(group, outcome)
 
-        self._host.submit(group, CommandKind.BARRIER, b"", applied, timeout_s=timeout_s)
+        self._host.barrier(group, applied, timeout_s=timeout_s)

@@ -205,6 +205,16 @@ class ServiceHost(Protocol):
         wait_s: float = 0.0,
     ) -> None: ...
 
+    def barrier(
+        self,
+        group: GroupId,
+        done: Callable[[Outcome], None],
+        *,
+        timeout_s: float,
+        frees_space: bool = False,
+        fence: Ballot | None = None,
+    ) -> None: ...
+
     def append(
         self,
         group: GroupId,

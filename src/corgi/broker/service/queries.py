@@ -1,6 +1,6 @@
 """Queries about the state of Paxos groups. A service that needs another group's state asks that group's leader.
 
-The query runs locally, after a barrier in the group's log, in three cases: this node leads the group; the group has no
+The query runs locally, after a barrier in the group, in three cases: this node leads the group; the group has no
 reachable leader, in which case the barrier triggers a takeover; or the leader runs a release without queries. Otherwise
 it is sent to the leader, and sent again if the leader changes, the connection breaks or no answer arrives. If the group
 is not hosted here, one of its replicas runs the query in this node's place.

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
+from functools import partial
 from itertools import takewhile
 from typing import TypeVar, cast
 
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import OK, CorgiError, error_from_number
-from corgi.base.ids import GroupId
+from corgi.base.ids import Ballot, GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.futures import Future
@@ -48,22 +49,24 @@ def write(
 ) -> Future[Outcome]:
     """Submit a command (``Submitter.submit``). The future has its outcome, or fails with the outcome's error."""
     future: Future[Outcome] = Future()
-
-    def on_outcome(outcome: Outcome) -> None:
-        if outcome.error:
-            future.fail(error_from_number(outcome.error, outcome.detail))
-        else:
-            future.resolve(outcome)
-
-    host.submit(group, kind, body, on_outcome, timeout_s=timeout_s, frees_space=frees_space, fence=fence)
+    host.submit(group, kind, body, partial(_report, future), timeout_s=timeout_s, frees_space=frees_space, fence=fence)
     return future
 
 
 def barrier(
-    host: ServiceHost, group: GroupId, *, timeout_s: float, frees_space: bool = False, fence: Fence = None
+    host: ServiceHost, group: GroupId, *, timeout_s: float, frees_space: bool = False, fence: Ballot | None = None
 ) -> Future[Outcome]:
     """Wait until this node has applied every earlier write of a Paxos group, if it hosts the group."""
-    return write(host, group, CommandKind.BARRIER, b"", timeout_s=timeout_s, frees_space=frees_space, fence=fence)
+    future: Future[Outcome] = Future()
+    host.barrier(group, partial(_report, future), timeout_s=timeout_s, frees_space=frees_space, fence=fence)
+    return future
+
+
+def _report(future: Future[Outcome], outcome: Outcome) -> None:
+    if outcome.error:
+        future.fail(error_from_number(outcome.error, outcome.detail))
+    else:
+        future.resolve(outcome)
 
 
 def end_of_iteration(host: ServiceHost) -> Future[None]:

@@ -20,6 +20,7 @@ from corgi.sim.focus.objects import Objects
 from corgi.sim.focus.overload import Overload
 from corgi.sim.focus.queue_transactions import QueueTransactions
 from corgi.sim.focus.queues import Failovers
+from corgi.sim.focus.reads import Reads, ReadsAndMoves
 from corgi.sim.focus.recovery import Recovery
 from corgi.sim.focus.results import Results
 from corgi.sim.focus.scenario import Scenario
@@ -64,4 +65,6 @@ FOCUSES: dict[str, type[Scenario]] = {
     "overload": Overload,
     "results": Results,
     "filters": Filters,
+    "reads": Reads,
+    "reads-and-moves": ReadsAndMoves,
 }

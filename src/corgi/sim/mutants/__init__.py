@@ -25,6 +25,7 @@ from corgi.sim.mutants.overload import OVERLOAD_MUTANTS
 from corgi.sim.mutants.queue_features import QUEUE_FEATURE_MUTANTS
 from corgi.sim.mutants.queue_transactions import QUEUE_TRANSACTION_MUTANTS
 from corgi.sim.mutants.queues import QUEUE_MUTANTS
+from corgi.sim.mutants.reads import READ_MUTANTS
 from corgi.sim.mutants.replica_sets import REPLICA_SET_MUTANTS
 from corgi.sim.mutants.requests import REQUEST_MUTANTS
 from corgi.sim.mutants.results import RESULT_MUTANTS
@@ -71,4 +72,5 @@ MUTANTS: dict[str, Mutant] = {
     **LAZINESS_MUTANTS,
     **MIRROR_MUTANTS,
     **RESULT_MUTANTS,
+    **READ_MUTANTS,
 }

@@ -184,7 +184,7 @@ class Settling(Service):
             then(NOT_LEADER if outcome.error else OK)
 
         wait_s = timeout_s(message.timeout_ms)
-        self._host.submit(part.group, CommandKind.BARRIER, b"", passed, timeout_s=wait_s, fence=part.ballot)
+        self._host.barrier(part.group, passed, timeout_s=wait_s, fence=part.ballot)
 
     def _settle_receipts(
         self, part: Partition, client: ClientSession, message: SettleMessages, appends: Appends, reply: Reply
