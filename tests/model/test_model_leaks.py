@@ -15,7 +15,9 @@ from model.jobs.consuming import StartWorker
 from model.jobs.publishing import Publish, PublishAtomically, Request
 from model.jobs.run import JobRun
 from model.states import Mismatch
-from model.steps import Fault
+from model.steps import During, Fault
+from model.streams import steps as streams
+from model.streams.run import StreamRun
 
 PROGRAM = (Publish(1), PublishAtomically(2), StartWorker(3))
 
@@ -64,3 +66,8 @@ def test_withdrawn_request_leaves_no_callback():
 def test_pending_reconfirmations_end_with_the_last_partition(monkeypatch):
     monkeypatch.setattr(sessions, "RECONFIRM_S", inf)
     JobRun.check(Publish(1), StartWorker(2), Fault("disconnect"), features=["cleanup"])
+
+
+@pytest.mark.long
+def test_sequence_break_ends_with_its_topic():
+    StreamRun.check(During(streams.Publish(8), Fault("full disk", node=2)), seed=699803770, features=["three_nodes"])

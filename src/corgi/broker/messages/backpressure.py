@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Protocol, runtime_checkable
 
 from corgi.base.batch import BatchHeader
@@ -100,4 +101,8 @@ class RefusedBatches:
 
     def client_closed(self, client: ClientSession) -> None:
         for key in [key for key in self.by_producer if key[0] is client]:
+            del self.by_producer[key]
+
+    def forget_topics(self, is_deleted: Callable[[TopicId], bool]) -> None:
+        for key in [key for key in self.by_producer if is_deleted(key[1])]:
             del self.by_producer[key]

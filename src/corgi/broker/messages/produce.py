@@ -14,6 +14,7 @@ with ``pause`` and ``resume``, if the session supports them. A group that is slo
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from math import inf
 
 import msgspec
@@ -223,6 +224,11 @@ class Produces(Service):
             self._submit_one(request, payload, patience_s)
         else:
             self._submit(request, payload, patience_s)
+
+    def topics_changed(self, names: Collection[str]) -> None:
+        is_deleted = self._host.meta.topics.deleted
+        self.breaks.forget_topics(is_deleted)
+        self._refused.forget_topics(is_deleted)
 
     def client_closed(self, client: ClientSession) -> None:
         self.breaks.client_closed(client)

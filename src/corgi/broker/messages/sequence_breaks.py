@@ -14,6 +14,8 @@ seen one of its batches stored.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from corgi.base.batch import BatchHeader
 from corgi.base.errors import BY_NUMBER, OK, OUT_OF_ORDER_SEQUENCE, UNSETTLED, CorgiError
 from corgi.base.ids import TopicId
@@ -79,6 +81,11 @@ class SequenceBreaks:
 
     def client_closed(self, client: ClientSession) -> None:
         for key in [key for key in self.lowest if key[0] is client]:
+            self._forget(key)
+
+    def forget_topics(self, is_deleted: Callable[[TopicId], bool]) -> None:
+        """Forget the breaks in deleted topics. One remains if its batch was abandoned, or stored by another node."""
+        for key in [key for key in self.lowest if is_deleted(key[1])]:
             self._forget(key)
 
     def _may_be_filled(self, key: _Key, sequence: int) -> bool:
