@@ -7,7 +7,7 @@ from model.jobs.consuming import Finish, KillWorker, Poll, SetPrefetch, Settle, 
 from model.jobs.publishing import FollowUp, FreeDedupId, Publish, PublishMany, Request, SubmitBatch
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
-from model.jobs.steering import Cancel, Purge, Reopen, ReplayLetter, RetryLetter
+from model.jobs.steering import Cancel, CancelSubmitted, Purge, Reopen, ReplayLetter, RetryLetter
 from model.jobs.timing import FireTimer, PutSchedule
 from model.steps import LONG_S, During, Fault, Together, Wait
 
@@ -181,3 +181,15 @@ def test_purged_job_stays_purged_when_its_handler_rejects_it():
 
 def test_two_calls_free_one_id():
     JobRun.check(Publish(1, named=True), Together(FreeDedupId("published-a", "a"), FreeDedupId("published-a", "a")))
+
+
+def test_cancellation_reaches_a_reopened_job_and_its_copy():
+    JobRun.check(
+        Publish(1, submit=True),
+        Poll(),
+        Settle(1, verdict="reject"),
+        ReplayLetter(1, copy=2),
+        DeleteGroup(),
+        CancelSubmitted(1),
+        features=["results"],
+    )

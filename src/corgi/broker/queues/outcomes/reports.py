@@ -159,6 +159,12 @@ class Inquiry:
                 reports.append(JobReport(index, self._state_of(job), job, progress=self._progress.get(index)))
         return tuple(reports)
 
+    async def copy_of(self, token: bytes) -> Offset:
+        """Return the offset of the newest copy that continues a job, or -1."""
+        records = await self._readers.results.read(self._group.id, self._results, [offset_key(token)], REPLY_BYTES_MAX)
+        offset = offset_in(records[0].value, -1) if records and records[0] else -1
+        return Offset(offset if offset < self._part.log.end else -1)
+
     def _settled(self) -> Settled:
         return self._group.machine.settled_set(self._consumers, self._part.log)
 

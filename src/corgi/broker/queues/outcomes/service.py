@@ -149,19 +149,33 @@ class JobOutcomes(Service):
 
     @handles(CancelSubmittedJob, permission=_may_steer, feature=_FEATURE, audit=_audit_cancel)
     async def cancel(self, client: ClientSession, message: CancelSubmittedJob) -> CancelSubmittedJobReply:
+        """Cancel a job's message, and the copy of its dead letter. Both are open if the message was reopened."""
         request = AwaitJobs(message.topic, message.partition, (JobQuery(message.job, message.offset),), values=False)
         async with self._led.leading(message.topic, message.partition) as part:
             inquiry = await self._inquiry(client, part, request)
             await self._led.barrier(part)
             await inquiry.refresh()
-            offset = Offset(inquiry.continued.get(0, message.offset))
-            record = (await self._readers.messages.find(part.group, part.log, [offset])).get(offset)
-        if record is None or job_results.token_of(record.headers) != message.job:
-            raise CorgiError("job-over", f"offset {offset} does not hold a submitted job with this ID")
+            first = Offset(inquiry.continued.get(0, message.offset))
+            offsets = sorted({first, max(first, await inquiry.copy_of(message.job))})
+            records = await self._readers.messages.find(part.group, part.log, offsets)
+        offsets = [
+            at for at in offsets if (one := records.get(at)) and job_results.token_of(one.headers) == message.job
+        ]
+        if not offsets:
+            raise CorgiError("job-over", f"offset {first} does not hold a submitted job with this ID")
         group = part.log.settings.results_group
-        await self._cancel(
-            client, CancelJob(message.topic, message.partition, group, offset, message.token, message.by)
-        )
+        refusals: list[CorgiError] = []
+        for offset in offsets:
+            try:
+                await self._cancel(
+                    client, CancelJob(message.topic, message.partition, group, offset, message.token, message.by)
+                )
+            except CorgiError as error:
+                if error.code != "job-over":
+                    raise
+                refusals.append(error)
+        if len(refusals) == len(offsets):
+            raise refusals[-1]
         return CancelSubmittedJobReply(OK)
 
     @handles(ContinueJob, permission=_may_steer, feature=_CONTINUING, messaging=True)
