@@ -80,3 +80,27 @@ def test_two_reasons_for_a_pause_end_together(publisher, monkeypatch):
     publisher.client.ask(*produce_of(0, (publisher.topic, 0, a_batch(b"v"))))
     publisher.node.turns()
     assert publisher.client.holds == ["pause", "resume"]
+
+
+def store_through_another_connection(publisher, *sequences):
+    own, publisher.client = publisher.client, publisher.node.client()
+    assert publisher.send(*sequences, room=len(sequences)) == [OK] * len(sequences)
+    publisher.client = own
+
+
+def test_refusal_ends_when_the_batch_is_stored_another_way(publisher):
+    assert publisher.send(0, 1, 2, room=1) == [OK, OVERLOADED, UNSETTLED]
+    store_through_another_connection(publisher, 1, 2, 3)
+    assert publisher.send(4, room=1) == [OK]
+
+
+def test_old_refusal_does_not_hide_a_later_break(publisher):
+    assert publisher.send(0, 1, 2, room=1) == [OK, OVERLOADED, UNSETTLED]
+    store_through_another_connection(publisher, 1, 2, 3)
+    assert publisher.send(9, room=1) == [OUT_OF_ORDER_SEQUENCE]
+
+
+def test_refusal_ends_although_the_producer_repeats_other_batches_than_before(publisher):
+    assert publisher.send(0, 1, 2, room=1) == [OK, OVERLOADED, UNSETTLED]
+    answers = [publisher.send(5, 6, room=2)[0] for _ in range(2 * REPEATS_MAX + 2)]
+    assert OUT_OF_ORDER_SEQUENCE in answers

@@ -1,7 +1,7 @@
 """What a publisher sees of a Paxos group whose backlog is full (``groups/backlog``).
 
-- An idempotent producer's batch is refused as "overloaded". Its later batches are refused too, until that one returns.
-  They would otherwise be replicated, only to be rejected as out of order.
+- An idempotent producer's batch is refused as "overloaded". Its later batches are refused too, until that one returns
+  or is stored through another node. They would otherwise be replicated, only to be rejected as out of order.
 - Any other batch is accepted, because a refusal would lose it or change its order. Its connection is not read until the
   batch has an outcome.
 """
@@ -16,7 +16,7 @@ from corgi.base.batch import BatchHeader
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.messages.sequence_breaks import BREAKS_MAX, REPEATS_MAX
+from corgi.broker.messages.sequence_breaks import BREAKS_MAX, Repeats
 
 _Key = tuple[ClientSession, TopicId, int, int]
 
@@ -56,15 +56,14 @@ class Pauses:
 
 
 class _Refusal:
-    """A refused batch. ``next_sequence`` is the lowest one that has followed it, and ``repeats`` how often."""
+    """A refused batch. ``repeats`` counts the rounds of later batches that came without it."""
 
-    __slots__ = ("epoch", "next_sequence", "repeats", "sequence")
+    __slots__ = ("epoch", "repeats", "sequence")
 
     def __init__(self, header: BatchHeader) -> None:
         self.epoch = header.producer_epoch
         self.sequence = header.base_sequence
-        self.next_sequence: int | None = None
-        self.repeats = 0
+        self.repeats = Repeats()
 
 
 class RefusedBatches:
@@ -90,14 +89,16 @@ class RefusedBatches:
         if refusal is None:
             return
         sequence = header.base_sequence
-        if refusal.next_sequence is None or sequence < refusal.next_sequence:
-            refusal.next_sequence = sequence
-        elif sequence == refusal.next_sequence:
-            refusal.repeats += 1
         is_later = sequence > refusal.sequence and header.producer_epoch == refusal.epoch
-        if is_later and refusal.repeats < REPEATS_MAX:
+        if is_later and refusal.repeats.allow(sequence):
             raise CorgiError("unsettled", "the producer's previous batch was refused, and must be sent again first")
         del self.by_producer[key]
+
+    def stored_before(self, key: _Key, sequence: int) -> None:
+        """Forget a refusal before ``sequence``, which is the next one that the partition expects."""
+        refusal = self.by_producer.get(key)
+        if refusal is not None and refusal.sequence < sequence:
+            del self.by_producer[key]
 
     def client_closed(self, client: ClientSession) -> None:
         for key in [key for key in self.by_producer if key[0] is client]:

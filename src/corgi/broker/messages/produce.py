@@ -384,6 +384,8 @@ class Produces(Service):
             route = (router.to_publish if router.memory.full_nodes else router.to_write)(topic, partition)
             records = check_writable(route, batch, placed=request.message.placed, later=True)
             group = self._host.groups[route.group]
+            if self.breaks.lowest or self._refused.by_producer:
+                self._forget_filled_breaks(request.client, group, topic, partition, header)
             if route.check_size is not None and not is_resend(group, topic, partition, batch):
                 self._check_capacity(request.client, route, topic, header, batch)
             if group.backlog.limited_until or self._refused.by_producer:
@@ -413,6 +415,22 @@ class Produces(Service):
             self._refuse(request, i, error.kind.number, error.message)
             return None
         return route.group
+
+    def _forget_filled_breaks(
+        self, client: ClientSession, group: PaxosGroup, topic: TopicId, partition: int, header: BatchHeader
+    ) -> None:
+        """Stop waiting for a refused batch that has been stored without passing this connection again.
+
+        1. This node refuses a batch, and loses its leadership.
+        2. The client sends that batch and further ones to the next leader, which stores them.
+        3. This node leads again, and receives a batch that seems to follow a break.
+        """
+        log = log_in(group, topic, partition)
+        producer = None if log is None else log.producers.get(header.producer_id)
+        if producer is not None and producer.epoch == header.producer_epoch:
+            key = (client, topic, partition, header.producer_id)
+            self._refused.stored_before(key, producer.next_sequence)
+            self.breaks.stored_before(key, producer.next_sequence)
 
     def _check_backlog(
         self, request: _Request, group: PaxosGroup, topic: TopicId, partition: int, header: BatchHeader, size: int

@@ -5,6 +5,9 @@ sent after it. Applying those fails with "out of order", which would make the cl
 "unsettled" instead, which the client retries in order. A client that keeps repeating a later batch without the rejected
 one no longer has that one, for example because another node has spooled it. It is then told of the break.
 
+Invariant: no break is remembered for ever. The client may have stored the rejected batch through another node, so a
+break also ends when the partition's state is past it.
+
 For a producer id below the expiry mark, a partition without state for it accepts any sequence number, because the state
 may have expired. So the producer's first batch is submitted alone, and later ones get "unsettled" until it has an
 outcome. Otherwise the second batch could be stored without the first, which would then be rejected permanently. A node
@@ -27,6 +30,23 @@ REPEATS_MAX = 3  # of a later batch, without another attempt of the rejected one
 _Key = tuple[ClientSession, TopicId, int, int]
 
 
+class Repeats:
+    """Counts how often a client has sent the batches after a break again. Each round is in ascending order."""
+
+    __slots__ = ("_count", "_latest")
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._latest = -1
+
+    def allow(self, sequence: int) -> bool:
+        """Count a batch after the break, and return whether the missing one may still come."""
+        if sequence <= self._latest:
+            self._count += 1
+        self._latest = sequence
+        return self._count < REPEATS_MAX
+
+
 class SequenceBreaks:
     """The lowest temporarily rejected sequence number, by client, partition and producer.
 
@@ -37,7 +57,7 @@ class SequenceBreaks:
 
     def __init__(self) -> None:
         self.lowest: dict[_Key, int] = {}
-        self._repeated: dict[_Key, tuple[int, int]] = {}  # the lowest sequence after the break, and its repetitions
+        self._repeated: dict[_Key, Repeats] = {}
         self.first: dict[tuple[TopicId, int, int], int] = {}
 
     def __bool__(self) -> bool:
@@ -50,8 +70,9 @@ class SequenceBreaks:
         """
         producer, sequence = header.producer_id, header.base_sequence
         first = self.first.get((topic, partition, producer), sequence)
-        lowest = self.lowest.get((client, topic, partition, producer), sequence)
-        if first != sequence or lowest < sequence:
+        key = (client, topic, partition, producer)
+        is_after_break = self.lowest.get(key, sequence) < sequence
+        if first != sequence or (is_after_break and self._may_be_filled(key, sequence)):
             raise CorgiError("unsettled", "the producer's previous batch is not stored yet")
         self.first[topic, partition, producer] = sequence
 
@@ -79,6 +100,11 @@ class SequenceBreaks:
                 self._forget(next(iter(self.lowest)))
         return error
 
+    def stored_before(self, key: _Key, sequence: int) -> None:
+        """Forget a break before ``sequence``, which is the next one that the partition expects."""
+        if self.lowest.get(key, sequence) < sequence:
+            self._forget(key)
+
     def client_closed(self, client: ClientSession) -> None:
         for key in [key for key in self.lowest if key[0] is client]:
             self._forget(key)
@@ -90,13 +116,10 @@ class SequenceBreaks:
 
     def _may_be_filled(self, key: _Key, sequence: int) -> bool:
         """Count a batch after the break. Return False, and forget the break, once it has been repeated too often."""
-        first_after, repeats = self._repeated.get(key, (sequence, -1))
-        if sequence <= first_after:
-            repeats = repeats + 1 if sequence == first_after else 0
-            self._repeated[key] = (sequence, repeats)
-        if repeats >= REPEATS_MAX:
-            self._forget(key)
-        return repeats < REPEATS_MAX
+        if self._repeated.setdefault(key, Repeats()).allow(sequence):
+            return True
+        self._forget(key)
+        return False
 
     def _forget(self, key: _Key) -> None:
         del self.lowest[key]
