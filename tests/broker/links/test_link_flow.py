@@ -280,3 +280,16 @@ def test_age_of_unsynced_records_spans_several_writes():
     assert unsynced.age_s(5.0) == 2
     Wal.synced_position = 401
     assert unsynced.age_s(6.0) == 0
+
+
+def test_waiting_message_is_not_answered_although_the_clock_ran_before_it_was_queued():
+    wire = Wire()
+    wire.saturate()
+    sent_at = wire.time
+    wire.time += 0.000_1  # unlike a simulated clock, a real one advances within an event loop iteration
+    wire.links.send(PEER, accept(0), bytes(6 * MIB))
+    wire.run(3.0)
+    assert wire.links.has_waiting(PEER, 0)
+    assert not wire.links.is_answered(PEER, sent_at)
+    wire.run(4.0)
+    assert wire.links.is_answered(PEER, sent_at)

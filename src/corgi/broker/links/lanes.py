@@ -95,7 +95,7 @@ class Lanes:
 
     @property
     def oldest_since(self) -> float:
-        """When the oldest message was queued, or infinity."""
+        """A time at or before which the oldest message was sent, or infinity."""
         return min(self.values.oldest_since, self.copies.oldest_since)
 
     def next_lane(self) -> Lane:

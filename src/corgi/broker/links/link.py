@@ -60,9 +60,15 @@ class Link:
         self._last_end = 0  # the count that includes the last message from a lane
         self._reported_at = -inf
 
-    def put(self, lane: Lane, group: int, message: Message, payload: Buffer, now: float) -> None:
+    def put(self, lane: Lane, group: int, message: Message, payload: Buffer) -> None:
+        """Queue a message. It is dated to the latest report, because the present time would be too late.
+
+        1. The sender reads the clock, and keeps that as the time of its message.
+        2. The clock advances, and the message is queued here.
+        3. A report shows that all messages before the oldest waiting one have arrived. By its time, so has this one.
+        """
         self._number += 1
-        lane.put(group, Waiting(message, payload, self._number, now))
+        lane.put(group, Waiting(message, payload, self._number, self.transit.marked_at))
 
     def send_waiting(self, *, may_split: bool) -> None:
         """Send from the lanes while the budget has room. Small messages alone cannot keep it full."""

@@ -77,7 +77,7 @@ class Links:
         if not link.is_paced or (len(payload) < self._small_bytes and group not in lane.queues):
             self.port.send(peer, message, payload)
         elif not is_copy or lane.bytes < COPY_FLIGHTS_MAX * self._options.flight_bytes_max:
-            link.put(lane, group, message, payload, self._clock.now())
+            link.put(lane, group, message, payload)
             link.send_waiting(may_split=self._level() >= levels.LINK_PARTS)
             self._note_crowding(peer, link)
 

@@ -29,13 +29,14 @@ class Transit:
         delivered_to: What this node sent before this time has arrived at the peer.
         arrived_to: What the peer had to send before this time has arrived here.
         answered_to: What this node sent before this time has been answered, or never will be.
+        marked_at: The time of the latest report. A message that is queued now was sent at or after it.
     """
 
-    __slots__ = ("_busy_at", "_deliveries", "_marks", "answered_to", "arrived_to", "delivered_to")
+    __slots__ = ("_busy_at", "_deliveries", "_marks", "answered_to", "arrived_to", "delivered_to", "marked_at")
 
     def __init__(self, now: float) -> None:
         """Start on a new connection. Whatever was sent before ``now`` is lost."""
-        self.delivered_to = self.arrived_to = self.answered_to = now
+        self.delivered_to = self.arrived_to = self.answered_to = self.marked_at = now
         self._marks: deque[tuple[int, float]] = deque()  # a byte count, and the ``delivered_to`` that it proves
         self._deliveries: deque[tuple[float, float]] = deque()  # a time, and the ``delivered_to`` of that time
         self._busy_at: dict[GroupId, float] = {}
@@ -48,6 +49,7 @@ class Transit:
         marks, deliveries = self._marks, self._deliveries
         if len(marks) >= MARKS_MAX:
             marks.pop()
+        self.marked_at = now
         marks.append((queued, min(now, waiting_since)))
         while marks and marks[0][0] <= flow.received:
             self.delivered_to = marks.popleft()[1]
