@@ -19,7 +19,6 @@ AWAKE_S = (2.33, 2.67, 3.19, 5.43)
 
 # Open faults. A test checks that each still occurs.
 KNOWN_LEAKS = {
-    "Partition.works": "a partition with queues keeps the dispatcher of a deleted consumer group",
     "Sender._queues": "a client keeps its send queue for each partition of a deleted topic",
     "Identity.sequences": "a transactional producer keeps its sequence number for each partition of a deleted topic",
 }

@@ -11,6 +11,7 @@ USES = {
     "slot_tables": "slot tables",
     "value_caches": "caches of values",
     "key_indexes": "key indexes",
+    "dispatchers": "queues of consumer groups",
     "trace_indexes": "trace indexes",
     "settlements": "retry tables and settled ranges",
     "timers": "timers",

@@ -14,6 +14,7 @@ from corgi.base.memory import OTHER, USES
 from corgi.broker.groups.group import Group
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.node.node import Node
+from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.steps import in_steps
 from corgi.state.blocks import BLOCK_BATCHES, ENTRY_BYTES
 from corgi.state.index import PartitionLog
@@ -79,6 +80,8 @@ def estimate(node: Node, sizes: Sizes, states: StateSizes | None = None) -> Iter
     yield from (states or StateSizes(node.groups.copy)).add_to(sizes)
     indexes = (indexer.index for indexer in list(services.key_indexes.indexers.values()))
     yield from in_steps(indexes, partial(_add_key_index, sizes))
+    works = (work for part in list(services.led_partitions.partitions.values()) for work in list(part.works.values()))
+    yield from in_steps(works, partial(_add_dispatcher, sizes))
 
 
 def _add_state(sizes: Sizes, group: Group) -> Iterator[None]:
@@ -104,6 +107,10 @@ def _add_settled(sizes: Sizes, settled: Settled) -> int:
     pieces = sum([FULL_PIECE_BYTES if bits is FULL else PIECE_BYTES for bits in settled.pieces.values()])
     sizes["settlements"] += SETTLED_SET_BYTES + pieces + len(settled.tries) * RETRY_BYTES
     return 1 + len(settled.pieces) // 100
+
+
+def _add_dispatcher(sizes: Sizes, work: GroupConsumers) -> None:
+    sizes["dispatchers"] += work.dispatch.memory_bytes
 
 
 def _add_key_index(sizes: Sizes, index: KeyIndex) -> int:

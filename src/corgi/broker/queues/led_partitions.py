@@ -24,6 +24,7 @@ from corgi.broker.key_index.runs import UnreadableRun
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.partition import DISPATCHER, Capacity, GroupConsumers, Partition, Shared
+from corgi.broker.queues.resting_groups import RestingGroups
 from corgi.broker.queues.settlement.settlements import SUBMIT_S, submit_settlement
 from corgi.broker.queues.storage.batch_cache import BatchCache
 from corgi.broker.queues.storage.queue_files import QueueFiles
@@ -98,6 +99,7 @@ class LedPartitions(Service):
         )
         self._unkeyed: dict[GroupId, dict[Partition, Offset]] = {}  # plain topics, and their ends when last applied
         self._check_at = 0.0
+        self._resting = RestingGroups()
         self._unattended: dict[SettledKey, _PendingStart] = {}  # they may have timeouts, but no dispatcher
         self._restart_at = 0.0
         self._punctual = False  # a consumer group had a timer at the last check
@@ -202,6 +204,7 @@ class LedPartitions(Service):
         del self.partitions[part.log.topic, part.log.partition]
         self._unkeyed.get(part.group, {}).pop(part, None)
         part.ended = True
+        self._resting.partition_ended(part)
         for work in part.works.values():
             not_before = 0.0 if work in part.leasing else self._host.clock.now() + RETURN_S
             key = SettledKey(work.name, part.log.topic, part.log.partition)
@@ -268,14 +271,16 @@ class LedPartitions(Service):
     def consumers_of(self, part: Partition, name: str) -> GroupConsumers:
         """Return the state of a consumer group, creating it on first use. Raises as ``check_own_group`` does."""
         work = part.works.get(name)
+        now = self._host.clock.now()
         if work is None:
             self.check_own_group(part, name)
             settled = self.settled(part, name)
             work = part.works[name] = GroupConsumers(part, name, settled)
-            now = self._host.clock.now()
             work.absent = {session: now + timeout_ms / 1000 for session, timeout_ms in settled.workers.items()}
             if work.absent:
                 part.timed[work] = None
+        if not part.ended:
+            self._resting.watch(work, now)
         return work
 
     def view_of(self, part: Partition, name: str) -> GroupConsumers:
@@ -366,6 +371,7 @@ class LedPartitions(Service):
             for reset in self.when_reset:
                 reset(work)
             work.dispatch.rechecks.reset()
+            self._resting.watch(work, self._host.clock.now())  # it may have been deleted
         for key, offsets in changed.reopened:
             if work := self.find_consumers(key):
                 for reopened in self.when_reopened:
@@ -430,7 +436,9 @@ class LedPartitions(Service):
         self._check_standbys()
         for ticked in self.when_ticked:
             ticked(now)
-        ready = unpacked = 0
+        self._resting.check(now)
+        ready = 0
+        unpacked = self._resting.unpacked_count
         self._punctual = False
         for part in self.partitions.values():
             ready += sum([work.dispatch.ready_count for work in part.following])

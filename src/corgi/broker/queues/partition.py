@@ -87,11 +87,12 @@ class GroupConsumers:
         timed: The taker of the messages that have a timed lease.
         awaits_filter: A purge or a cancellation was refused until the filter has been applied.
         reconfigured: Its limits were set under this leader.
+        was_scanned: A consumer has looked for messages since ``resting_groups`` last checked.
     """
 
     __slots__ = (
         "absent", "awaits_filter", "confirmed", "confirming", "dispatch", "idle", "leaving", "name", "part", "pooled",
-        "reconfigured", "scope", "sessions", "shares", "timed", "workers",
+        "reconfigured", "scope", "sessions", "shares", "timed", "was_scanned", "workers",
     )  # fmt: skip
 
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
@@ -109,6 +110,7 @@ class GroupConsumers:
         self.pooled = 0
         self.awaits_filter = False
         self.reconfigured = False
+        self.was_scanned = False
         self.shares: dict[str, Any] = {}
         self.idle: OrderedDict[Consumer, None] = OrderedDict()  # a plain dict is slow to pop from the front
         self.timed = TimedLeases(settled.tries, self.elapsed_ms(), self.steady_ms())
@@ -170,6 +172,19 @@ class GroupConsumers:
         """Whether a consumer of all queues would find nothing, and the next message will wake an idle one."""
         return self in self.part.following and self.dispatch.is_drained
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether it has or awaits a consumer, or has a message in flight."""
+        has_consumers = self.workers or self.pooled or self.shares or self.absent
+        return bool(has_consumers or self.timed.leases or self.dispatch.in_flight.count)
+
+    @property
+    def has_pending_work(self) -> bool:
+        """Whether a request or a write in progress depends on this object."""
+        dispatch = self.dispatch
+        is_withholding = dispatch.delivery.purging or dispatch.withheld.settling
+        return bool(is_withholding or self.confirming or dispatch.expired.offsets or dispatch.scanner.skipped)
+
     def wake_consumers(self) -> None:
         """Wake as many consumers as there is work for."""
         dispatch = self.dispatch
@@ -211,6 +226,7 @@ class GroupConsumers:
         """
         if self.pooled or self.shares:
             self.part.following[self] = None
+            self.was_scanned = True
             if not self.absent and self.dispatch.scan():
                 self.schedule()
 
@@ -332,6 +348,12 @@ class Partition:
             while at < min(end, dispatch.scanned_to) and not self.ended and self.works.get(work.name) is work:
                 at = dispatch.scanner.skip_removed(at, end, set(dispatch.in_flight.before(end)))
                 yield dispatch.take_cost()
+
+    def remove(self, work: GroupConsumers) -> None:
+        """Forget a consumer group that is not in use."""
+        del self.works[work.name]
+        for works in (self.following, self.timed, self.due, self.leasing):
+            works.pop(work, None)
 
     def add_reader(self, name: int, work: GroupConsumers) -> None:
         if not self.readers and self.index is not None:

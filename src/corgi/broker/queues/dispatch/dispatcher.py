@@ -30,11 +30,11 @@ from corgi.broker.queues.dispatch.expired import Expired
 from corgi.broker.queues.dispatch.handover import Handover
 from corgi.broker.queues.dispatch.in_flight import InFlight
 from corgi.broker.queues.dispatch.leases import Leases
-from corgi.broker.queues.dispatch.queue_state import CAREFUL_MAX
+from corgi.broker.queues.dispatch.queue_state import CAREFUL_MAX, SHARDS
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.broker.queues.dispatch.rechecks import Rechecks
 from corgi.broker.queues.dispatch.returns import Returns
-from corgi.broker.queues.dispatch.scanner import Scanner
+from corgi.broker.queues.dispatch.scanner import SCAN_STEP, Scanner
 from corgi.broker.queues.dispatch.sources import Source
 from corgi.broker.queues.dispatch.throttle import Throttle
 from corgi.broker.queues.dispatch.turns import Turns
@@ -43,6 +43,13 @@ from corgi.broker.service.scopes import scoped
 from corgi.state.settled import Settled
 
 RUN_MAX = 64  # messages of one queue that a worker receives at once
+
+# Approximate sizes in 64-bit CPython
+EMPTY_BYTES = 6_000
+UNPACKED_QUEUE_BYTES = 430
+PACKED_QUEUE_BYTES = 34
+SHARD_BYTES = 380
+TIMER_BYTES = 48
 
 assert RUN_MAX <= CAREFUL_MAX
 
@@ -109,6 +116,19 @@ class Dispatcher:
         return len(self._queues.unpacked)
 
     @property
+    def memory_bytes(self) -> int:
+        """An estimate of its size."""
+        queues = self._queues
+        packed_bytes = queues.packed.count * PACKED_QUEUE_BYTES + min(queues.packed.count, SHARDS) * SHARD_BYTES
+        unpacked_bytes = len(queues.unpacked) * UNPACKED_QUEUE_BYTES
+        return EMPTY_BYTES + packed_bytes + unpacked_bytes + len(queues.timers) * TIMER_BYTES
+
+    @property
+    def has_many_backoffs(self) -> bool:
+        """Whether a new scan could need more than one step to get past the queues that wait for a time."""
+        return len(self._queues.timers) > SCAN_STEP
+
+    @property
     def scanned_to(self) -> Offset:
         return self._queues.scanned_to
 
@@ -154,6 +174,12 @@ class Dispatcher:
     def scan(self) -> bool:
         """Admit the queues of the next messages. Return whether there were any."""
         return not self.scope.broken and self.scanner.scan()
+
+    @scoped()
+    def forget_queues(self) -> None:
+        """Free the memory of the queues, until the next scan. There must be no takers."""
+        self._queues.forget()
+        self.scanner.start_over()
 
     def take_cost(self) -> int:
         """Return the cost of the work since the last call, in bytes of the delivery schedule's budget."""

@@ -301,6 +301,11 @@ class ReadyQueues:
             self.rest(queue)
         self._host.schedule()
 
+    def forget(self) -> None:
+        """Drop the queues that a scan finds again as they are, and start that scan. Nothing may be in flight."""
+        self.unpacked = {name: queue for name, queue in self.unpacked.items() if queue.has_history}
+        self.rescan(self._backlog.settled.floor)
+
     def review(self) -> None:
         """End every wait and scan again. A message that waits for a retry waits again, by the retry table."""
         for queue in self.unpacked.values():

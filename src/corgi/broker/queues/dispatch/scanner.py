@@ -59,12 +59,16 @@ class Scanner:
         self.skipped: list[Range] = []
         self.read_committed = False
         self.examined_end: Callable[[], Offset] = lambda: backlog.source.log.end
-        self.scans_owed = CATCH_UP_STEPS if backlog.source.priorities > 1 else 0
         self._backlog = backlog
         self._source = backlog.source
         self._queues = queues
         self._host = host
-        self._tail_scanned_to = backlog.source.log.end - SCAN_STEP
+        self.start_over()
+
+    def start_over(self) -> None:
+        """Prepare for a scan that knows no queues."""
+        self.scans_owed = CATCH_UP_STEPS if self._source.priorities > 1 else 0
+        self._tail_scanned_to = self._source.log.end - SCAN_STEP
 
     @property
     def readable_end(self) -> Offset:

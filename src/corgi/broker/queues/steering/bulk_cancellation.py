@@ -94,6 +94,7 @@ class BulkCancellations(Service):
                     named.append(offset)
             if examined_bytes >= EXAMINED_BYTES:
                 break
+        consumers = self._led.consumers_of(part, consumers.name)  # an unused dispatcher may have been removed meanwhile
         count = await self._settle(consumers, named, message.by) if named else 0
         return CancelTasksReply(OK, "", count, message.before, more=True, first=Offset(offset + 1))
 
