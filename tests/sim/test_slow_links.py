@@ -249,3 +249,20 @@ async def test_chunks_take_a_small_share_of_a_slow_link(virtual_cluster):
         limit(cluster, 1, 2, 3)
         await asyncio.sleep(15)
     assert 0 < counted(cluster, "chunk_bytes") < 0.1 * 15 * MB
+
+
+@pytest.mark.virtual_cluster(nodes=3, segment_bytes=16 * MB)
+async def test_status_reports_overload_of_all_links_while_it_lasts(virtual_cluster):
+    async def codes():
+        return [finding["code"] for finding in (await watcher.health())["findings"]]
+
+    cluster = virtual_cluster
+    async with corgi.connect(cluster.servers, publish_timeout="120s") as mq, corgi.connect(cluster.servers) as watcher:
+        await mq.topics.create("bulk", partitions=4)
+        limit(cluster, 1, 2, 3)
+        publishing = asyncio.create_task(publish(mq, 300))
+        await eventually(lambda: counted(cluster, "backpressure_batches"))
+        assert "publishing-throttled" in await codes()
+        await publishing
+        await asyncio.sleep(20)
+        assert not await codes()

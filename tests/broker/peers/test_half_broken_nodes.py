@@ -102,8 +102,31 @@ async def test_slow_node_gives_up_leadership_but_still_counts(virtual_cluster) -
     await publish_for(mq, 7)
     assert leader(virtual_cluster) != 1
     assert (await findings(mq))["disk-slow"].startswith("node 1 ")
+    assert "syncs-slow" not in await findings(mq)
     assert (await check_health(mq))["healthy"]
     assert await mq.nodes.safe_to_stop(2)
+
+
+@pytest.mark.parametrize("nodes", [(1, 2), (1, 2, 3)], ids=["most", "all"])
+async def test_slow_disks_of_a_majority_are_reported(virtual_cluster, nodes: tuple[int, ...]) -> None:
+    mq = await connect(virtual_cluster)
+    faults = [limp(virtual_cluster, "crawling-disk", node) for node in nodes]
+    await publish_for(mq, 7)
+    assert (await findings(mq))["syncs-slow"].startswith(f"the disks of nodes {', '.join(map(str, nodes))} take up to")
+    assert leader(virtual_cluster) == 1
+    for fault in faults:
+        fault.end()
+    await publish_for(mq, 3)
+    assert not await findings(mq)
+
+
+@pytest.mark.parametrize("nodes", [(1, 2), (1, 2, 3)], ids=["most", "all"])
+async def test_starved_majority_is_reported(virtual_cluster, nodes: tuple[int, ...]) -> None:
+    mq = await connect(virtual_cluster)
+    for node in nodes:
+        limp(virtual_cluster, "starved-cpu", node)
+    await asyncio.sleep(20)
+    assert "short-of-cpu" in await findings(mq)
 
 
 async def test_unresolved_name_is_reported(virtual_cluster) -> None:

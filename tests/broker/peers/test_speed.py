@@ -4,7 +4,7 @@ import pytest
 
 from corgi.base.impairments import Cause
 from corgi.base.limits import KIB, MIB
-from corgi.broker.peers.speed import Speedometer
+from corgi.broker.peers.speed import LASTING_WINDOWS, Speedometer
 from corgi.paxos.node_messages import Speed
 
 FAST = Speed(sync_us=500, late_percent=0, cpu_percent=10)
@@ -50,3 +50,14 @@ def test_one_long_sync_or_stall_is_not_slowness() -> None:
     for second in range(1, 30):
         meter.measure(second, 1.0, (1, 1.0), 0, 0.1)
         assert meter.slowness(second, [FAST, FAST], majority=2) is None
+
+
+def test_sync_time_is_reported_only_while_it_lasts() -> None:
+    meter = Speedometer(0.15, 0.0)
+    reported = []
+    for second in range(1, LASTING_WINDOWS + 1):
+        meter.measure(second, 0.0, (second, 0.5 * second), 0, 0.1)
+        reported.append(meter.lasting_sync_s)
+    assert reported == [0.0] * (LASTING_WINDOWS - 1) + [0.5]
+    meter.measure(60.0, 0.0, (LASTING_WINDOWS, 0.5 * LASTING_WINDOWS), 0, 0.1)
+    assert meter.lasting_sync_s == 0.0

@@ -114,9 +114,14 @@ class Progress:
         return [impairment for vitals in self._reports().values() for impairment in vitals.impairments]
 
     def gauges(self) -> dict[str, float]:
-        """Return the remaining rest of a node that is well again, its lateness, lag and queues, and its log output."""
-        rest_s = 0.0 if self._was_unwell else max(self._rest_until - self._ctx.clock.now(), 0.0)
-        own = {"rest_s": rest_s, "late_percent": self.vitals.speed.late_percent}
+        """Return the remaining rest of a node that is well again, its speed, lag and queues, and its log output."""
+        now = self._ctx.clock.now()
+        own = {
+            "rest_s": 0.0 if self._was_unwell else max(self._rest_until - now, 0.0),
+            "late_percent": self.vitals.speed.late_percent,
+            "lasting_sync_s": self._speedometer.lasting_sync_s,
+            "groups_throttled": sum([now < group.backlog.limited_until for group in self._ctx.groups]),
+        }
         return {**own, **self.lag.gauges(), **self._ctx.network.gauges(), **self.machine.output}
 
     def check(self, now: float) -> None:

@@ -1,10 +1,12 @@
 """The speed of this node's disk and event loop, and its comparison with that of its neighbours.
 
 Slowness is relative. A node is slow only if a majority is much faster, so nothing changes when all are overloaded.
+The status also reports the absolute figures, which move no leadership.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 
 from corgi.base.impairments import Cause
@@ -13,6 +15,7 @@ from corgi.paxos.node_messages import Speed
 
 WINDOW_S = 1.0
 STEADY_S = 3.0  # how long a difference must last
+LASTING_WINDOWS = 5  # with syncs, for ``lasting_sync_s``
 SYNC_VALID_S = 10.0  # without syncs for this long, the disk's speed is unknown
 SLOW_SYNC = 0.125  # in suspicion times; a disk that syncs faster than this is never slow
 SLOW_RATIO = 10
@@ -24,6 +27,8 @@ BUSIER_PERCENT = 2
 # Likewise, large writes take longer to sync. A disk that writes much less than this one is no evidence against it.
 WRITTEN_RATIO = 2
 WRITTEN_MARGIN_KIB = 1024  # per second
+
+_NO_MEANS = (0.0,) * LASTING_WINDOWS
 
 
 class Speedometer:
@@ -38,9 +43,14 @@ class Speedometer:
         self._sync_s = 0.0
         self._written = 0
         self._synced_at = now
-        self._means_s = (0.0, 0.0)  # of the last two windows with syncs, so that one long sync does not count
+        self._means_s = deque(_NO_MEANS, maxlen=LASTING_WINDOWS)  # of the last windows with syncs
         self._suspected: Cause | None = None
         self._suspected_since = now
+
+    @property
+    def lasting_sync_s(self) -> float:
+        """The time that a sync has taken at least, on average, in each of the last windows. 0 if it is unknown."""
+        return min(self._means_s)
 
     def measure(self, now: float, late_s: float, syncs: tuple[int, float], written: int, cpu_share: float) -> None:
         """End the window if it is due. ``late_s``, the number and time of ``syncs``, and ``written`` are totals."""
@@ -49,11 +59,11 @@ class Speedometer:
             return
         count, total_s = syncs
         if count > self._syncs:
-            self._means_s = (self._means_s[1], (total_s - self._sync_s) / (count - self._syncs))
+            self._means_s.append((total_s - self._sync_s) / (count - self._syncs))
             self._synced_at = now
         elif now > self._synced_at + SYNC_VALID_S:
-            self._means_s = (0.0, 0.0)
-        sync_us = round(min(self._means_s) * 1e6)
+            self._means_s.extend(_NO_MEANS)
+        sync_us = round(min(self._means_s[-2], self._means_s[-1]) * 1e6)  # so that one long sync does not count
         late_percent = min(round(100 * (late_s - self._late_s) / window_s), 100)
         written_kib = round((written - self._written) / window_s / KIB) if self._written else 0
         self.speed = Speed(sync_us, late_percent, round(100 * cpu_share), written_kib)

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from corgi.wire.messages import StatusReply
 
 LATE_PERCENT_MAX = 50  # a node whose event loop is late for this share of the time explains its silent links
+SYNC_S_MAX = 0.1  # far beyond any working disk, whatever its peers do
 
 _REMEDIES: dict[str, str] = {
     Cause.DISK_HUNG: "its writes do not finish. Check the device and the kernel's log, or stop the node",
@@ -94,6 +95,32 @@ def progress_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
             dropped = plural(round(reply.counters.get("output_lines_dropped", 0)), "line")
             text = f"nothing reads the log output of node {reply.node} ({waiting} waiting, {dropped} dropped)"
             warnings.append(("log-output-blocked", f"{text}: check the program that collects its stderr"))
+    return warnings + _slow_syncs(replies) + _throttled_nodes(replies)
+
+
+def _slow_syncs(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
+    """Report the slow disks that no comparison reveals. A late event loop also sees its syncs end late."""
+    explained = {node for node, cause, _ in reported_impairments(replies) if cause == Cause.DISK_SLOW}
+    explained |= {reply.node for reply in replies if reply.counters.get("late_percent", 0) >= LATE_PERCENT_MAX}
+    sync_s = {reply.node: reply.counters.get("lasting_sync_s", 0.0) for reply in replies}
+    slow = sorted(node for node in sync_s if sync_s[node] >= SYNC_S_MAX and node not in explained)
+    if not slow:
+        return []
+    nodes = ", ".join(map(str, slow))
+    subject = f"the disks of nodes {nodes} take up to" if len(slow) > 1 else f"the disk of node {nodes} takes"
+    slowest_ms = round(1000 * max(sync_s[node] for node in slow))
+    remedy = "check the devices and their I/O limits, or publish less"
+    return [("syncs-slow", f"{subject} {slowest_ms} ms for a sync: {remedy}")]
+
+
+def _throttled_nodes(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
+    """Report the nodes that apply backpressure to publishers."""
+    warnings = []
+    for reply in replies:
+        if count := round(reply.counters.get("groups_throttled", 0)):
+            text = f"node {reply.node} throttles publishing to {plural(count, 'Paxos group')}, because writes are slow"
+            remedy = "check the links, disks and processors of the replicas, publish less, or add nodes"
+            warnings.append(("publishing-throttled", f"{text}: {remedy}"))
     return warnings
 
 
