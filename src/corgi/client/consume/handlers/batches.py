@@ -75,6 +75,12 @@ class BatchRunner(HandlerRunner):
         self._filling = asyncio.Lock()  # one batch fills at a time, or idle workers would split a short backlog
         self._due_at = inf  # when the messages that are ready stop waiting for more
         self._short_batches = 0
+        self._collecting = 0
+
+    @property
+    def idle(self) -> bool:
+        """Whether a handler waits for its batch to fill, even if a delivery has just woken it."""
+        return self._collecting > 0
 
     def revoked(self, holder: object, kept: Container[int] = ()) -> None:
         """Cancel the batches with such messages. A thread continues, because its other messages are still its own."""
@@ -156,9 +162,11 @@ class BatchRunner(HandlerRunner):
         notified = self._loop.create_future()
         self._idle.append(notified)
         timer = None if self._due_at == inf else self._loop.call_at(self._due_at, self._batch_due)
+        self._collecting += 1
         try:
             await notified
         finally:
+            self._collecting -= 1
             if timer is not None:
                 timer.cancel()
 
