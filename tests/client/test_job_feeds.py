@@ -128,17 +128,17 @@ async def test_idle_and_surplus_feeds_are_dropped(mq, monkeypatch):
     assert readers[0].pages[0].restarted
 
 
-async def test_unconfirmed_reading_writes_nothing(mq, virtual_cluster):
+async def test_only_a_confirmed_read_needs_a_barrier(mq, virtual_cluster):
     reader = await reader_of(mq)
     await reader.read(fresh=True)
     await asyncio.sleep(5)
-    machine = leader_of(virtual_cluster, reader.group).groups[reader.group].machine
-    before = machine.applied
+    counters = leader_of(virtual_cluster, reader.group).counters
+    before = counters["read_questions"]
     for _ in range(5):
         await reader.read(confirm=False)
-    assert machine.applied == before
+    assert counters["read_questions"] == before
     await reader.read(confirm=True)
-    assert machine.applied == before + 1
+    assert counters["read_questions"] == before + 1
 
 
 @pytest.mark.virtual_cluster(nodes=3, tail_bytes_max=2_000)
