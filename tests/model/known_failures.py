@@ -9,7 +9,7 @@ from typing import NamedTuple
 from model.jobs.administration import Alter
 from model.jobs.consuming import Finish, StartWorker, StopWorker
 from model.jobs.publishing import KillSubmitter, Publish, PublishMany, SubmitBatch, SubmitManyBatches
-from model.steps import LASTING_FAULTS, During, Fault, Step, Wait
+from model.steps import Step, Wait
 
 
 class KnownFailure(NamedTuple):
@@ -24,12 +24,6 @@ class KnownFailure(NamedTuple):
 
 
 KNOWN = {
-    "full-disk-stops-reads-and-workers": KnownFailure(
-        Fault,
-        lambda step, state: step.kind in LASTING_FAULTS,
-        "a read raises disk-full",
-        [Publish(1), During(StartWorker(2), Fault("lasting full disk"))],
-    ),
     "open-batches-starve-a-finished-one": KnownFailure(
         SubmitManyBatches,
         lambda step, state: True,

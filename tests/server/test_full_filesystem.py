@@ -54,8 +54,7 @@ def test_a_full_file_system_is_freed_by_shortening_retention(disk: Path) -> None
         assert publish(mq, 1000) == "disk-full"
         eventually_sync(lambda: full_nodes(mq) >= 2)  # the third node may have free space left that it cannot use
         assert publish(mq, 1) == "disk-full"
-        with pytest.raises(CorgiError, match="disk-full"):
-            mq.topics.create("more", timeout="2s")
+        mq.topics.describe("t")
         cluster.kill_at_once(2)  # a node can restart even while the disk is full
         cluster.start_nodes([cluster.node(2)])
         eventually_sync(lambda: len(mq.status()) == 3)

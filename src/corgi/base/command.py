@@ -303,6 +303,12 @@ def peek_command(encoded: Buffer) -> tuple[int, Origin, int]:
     return kind, Origin(origin), counter
 
 
+def command_body(encoded: Buffer) -> memoryview:
+    """Return the body of an encoded command, without its fence."""
+    view = memoryview(encoded)
+    return view[COMMAND_HEADER_BYTES : len(view) - _fence_bytes(COMMAND_HEADER.unpack_from(view)[2])]
+
+
 def split_commands(payload: Buffer) -> list[memoryview]:
     """Split concatenated commands (the payload of a Forward) into slices. Raises "malformed-frame"."""
     view = memoryview(payload)

@@ -56,6 +56,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     whole: bool
     restricted: bool
     level: Level = FIRST  # the group's feature level; release 0.2.0 neither sends nor reads it
+    admitted: int = 0  # the highest ``SpaceUse`` for which a majority has space. Releases before 0.8.0 ignore it
 
 
 class Announce(PeerMessage, frozen=True, array_like=True, gc=False):
@@ -333,6 +334,7 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     known: int = 0  # the version of the receiver's entries that the sender has
     slack_ms: int = 0  # like ``pause_ms``, but the sender is busy and gets no more patience. Since feature level 6
     flow: Flow | None = None  # releases before 0.7.0 ignore this
+    admitted: int = 0  # with ``full``, the highest ``SpaceUse`` that its reserve still admits. Older releases ignore it
 
 
 class HeartbeatReply(Heartbeat, frozen=True, array_like=True, gc=False):

@@ -8,12 +8,11 @@ import pytest
 
 from corgi.base import errors
 from corgi.base.batch import parse_header
-from corgi.base.command import COMMAND_HEADER_BYTES, CommandKind, encode_data, encode_value, iter_commands
+from corgi.base.command import COMMAND_HEADER_BYTES, CommandKind, encode_data, encode_value, iter_commands, peek_command
 from corgi.base.ids import DELAY, Ballot, GroupId, NodeId, Offset, TopicId, ballot_node, make_ballot, make_origin
 from corgi.base.limits import FORWARD_RETRY_S, SLOW_BYTES_S, VALUE_BYTES_MAX
 from corgi.base.records import encode_batch, encode_placeholder
 from corgi.broker.groups.proposals import Pending, Proposals
-from corgi.broker.storage.disk_space import is_message
 from corgi.state.commands import guard_producer_at
 from corgi.state.outcomes import AppendResult, Outcome
 
@@ -328,7 +327,7 @@ def test_waiting_messages_are_refused_and_other_commands_continue(harness: Harne
     harness.data("waiting", (0, 7, 1))
     harness.submit("settings")
     harness.proposals.new_leader(NEW)  # "sent" is requeued, but may already be stored
-    refused = harness.proposals.refuse(is_message, errors.DISK_FULL)
+    refused = harness.proposals.refuse(lambda command: peek_command(command)[0] == CommandKind.DATA, errors.DISK_FULL)
     assert {pending.counter: outcome.error for pending, outcome in refused} == {1: errors.TIMEOUT, 2: errors.DISK_FULL}
     assert counters(harness.take(NEW)) == [3]
     assert len(harness.proposals) == 1

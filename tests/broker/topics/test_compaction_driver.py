@@ -9,11 +9,11 @@ import pytest
 
 from corgi.base import errors
 from corgi.base.batch import parse_header
-from corgi.base.command import CommandKind, encode_append, encode_command, encode_value
-from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Offset, Origin, Slot, TopicId
+from corgi.base.command import CommandKind, encode_append
+from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Offset, Slot, TopicId
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.node.node import Node
-from corgi.broker.storage.disk_space import holds_messages, is_message
+from corgi.broker.storage.space_use import SpaceUse, use_of
 from corgi.broker.topics.compaction import due
 from corgi.state.commands import encode_log_start
 from corgi.state.compaction import Compacted, NewestOffsets, encode_compacted
@@ -235,7 +235,5 @@ def test_key_map_is_freed_incrementally() -> None:
 def test_full_disk_treats_compaction_as_data() -> None:
     """Compaction writes the surviving records before it can free anything."""
     body = encode_compacted(Compacted(TOPIC, 0, 0, Offset(0), Offset(0), tombstones_left=False, changes=[]))
-    command = encode_command(CommandKind.COMPACTED, Origin(1), 1, 0, body)
-    other = encode_command(CommandKind.LOG_START, Origin(1), 1, 0, encode_log_start([(TOPIC, 0, Offset(1))]))
-    assert [is_message(command), is_message(other)] == [True, False]
-    assert [holds_messages(encode_value(0, [command])), holds_messages(encode_value(0, [other]))] == [True, False]
+    assert use_of(CommandKind.COMPACTED, body, None) is SpaceUse.MESSAGE
+    assert use_of(CommandKind.LOG_START, encode_log_start([(TOPIC, 0, Offset(1))]), None) is SpaceUse.ORDINARY

@@ -53,6 +53,7 @@ class Heartbeats:
         self._progress = progress
         self._timekeeper = timekeeper
         self._disk_space = disk_space
+        self.admitted = 0  # the use of disk space that the last heartbeat has reported
         self._peer_disks = peer_disks
         self._identity = identity
         self._backfill = backfill
@@ -88,6 +89,7 @@ class Heartbeats:
         wall_ms, date_shift, confirmed_shift = self._timekeeper.report()
         if detector.full or self._disk_space.full or self._disk_space.restricted:
             self._disk_space.refresh()
+        self.admitted = int(self._disk_space.admitted)
         lacking = tuple(self._backfill.lacking())
         targets = detector.heartbeat_targets()
         healthy = table.all_led and not (barred or lacking or self._progress.is_waiting)
@@ -130,6 +132,7 @@ class Heartbeats:
                 known=view.version,
                 slack_ms=round(self.pace.slack_s * 1000),
                 flow=flow,
+                admitted=self.admitted,
             )
             port.beat(peer, message)
 

@@ -102,6 +102,7 @@ class Announcements:
             lives=self._detector.fresh(self._detector.leader_age_of(group.replica)),
             whole=self._replica_sets.is_self_sufficient(group),
             restricted=group.id in self._disk_space.restricted,
+            admitted=int(self._disk_space.admitted_in(group)),
             level=group.machine.level,
         )
         return group.announced

@@ -118,6 +118,9 @@ class LogEvents:
             self._record_written(record)
         if len(records) > 1:
             self._rounds.close()
+        if self._disk_space.full and self._disk_space.admitted != self._heartbeats.admitted:
+            self._heartbeats.soon(0.0)  # the leaders must stop before this node refuses their values
+            news = True
         return news or self._iteration.vote_needs_flush()
 
     def written(self, records: Sequence[LogRecord]) -> None:

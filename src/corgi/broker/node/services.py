@@ -206,7 +206,9 @@ class Services:
         self.fetches = Fetches(node, self.router, self.barriers, self.delivering.polls)
         self.subscriptions = Subscriptions(node, self.router, self.barriers, self.delivering.pushes)
         self.metadata = MetadataQueries(node, self.administration, self.barriers)
-        self.transactions = TransactionRequests(node, self.router, self.queries, producers, self.producer_names)
+        self.transactions = TransactionRequests(
+            node, self.router, self.queries, producers, self.producer_names, lambda: node.disk_space.restricted
+        )
         self.terms = Terms(node, self.queries)
         configs = GroupConfigs(node, self.queries, self.sleeps, lambda: node.membership.levels.noted)
         self.group_configs = configs

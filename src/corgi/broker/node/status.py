@@ -14,6 +14,7 @@ from corgi.broker.options import NodeOptions
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.storage.disk_space import DiskSpace
+from corgi.broker.storage.space_use import SpaceUse
 from corgi.broker.time.timekeeper import Timekeeper
 from corgi.state.catalog import Catalog
 from corgi.wire.messages import GroupStatus, StatusReply
@@ -47,6 +48,8 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
     process = {"process_id": float(options.process_id)} if options.process_id else {}
     disk = {
         "disk_full": float(node.disk_space.full),
+        "disk_results_wait": float(node.disk_space.spent(SpaceUse.RESULT)),
+        "disk_only_deletes": float(node.disk_space.spent(SpaceUse.ORDINARY)),
         "disk_new": float(options.recovering and not node.recovery.identity.voting),
     }
     damage = {

@@ -46,6 +46,7 @@ class PeerView:
 
     __slots__ = (
         "acknowledged_at",
+        "admitted",
         "avoided",
         "barred",
         "connected",
@@ -110,6 +111,7 @@ class PeerView:
         self.known = 0  # the version of this node's entries that it has
         self.unfit = self.barred = self.memory_unfit = self.memory_barred = False
         self.full = False
+        self.admitted = 0  # while ``full``, the highest use of disk space that its reserve admits
         self.lacking: tuple[GroupId, ...] = ()  # groups for which it is still missing values
         self.link = DataLink(patience_s)
         self.vitals: Vitals | None = None
@@ -293,6 +295,7 @@ class FailureDetector:
         view.has_heartbeat = True
         view.disk_age_ms = message.disk_age_ms
         view.unfit = message.unfit
+        view.admitted = message.admitted
         if view.full != message.full:
             self._set_full(peer, full=message.full)
         if message.memory_full:

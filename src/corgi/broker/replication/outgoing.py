@@ -26,7 +26,7 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.append_time import with_append_time
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.rounds import Rounds
-from corgi.broker.storage.disk_space import DiskSpace, is_message
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.elapsed import ElapsedTime
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Forward, WantLeader
@@ -109,8 +109,9 @@ class Outgoing:
 
     def _refuse_messages(self, group: Group) -> None:
         """Reject messages because too few disks have free space. Remote origins learn this from heartbeats."""
-        group.forwarded.refuse(is_message)
-        for pending, outcome in group.proposals.refuse(is_message, DISK_FULL):
+        is_refused = partial(self._disk_space.refuses, group)
+        group.forwarded.refuse(is_refused)
+        for pending, outcome in group.proposals.refuse(is_refused, DISK_FULL):
             self._ctx.later(partial(pending.done, outcome))
 
     def notify_origins(self, group: Group) -> None:

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 
 from corgi.base import errors
-from corgi.base.command import Body, CommandKind
+from corgi.base.command import Body, CommandKind, encode_append
 from corgi.base.errors import TIMEOUT
 from corgi.base.ids import Ballot, GroupId, Origin, TopicId, make_origin, next_boot, origin_boot
 from corgi.broker.groups.context import NodeContext
@@ -55,9 +55,11 @@ class Submitter:
         """Queue a command to be chosen and applied. ``done`` is called exactly once, and never before this returns.
 
         The outcome's error is 0, the error from applying the command, TIMEOUT (outcome unknown), NO_QUORUM, OVERLOADED
-        or DISK_FULL. ``leader_ack`` is called if this node leads, once the command is on its own disk. A command that
-        ``frees_space`` is accepted even when the disks are full. For ``wait_s``, it may wait to share a later
-        command's round. The callbacks run in the caller's scope.
+        or DISK_FULL. ``leader_ack`` is called if this node leads, once the command is on its own disk. For ``wait_s``,
+        it may wait to share a later command's round. The callbacks run in the caller's scope.
+
+        Full disks refuse new messages, and accept other commands while their part of the reserve lasts. One that
+        ``frees_space`` may also use the last part, which is kept for deletions and elections.
 
         The command is fenced unless ``fence`` gives a reason not to (``service.fence``). It then fails with NOT_LEADER
         if this node does not lead in that ballot, or is replaced before it learns the outcome.
@@ -66,6 +68,8 @@ class Submitter:
         proposals = found.proposals
         self._ctx.flush_again = True
         error, ballot, flags = errors.OK, NO_FENCE, 0
+        disk_space = self._disk_space
+        fits = group not in disk_space.restricted or disk_space.admits(found, kind, body, frees_space=frees_space)
         if type(fence) is not Unfenced and (fence is not None or kind is not CommandKind.BARRIER):
             ballot = found.replica.ballot
             if found.replica.leading and fence in (None, ballot) and not found.stopped_at:
@@ -76,7 +80,7 @@ class Submitter:
             self._ctx.count("commands_fenced")
         elif found.stopped_at:
             error = errors.NO_QUORUM
-        elif group in self._disk_space.restricted and not (frees_space and self._disk_space.any):
+        elif not fits:
             error = errors.DISK_FULL
         elif proposals.full:
             error = errors.OVERLOADED
@@ -107,9 +111,10 @@ class Submitter:
         proposals = found.proposals
         shared = proposals.shared
         if shared is None or not shared.takes(timeout_s):
-            if group in self._disk_space.restricted or proposals.full or found.stopped_at:  # submit reports the error
+            if group in self._disk_space.restricted or proposals.full or found.stopped_at:  # submit decides
                 done = partial(receiver.appended, at=0)
-                self.submit(group, CommandKind.DATA, b"", done, timeout_s=timeout_s, fence=Unfenced.REQUEST)
+                body = encode_append(topic, partition, batch)
+                self.submit(group, CommandKind.DATA, body, done, timeout_s=timeout_s, fence=Unfenced.REQUEST)
                 return
             self._ctx.flush_again = True
             shared = proposals.open_shared(timeout_s, self._ctx.clock.now() + timeout_s, self._ctx.scopes)

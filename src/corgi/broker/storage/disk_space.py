@@ -1,54 +1,53 @@
-"""Disk space admission control. The last segment of a full disk is reserved for writes that free space.
+"""Disk space admission control. The last segment of a full disk is a reserve, for draining and deleting data.
 
-A disk is reported full when the next segment cannot be created, while the current one is still nearly empty. User
-messages are then rejected early. The rest of the segment is kept for topic settings, log starts, promises, epoch
-records and values moved out of sparse segments. A cluster recovers like this:
+A disk is reported full when the next segment cannot be created, while the current one is still nearly empty. New
+messages are then rejected early. Each other use (``space_use``) ends at its own mark in that segment, so that it cannot
+take the space of a more important one. A cluster recovers like this:
 
 1. Too few nodes have free space to form a majority.
 2. Leaders stop proposing messages, and clients get "disk-full".
 3. Values already in flight still get their votes.
-4. Retention expires, or an operator shortens it.
+4. Workers settle their jobs, retention expires, or an operator deletes data.
 5. Log starts advance, segments are deleted, and the next segment is created.
 
-The state of other nodes' disks comes from their heartbeats. Safety does not depend on this module.
+A value that the acceptors refuse blocks every later slot. So each node reports in its heartbeats what it still admits,
+a command is proposed only while a majority admits it, and acceptors take it beyond that mark. Safety does not depend on
+this module.
 
 Invariant: everything that a node accepts while its disk is full fits in its current segment.
 """
 
 from __future__ import annotations
 
-from corgi.base.command import (
-    COMMAND_HEADER_BYTES,
-    Buffer,
-    CommandKind,
-    decode_data,
-    iter_commands,
-    iter_data,
-    peek_command,
-)
-from corgi.base.ids import DELAY, FIRST_USER_TOPIC, GroupId, NodeId, TopicId
+from corgi.base.command import Body, Buffer, CommandKind, command_body, iter_commands, peek_command
+from corgi.base.ids import GroupId, NodeId
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.group import Group
 from corgi.broker.peers.failure_detector import FailureDetector
-from corgi.state.mirrored import holds_batches
+from corgi.broker.storage.space_use import SpaceUse, use_of
 
-MESSAGES_SHARE = 1 / 2  # this part of the last segment is closed to new messages
-FLIGHT_SHARE = 1 / 4  # closed even to in-flight messages of a restricted group, and to moved or learned values
-FLOOR_SHARE = 1 / 16  # closed to everything except a candidate's promises and the state records of a restart
-_COPIES = (CommandKind.MIRRORED, CommandKind.COPIED_JOBS)  # their bodies are a table, and then any batches
-_WITH_MESSAGES = (CommandKind.CHUNKED, CommandKind.COMPACTED, CommandKind.SPOOLED)
+# Each share is the end of the last segment that is closed to something.
+MESSAGES_SHARE = 1 / 2  # to new results, and to the messages of groups that have a majority elsewhere
+FLIGHT_SHARE = 1 / 4  # to in-flight messages of a restricted group, and to learned values
+FREEING_SHARE = 1 / 8  # to new ordinary commands, in-flight results, and plans to empty a segment
+MOVES_SHARE = 3 / 32  # to the values of a segment that is being emptied
+FLOOR_SHARE = 1 / 16  # to everything except a candidate's promises and the state records of a restart
+RESULT_SHARE_MAX = 1 / 8  # a larger command with results counts as a message
+
+assert MESSAGES_SHARE - RESULT_SHARE_MAX > FLIGHT_SHARE > FREEING_SHARE > MOVES_SHARE > FLOOR_SHARE
 
 
 class DiskSpace:
     """``full``: the next segment cannot be created. ``restricted``: groups without a majority that has free space."""
 
-    __slots__ = ("_ctx", "_detector", "full", "restricted")
+    __slots__ = ("_ctx", "_detector", "full", "moving_bytes", "restricted")
 
     def __init__(self, ctx: NodeContext, detector: FailureDetector) -> None:
         self._ctx = ctx
         self._detector = detector
         self.full = False
         self.restricted: set[GroupId] = set()
+        self.moving_bytes = 0  # set aside for the rest of the segment that is being emptied
 
     def refresh(self) -> None:
         """Recompute ``restricted``. Only full disks restrict a group; disconnected members alone do not."""
@@ -66,14 +65,66 @@ class DiskSpace:
         return with_space < members.majority and not full.isdisjoint(members.nodes)
 
     @property
+    def admitted(self) -> SpaceUse:
+        """The highest use for which this node has space."""
+        if not self.full:
+            return SpaceUse.MESSAGE
+        if self._leaves(MESSAGES_SHARE, self.moving_bytes):
+            return SpaceUse.RESULT
+        return SpaceUse.ORDINARY if self._leaves(FREEING_SHARE, self.moving_bytes) else SpaceUse.FREEING
+
+    def spent(self, use: SpaceUse) -> bool:
+        """Return whether full disks refuse this use in a Paxos group that this node leads."""
+        groups = [self._ctx.groups[number] for number in self.restricted]
+        return any(group.replica.leading and self.admitted_in(group) < use for group in groups)
+
+    def admitted_in(self, group: Group) -> int:
+        """Return the highest use for which a majority of a group's replicas has space, including a local leader."""
+        if group.id not in self.restricted:
+            return SpaceUse.MESSAGE
+        if not group.is_serving:
+            return group.announced.admitted if group.announced else SpaceUse.FREEING
+        members, detector = group.replica.members, self._detector
+        linked = [node for node in members.nodes if node == detector.me or detector.linked(node)]
+        best = sorted(map(self._admitted_by, linked), reverse=True)[: members.majority]
+        if group.replica.leading:
+            best.append(self.admitted)
+        return min([SpaceUse.RESULT, *best])
+
+    def _admitted_by(self, node: NodeId) -> int:
+        if node == self._detector.me:
+            return self.admitted
+        view = self._detector.peers[node]
+        return view.admitted if view.full else SpaceUse.MESSAGE
+
+    def admits(self, group: Group, kind: CommandKind, body: Body, *, frees_space: bool) -> bool:
+        """Return whether this node may submit a command to a restricted group."""
+        if frees_space:
+            return self.any
+        if kind is CommandKind.RECLAIM:  # it copies batches
+            return False
+        return self._use_of(kind, bytes(body)) <= self.admitted_in(group)
+
+    def refuses(self, group: Group, command: Buffer) -> bool:
+        """Return whether a queued command has messages or results for which there is no longer space."""
+        admitted = self.admitted_in(group) if group.id in self.restricted else self.admitted
+        return self._use_of(peek_command(command)[0], command_body(command)) > max(admitted, SpaceUse.ORDINARY)
+
+    def _use_of(self, kind: int, body: Buffer) -> SpaceUse:
+        use = use_of(kind, body, self._ctx.meta)
+        if use is SpaceUse.RESULT and len(body) > RESULT_SHARE_MAX * self._ctx.wal.segment_bytes:
+            return SpaceUse.MESSAGE
+        return use
+
+    @property
     def any(self) -> bool:
         """Whether anything can still be written."""
-        return not self.full or self._left() > FLOOR_SHARE * self._ctx.wal.segment_bytes
+        return self._leaves(FLOOR_SHARE)
 
     @property
     def for_messages(self) -> bool:
         """Whether this node may propose messages in groups that are not restricted."""
-        return not self.full or self._left() > MESSAGES_SHARE * self._ctx.wal.segment_bytes
+        return self._leaves(MESSAGES_SHARE)
 
     def is_full(self, node: NodeId) -> bool:
         """Return whether the disk of a node is known to be full."""
@@ -81,48 +132,29 @@ class DiskSpace:
         return self.full if node == self._ctx.options.node else view is not None and view.full
 
     def for_copies(self, length: int = 0) -> bool:
-        """Return whether already chosen values may be written: moved or learned ones."""
-        return not self.full or self._left() - length > FLIGHT_SHARE * self._ctx.wal.segment_bytes
+        """Return whether already chosen values may be written, without freeing a segment."""
+        return self._leaves(FLIGHT_SHARE, length)
+
+    def for_emptying(self, length: int) -> bool:
+        """Return whether there is space for all the live values of a segment."""
+        return self._leaves(FREEING_SHARE, length)
+
+    def for_moves(self, length: int) -> bool:
+        """Return whether more values may be moved out of the segment that is being emptied."""
+        return self._leaves(MOVES_SHARE, length)
 
     def takes(self, value: Buffer) -> bool:
         """Return whether a value from a peer may be written. Raises CorgiError if it is malformed."""
-        if not self.full:
+        if not self.full or self._leaves(FLIGHT_SHARE if self.restricted else MESSAGES_SHARE, len(value)):
             return True
-        left, segment = self._left() - len(value), self._ctx.wal.segment_bytes
-        if left > (FLIGHT_SHARE if self.restricted else MESSAGES_SHARE) * segment:
-            return True
-        return left > FLOOR_SHARE * segment and not holds_messages(value)
+        uses = {self._use_of(command.kind, command.body) for command in iter_commands(value)}
+        if SpaceUse.MESSAGE in uses:
+            return False
+        if SpaceUse.RESULT in uses:
+            return bool(self.restricted) and self._leaves(FREEING_SHARE, len(value))
+        return self._leaves(FLOOR_SHARE, len(value))
 
-    def _left(self) -> int:
-        return self._ctx.wal.unused_bytes
-
-
-def holds_messages(value: Buffer) -> bool:
-    """Return whether a value holds user messages, including compacted batches, which use space before freeing any.
-
-    Raises CorgiError if the value is malformed.
-    """
-    return any(
-        command.kind in _WITH_MESSAGES
-        or (command.kind in _COPIES and holds_batches(command.body))
-        or (
-            command.kind == CommandKind.DATA
-            and any(_is_user_topic(append.topic) for append in decode_data(command.body, command.body_at).appends)
-        )
-        for command in iter_commands(value)
-    )
-
-
-def is_message(command: Buffer) -> bool:
-    """Return whether an encoded command holds user messages, including compacted batches."""
-    kind = peek_command(command)[0]
-    if kind in _COPIES:
-        return holds_batches(memoryview(command)[COMMAND_HEADER_BYTES:])
-    if kind != CommandKind.DATA:
-        return kind in _WITH_MESSAGES
-    return any(_is_user_topic(topic) for topic, _, _ in iter_data(command))
-
-
-def _is_user_topic(topic: TopicId) -> bool:
-    """Return whether a topic holds user messages. Delayed messages count."""
-    return topic >= FIRST_USER_TOPIC or topic == DELAY
+    def _leaves(self, share: float, length: int = 0) -> bool:
+        """Return whether the disk is not full, or has more than this share of a segment left after ``length`` bytes."""
+        wal = self._ctx.wal
+        return not self.full or wal.unused_bytes - length > share * wal.segment_bytes

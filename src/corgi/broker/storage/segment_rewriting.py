@@ -4,6 +4,9 @@ Only segments that no startup scan needs are considered, so recent data is never
 record, which is not a vote. Its slot points to the new position once that is durable, unless the value has died
 meanwhile. An unreadable value is first repaired from a peer, and moved later.
 
+On a full disk, the emptiest segment is rewritten even if it is not sparse, provided that its live values fit in the
+reserve. That space is set aside, because a segment that is only partly emptied frees nothing.
+
 Invariant: one segment is rewritten at a time, within ``rewrite_bytes_per_s`` and with at most IN_FLIGHT_BYTES and
 IN_FLIGHT_VALUES in flight.
 """
@@ -22,11 +25,13 @@ from corgi.broker.groups.values import Values
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
+from corgi.log.record import ALIGNMENT, RECORD_HEADER_BYTES
 
 IN_FLIGHT_BYTES = 4 * MIB
 IN_FLIGHT_VALUES = 512  # each takes about 1 KiB of objects, however small it is
 BLOCKS_PER_STEP = 64  # slot table blocks searched in one step
 THINNED_BELOW = 0.8  # the live fraction below which a segment that held a dropped group is rewritten
+CROWDED_BELOW = 0.875  # the same for a segment that existed while the disk was full
 REST_S = 5.0  # delay before retrying a segment that could not be emptied
 
 
@@ -44,6 +49,7 @@ class SegmentRewriter:
         self._segment = 0  # being emptied
         self._found: Iterator[tuple[GroupId, Slot]] = iter(())
         self._in_flight: dict[tuple[GroupId, Slot], int] = {}
+        self._crowded_to = 0  # the newest segment when the disk was last full
         self._budget = 0.0
         self._since = ctx.clock.now()
         self._tried: dict[int, float] = {}  # when each segment was last processed
@@ -58,8 +64,11 @@ class SegmentRewriter:
         per_second = options.rewrite_bytes_per_s
         self._budget = min(self._budget + (now - self._since) * per_second, per_second / 4)
         self._since = now
+        if self._disk_space.full:
+            self._crowded_to = self._ctx.wal.segment
         if not self._segment:
             self._choose(now, needed)
+        self._disk_space.moving_bytes = self._bytes_to_move(self._segment)
         blocks = 0
         while self._segment and self._budget > 0 and self._may_write():
             found = next(self._found, None)
@@ -76,7 +85,12 @@ class SegmentRewriter:
     def _may_write(self) -> bool:
         in_flight = sum(self._in_flight.values())
         within_limits = in_flight < IN_FLIGHT_BYTES and len(self._in_flight) < IN_FLIGHT_VALUES
-        return within_limits and self._disk_space.for_copies(in_flight)
+        return within_limits and self._disk_space.for_moves(in_flight)
+
+    def _bytes_to_move(self, segment: int) -> int:
+        """Return the log space that the live values of a segment need. Segment 0 does not exist, and has none."""
+        space = self._values.space
+        return space.bytes_in(segment) + space.values_in(segment) * (RECORD_HEADER_BYTES + ALIGNMENT)
 
     def stored(self, group: GroupId, slot: Slot) -> None:
         """Record that a moved value is durable at its new position."""
@@ -84,17 +98,32 @@ class SegmentRewriter:
             self._ctx.count("values_moved")
 
     def _choose(self, now: float, needed: int) -> None:
-        """Choose the oldest sparse segment, if any."""
+        """Choose the oldest sparse segment, or on a full disk the emptiest one, if any."""
+        space = self._values.space
+        self._tried = {s: at for s, at in self._tried.items() if space.has(s) and now < at + REST_S}
+        segments = [s for s in range(max(1, space.oldest), needed) if s not in self._tried and space.values_in(s)]
+        self._segment = self._emptiest(segments) if self._disk_space.full else self._first_sparse(segments)
+        if self._segment:
+            self._found = self._search(self._segment)
+            self._ctx.count("segments_rewritten")
+
+    def _first_sparse(self, segments: list[int]) -> int:
         space = self._values.space
         thinned_to = max(self._snapshots.void_before) // space.segment_bytes
-        self._tried = {s: at for s, at in self._tried.items() if space.has(s) and now < at + REST_S}
-        for segment in range(max(1, space.oldest), needed):
-            limit = space.segment_bytes * (THINNED_BELOW if segment <= thinned_to else self._ctx.options.rewrite_below)
-            if segment not in self._tried and space.values_in(segment) and space.bytes_in(segment) < limit:
-                self._segment = segment
-                self._found = self._search(segment)
-                self._ctx.count("segments_rewritten")
-                return
+        for segment in segments:
+            below = self._ctx.options.rewrite_below
+            if segment < self._crowded_to:
+                below = CROWDED_BELOW
+            elif segment <= thinned_to:
+                below = THINNED_BELOW
+            if space.bytes_in(segment) < below * space.segment_bytes:
+                return segment
+        return 0
+
+    def _emptiest(self, segments: list[int]) -> int:
+        """Return the segment with the least live data, or 0 if even that does not fit in the reserve."""
+        segment = min(segments, key=self._bytes_to_move, default=0)
+        return segment if self._disk_space.for_emptying(self._bytes_to_move(segment)) else 0
 
     def _search(self, segment: int) -> Iterator[tuple[GroupId, Slot]]:
         """Yield the segment's live values. Slot 0 marks a searched block, at which the caller may pause."""

@@ -235,7 +235,7 @@ class Administration(Service):
                 CommandKind.DATA,
                 encode_data([(META, 0, batch)], change.guards),
                 timeout_s=deadline.remaining_s,
-                frees_space=change.topic is not None,  # only creation is refused on a full disk
+                frees_space=change.topic is not None,  # creation does not
                 fence=Unfenced.GUARDED,
             )
         finally:

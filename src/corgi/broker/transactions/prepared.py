@@ -11,7 +11,7 @@ Invariant: a prepared message is appended at most once, and only by a commit.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from itertools import islice
 
 import msgspec
@@ -89,9 +89,15 @@ _decode_place = msgspec.msgpack.Decoder(_Place).decode
 
 
 class Prepared:
-    """The prepared messages of all Paxos groups, as applied on this node or reported by their leaders."""
+    """The prepared messages of all Paxos groups, as applied on this node or reported by their leaders.
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries) -> None:
+    ``disk_full`` returns the Paxos groups without disk space.
+    """
+
+    def __init__(
+        self, host: ServiceHost, router: PartitionRouter, queries: Queries, disk_full: Callable[[], Container[GroupId]]
+    ) -> None:
+        self._disk_full = disk_full
         self._queries = queries
         self._remote: dict[GroupId, dict[bytes, PreparedRecord]] = {}  # pending on other nodes, without the batches
         self._query_at: dict[GroupId, float] = {}
@@ -118,6 +124,8 @@ class Prepared:
         check_writable(place, payload)
         if self._is_handed_over(place.group, message):
             raise CorgiError("topic-frozen")
+        if place.group in self._disk_full():  # a new message, although it is stored in `__transactions`
+            raise CorgiError("disk-full")
         if len(payload) > BODY_BYTES_MAX - NAME_BYTES:
             raise CorgiError("record-too-large", f"a prepared batch has at most {BODY_BYTES_MAX - NAME_BYTES} bytes")
         if place.check_size is not None and not self._is_stored_here(place.group, message):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from operator import attrgetter
 
 from corgi.base.errors import OK
@@ -41,6 +41,7 @@ class TransactionRequests(Service):
         queries: Queries,
         producers: NewProducers,
         names: ProducerNameLog,
+        disk_full: Callable[[], Container[GroupId]],
     ) -> None:
         self._host = host
         self._queries = queries
@@ -49,7 +50,7 @@ class TransactionRequests(Service):
         self.transactions = Transactions(host, router, self.decisions, fencing, producers, names)
         self.epochs = Epochs(host, self.transactions, self.decisions, producers, names)
         self.staged = StagedTransactions(host, router, queries, self.decisions, self.transactions)
-        self.prepared = Prepared(host, router, queries)
+        self.prepared = Prepared(host, router, queries, disk_full)
 
     def has_pending(self, group: GroupId) -> bool:
         """Return whether a Paxos group stores an unfinished transaction or a prepared message."""

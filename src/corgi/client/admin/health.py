@@ -17,6 +17,7 @@ from corgi.base.formatting import format_bytes, format_duration, plural
 from corgi.base.limits import CERTIFICATE_WARNING_S
 from corgi.base.stop_check import LAG_S_MAX, LAG_SLOTS_MAX
 from corgi.client.admin.clock_findings import clock_problems, clock_warnings
+from corgi.client.admin.disk_findings import FREE_SPACE, reserve_problems
 from corgi.client.admin.internal_error_findings import internal_error_problems, internal_error_warnings
 from corgi.client.admin.memory_findings import memory_problems, memory_report, memory_warnings
 from corgi.client.admin.object_findings import object_problems, object_report, object_warnings
@@ -107,6 +108,7 @@ def survey(
     warnings += _freeze_warnings(replies)
     problems += map(Finding._make, clock_problems(replies) + memory_problems(reports) + object_problems(reports))
     warnings += map(Finding._make, clock_warnings(replies) + memory_warnings(reports) + object_warnings(reports))
+    problems += map(Finding._make, reserve_problems(replies))
     problems += map(Finding._make, progress_problems(replies))
     warnings += map(Finding._make, progress_warnings(replies))
     warnings += map(Finding._make, topic_warnings(replies))
@@ -318,9 +320,8 @@ def _problems(nodes: list[dict[str, Any]], out_of_files: set[int]) -> list[Findi
                 )
             )
         if node["disk_full"] and node["node"] not in out_of_files:  # which also keeps it from creating a segment
-            problems.append(
-                Finding("disk-full", f"the disk of {name} is full: shorten retention, delete topics, or add disk space")
-            )
+            text = f"the disk of {name} is full: let workers drain queues with cleanup=settled, {FREE_SPACE}"
+            problems.append(Finding("disk-full", text))
         problems += _spool_problems(name, node["spool"])
         if tables := round(node["counters"].get("queue_retry_tables_full", 0)):
             problems.append(

@@ -1,0 +1,169 @@
+"""Full disks refuse new messages, while consumers and operators can still drain and steer the backlog."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+import corgi
+from corgi.base.limits import KIB
+
+pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=2, segment_bytes=256 * KIB, snapshot_segments=1)
+
+WORKERS = set()
+SEGMENTS = 4
+JOB = Random(1).randbytes(4 * KIB)
+SETTLED = {"queues": True, "keyless": True, "cleanup": "settled", "cleanup_groups": ["workers"], "partitions": 1}
+
+
+def nodes(cluster):
+    return [cluster.nodes.process_of(node).node for node in cluster.nodes.up()]
+
+
+async def connect(cluster):
+    for computer in cluster.nodes.computers.values():
+        computer.disk.segments_max = SEGMENTS
+    return await corgi.connect(cluster.servers, publish_timeout="2s")
+
+
+async def fill(publish):
+    """Call ``publish`` with 0, 1, 2 and so on until the disks are full. Return how many calls succeeded."""
+    for number in range(1000):
+        try:
+            await publish(number)
+        except corgi.CorgiError as error:
+            if error.code != "disk-full":
+                raise
+            return number
+    raise AssertionError("the disks took everything")
+
+
+async def until(done):
+    for _ in range(600):
+        if done():
+            return
+        await asyncio.sleep(0.1)
+    raise AssertionError("the condition did not become true")
+
+
+def run_worker(running):
+    WORKERS.add(task := asyncio.ensure_future(running))
+    task.add_done_callback(WORKERS.discard)
+
+
+def has_space(cluster):
+    return not any(node.disk_space.full for node in nodes(cluster))
+
+
+async def test_workers_drain_a_full_disk_and_publishing_resumes(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("jobs", **SETTLED)
+    stored = await fill(lambda _: mq.publish("jobs", JOB))
+    handled = set()
+
+    async def handle(job):
+        handled.add(job.offset)
+
+    run_worker(mq.run(handle, "jobs", group="workers"))
+    await until(lambda: len(handled) == stored and has_space(virtual_cluster))
+    await mq.publish("jobs", JOB)
+
+
+@pytest.mark.parametrize(
+    ("settings", "options"),
+    [({"queues": True, "keyless": True}, {}), ({}, {"start": "earliest"})],
+    ids=["queue", "plain"],
+)
+async def test_dead_letters_are_stored_on_a_full_disk(virtual_cluster, settings, options):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("jobs", partitions=1, **settings)
+    stored = await fill(lambda _: mq.publish("jobs", JOB))
+    handled = set()
+
+    async def handle(job):
+        handled.add(job.offset)
+        if job.offset < 3:
+            raise ValueError("a poison message")
+
+    run_worker(mq.run(handle, "jobs", group="workers", attempts=1, **options))
+    await until(lambda: len(handled) == stored)
+    await asyncio.sleep(5)
+    assert await mq.topics.offsets("jobs.dead.workers") == {0: 3}
+    assert not has_space(virtual_cluster)
+
+
+async def test_results_are_stored_on_a_full_disk(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("jobs", queues=True, keyless=True, partitions=1, results="1h")
+    job = await mq.submit("jobs", b"first")
+    await fill(lambda _: mq.publish("jobs", JOB))
+
+    async def handle(job):
+        return b"done"
+
+    run_worker(mq.run(handle, "jobs", group="workers", results=True))
+    assert await job.result(timeout="30s") == b"done"
+
+
+async def test_letters_stop_at_the_end_of_their_part(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("jobs", **SETTLED)
+    await mq.topics.create("jobs.dead.workers", partitions=1)
+    await fill(lambda _: mq.publish("jobs", JOB))
+    assert await fill(lambda _: mq.publish("jobs.dead.workers", JOB)) > 10
+    assert "results and dead letters wait" in " ".join((await mq.health())["problems"])
+    await mq.queues.purge_all("jobs", group="workers")
+    await until(lambda: has_space(virtual_cluster))
+
+
+@pytest.mark.parametrize("full", [(1, 2, 3), (2, 3)])
+async def test_deleting_fits_after_other_commands_have_used_their_part(virtual_cluster, full):
+    mq = await connect(virtual_cluster)
+    for node in {1, 2, 3}.difference(full):
+        virtual_cluster.nodes.computers[node].disk.segments_max = 1000
+    await mq.topics.create("events", partitions=1)
+    await fill(lambda _: mq.publish("events", JOB))
+    await fill(lambda number: mq.schedules.put("tick", "events", JOB + b"%d" % number, cron="0 0 1 1 *"))
+    await mq.topics.delete("events")
+    await until(lambda: has_space(virtual_cluster))
+
+
+async def test_reads_and_steering_work_on_a_full_disk(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("events", partitions=1)
+    await mq.topics.create("jobs", **SETTLED)
+    timer = await mq.publish("events", b"later", delay="1h")
+    stored = await fill(lambda _: mq.publish("events", JOB))
+    await mq.topics.describe("events")
+    assert len([message async for message in mq.replay("events")]) == stored
+    await mq.queues.pause("jobs", group="workers")
+    await mq.topics.create("more", partitions=1)
+    await timer.cancel()
+    await mq.topics.trim("events", {0: stored})
+    await until(lambda: has_space(virtual_cluster))
+
+
+@pytest.mark.parametrize("options", [{"delay": "1h"}, {"dedup_id": "once"}], ids=["delayed", "deduplicated"])
+async def test_every_new_message_is_refused(virtual_cluster, options):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("events", partitions=1)
+    await fill(lambda _: mq.publish("events", JOB))
+    with pytest.raises(corgi.CorgiError, match="disk-full"):
+        await mq.publish("events", b"new", **options)
+    with pytest.raises(corgi.CorgiError, match="disk-full"):
+        await mq.prepare("events", b"new", producer="shop")
+
+
+@pytest.mark.parametrize("one_in", [2, 4])
+async def test_deleting_a_topic_frees_segments_that_it_shares(virtual_cluster, one_in):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("debug", partitions=1)
+    await mq.topics.create("orders", partitions=1)
+    await fill(lambda number: mq.publish("orders" if number % one_in else "debug", JOB))
+    orders = (await mq.topics.offsets("orders"))[0]
+    await mq.topics.delete("debug")
+    await asyncio.sleep(30)
+    assert await fill(lambda _: mq.publish("orders", JOB)) > orders // one_in // 2
+    assert {message.value for message in [one async for one in mq.replay("orders")]} == {JOB}
