@@ -70,7 +70,7 @@ async def read(driver: Driver, count: int) -> set[int]:
 async def test_a_node_begins_from_its_snapshots(tmp_path: Path) -> None:
     async with node(tmp_path, new=True) as driver:
         count = await fill(driver)
-    names = sorted((tmp_path / "snapshots").iterdir())
+    names = sorted((tmp_path / "snapshots").glob("*.snap*"))
     assert [path.suffix for path in names] == [".snap"] * GROUPS
     async with node(tmp_path) as driver:
         assert all(name is not None and name.first_segment > 1 for name in driver.node.storage.snapshots.durable)
@@ -82,7 +82,7 @@ async def test_a_node_begins_from_its_snapshots(tmp_path: Path) -> None:
 async def test_damaged_snapshot_is_never_loaded(tmp_path: Path) -> None:
     async with node(tmp_path, new=True) as driver:
         count = await fill(driver)
-    first, second = sorted((tmp_path / "snapshots").iterdir())
+    first, second = sorted((tmp_path / "snapshots").glob("*.snap*"))
     content = bytearray(first.read_bytes())
     content[len(content) // 2] ^= 1
     first.write_bytes(content)
@@ -176,7 +176,7 @@ async def test_full_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyP
     behind: asyncio.Future[bytes | CorgiError] = loop.create_future()
     files.read(SnapshotName(GroupId(0), Slot(1), 1), 0, 1, behind.set_result)
     assert isinstance(await behind, CorgiError)
-    assert files_below(tmp_path) == []
+    assert [path.name for path in files_below(tmp_path)] == ["ballast"]
     files.close()
 
 

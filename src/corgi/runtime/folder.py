@@ -7,6 +7,7 @@ not vote. ``node.json`` is replaced atomically, so a crash leaves either the old
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -29,6 +30,7 @@ from corgi.base.levels import Level
 from corgi.base.limits import SEGMENT_BYTES
 from corgi.log.record import DATA_FROM, LogIdentity
 from corgi.runtime import platform
+from corgi.runtime.ballast import with_ballast
 from corgi.runtime.durable import UNFINISHED, make_folder, replace_file, sync_folder
 from corgi.runtime.platform import kernel_boot_id
 from corgi.runtime.segments import NO_SPACE, make_segment, segment_numbers, segment_path
@@ -512,8 +514,8 @@ def lock_folder(path: Path) -> int:
         os.close(fd)
         what = f"the data folder {path} is in use by process {holder}"
         raise CorgiError("data-folder-in-use", what) from error
-    os.ftruncate(fd, 0)
-    os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+    with contextlib.suppress(OSError):  # only an error message needs the ID, and the disk may be full
+        os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}\n".encode(), 0))
     return fd
 
 
@@ -592,7 +594,8 @@ def _write(path: Path, identity: Identity) -> None:
         document = {key: value for key, value in document.items() if key not in _OF_MEMORY}
     if identity.format == FORMAT_OF_FIRST_LEVEL:
         document = {key: value for key, value in document.items() if key not in _OF_LEVELS}
-    replace_file(path / IDENTITY, (json.dumps(document, indent=2) + "\n").encode())
+    content = (json.dumps(document, indent=2) + "\n").encode()
+    with_ballast(path / SNAPSHOTS, len(content), lambda: replace_file(path / IDENTITY, content))
 
 
 def _wall_ms() -> int:

@@ -80,6 +80,8 @@ class Preparer:
         self._thread = ThreadPoolExecutor(1, "corgi-prepare")
         self._descriptors: dict[int, int] = {}  # for the writer, by segment
         self._making = 0
+        self._is_full = False
+        self._may_replace = False  # a segment was deleted from the full disk, so a new one need not leave spare bytes
         self._retry: asyncio.TimerHandle | None = None
         self._fill: asyncio.TimerHandle | None = None
         self._filled: dict[int, int] = {}  # segment -> offset up to which it has been written
@@ -127,6 +129,7 @@ class Preparer:
 
     def delete(self, numbers: Sequence[int]) -> None:
         """Delete segments in the background. A failure only wastes their space until the next start."""
+        self._may_replace |= self._is_full
         if not self._closed:
             self._thread.submit(delete_segments, self._folder, list(numbers))
 
@@ -173,13 +176,14 @@ class Preparer:
 
     def _start_making(self) -> None:
         self._retry = None
-        future = self._loop.run_in_executor(self._thread, self._make, self._making)
+        spare_bytes = 0 if self._may_replace else self._spare_bytes
+        future = self._loop.run_in_executor(self._thread, self._make, self._making, spare_bytes)
         future.add_done_callback(self._made)
 
-    def _make(self, number: int) -> tuple[int, int]:
+    def _make(self, number: int, spare_bytes: int) -> tuple[int, int]:
         """Create a segment if enough space stays free. Return its salt and filled offset. Raises OSError."""
         free = os.statvfs(self._folder)
-        if free.f_bavail * free.f_frsize < self._segment_bytes + self._spare_bytes:
+        if free.f_bavail * free.f_frsize < self._segment_bytes + spare_bytes:
             raise OSError(errno.ENOSPC, "the remaining space is reserved for snapshots")
         return self.make_now(number), first_hole(segment_path(self._folder, number), DATA_FROM)
 
@@ -190,6 +194,7 @@ class Preparer:
         if error is None:
             number, self._making = self._making, 0
             salt, self._filled[number] = future.result()
+            self._is_full = self._may_replace = False
             self._on_full(False)
             self._on_made(number, salt)
             self._schedule(self._options.pause_s)
@@ -197,6 +202,7 @@ class Preparer:
             if error.errno in NO_FILES:
                 logger.warning("cannot create the next log segment yet: %s", error)
             self._retry = self._loop.call_later(self._retry_s, self._start_making)
+            self._is_full = True
             self._on_full(True)
         else:
             self._on_failed(error if isinstance(error, OSError) else OSError(str(error)))

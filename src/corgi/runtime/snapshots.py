@@ -19,6 +19,7 @@ from corgi.base.ids import GroupId
 from corgi.base.ports import SnapshotName, Stored
 from corgi.log.snapshot import name_of, stem
 from corgi.runtime import platform
+from corgi.runtime.ballast import refill, with_ballast
 from corgi.runtime.durable import UNFINISHED, make_folder, sync_folder
 from corgi.runtime.file_shortage import despite_shortage
 from corgi.runtime.segments import NO_SPACE, write_fully
@@ -34,6 +35,7 @@ class SnapshotFiles:
         self._loop = loop
         self._thread = ThreadPoolExecutor(1, "corgi-snapshot")
         self._open: dict[SnapshotName, tuple[int, int]] = {}  # descriptor, bytes written; used only by the thread
+        self._largest_bytes = 0  # of the snapshots written so far
         self._closed = False
         self.written_bytes = 0
 
@@ -57,6 +59,7 @@ class SnapshotFiles:
             elif path.suffix == SUFFIX and (name := name_of(path.stem)) is not None:
                 found.append(name)
         sync_folder(self._folder)  # segments will be freed on the strength of names that a killed process never synced
+        refill(self._folder)
         return sorted(found, key=lambda name: (name.group, -name.slot, -name.first_segment))
 
     def content(self, name: SnapshotName) -> memoryview:
@@ -131,13 +134,14 @@ class SnapshotFiles:
             fd = os.open(self._unfinished(name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
             self._open[name] = (fd, 0)
         fd, size = self._open[name]
-        write_fully(fd, chunks, size)
         added = sum(map(len, chunks))
+        with_ballast(self._folder, added, lambda: write_fully(fd, chunks, size))
         self._open[name] = (fd, size + added)
         self.written_bytes += added
 
     def _commit(self, name: SnapshotName) -> None:
-        fd, _ = self._open.pop(name)
+        fd, size = self._open.pop(name)
+        self._largest_bytes = max(self._largest_bytes, size)
         try:
             platform.sync_file(fd)
         finally:
@@ -145,12 +149,14 @@ class SnapshotFiles:
         self._unfinished(name).rename(self._path(name))
         self._sync_names()
         despite_shortage(lambda: self._delete_others(name), lambda: self._closed)
+        refill(self._folder, self._largest_bytes)
 
     def _discard(self, name: SnapshotName) -> None:
         fd, _ = self._open.pop(name, (-1, 0))
         if fd >= 0:
             os.close(fd)
         self._unfinished(name).unlink(missing_ok=True)
+        refill(self._folder, self._largest_bytes)
 
     def _anchor(self, name: SnapshotName, first_segment: int) -> None:
         self._path(name).rename(self._path(name._replace(first_segment=first_segment)))
