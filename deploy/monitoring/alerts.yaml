@@ -25,7 +25,15 @@ groups:
           severity: critical
         annotations:
           summary: "The node has no disk space for its log."
-          description: "Shorten retention, delete topics, or add disk space."
+          description: "Start the workers, shorten retention, delete topics, or add disk space."
+      - alert: CorgiDiskFilling
+        expr: corgi_disk_full_in_seconds < 6 * 3600 and corgi_log_full == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node's disk will be full in {{ $value | humanizeDuration }}."
+          description: "Run corgi status for the topics that grow."
       - alert: CorgiMemoryFull
         expr: corgi_memory_full == 1
         for: 1m

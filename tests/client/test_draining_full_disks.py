@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from random import Random
 
 import pytest
@@ -167,3 +168,21 @@ async def test_deleting_a_topic_frees_segments_that_it_shares(virtual_cluster, o
     await asyncio.sleep(30)
     assert await fill(lambda _: mq.publish("orders", JOB)) > orders // one_in // 2
     assert {message.value for message in [one async for one in mq.replay("orders")]} == {JOB}
+
+
+async def test_status_warns_before_the_disk_is_full(virtual_cluster):
+    mq = await corgi.connect(virtual_cluster.servers)
+    await mq.topics.create("events", partitions=1)
+    await mq.topics.create("jobs", queues=True, keyless=True, partitions=1)
+    for _ in range(10):
+        await mq.publish("events", JOB)
+        await mq.publish("jobs", JOB[:KIB])
+    await mq.queues.purge_all("jobs", group="workers")
+    nodes(virtual_cluster)[1].counters["disk_full_in_s"] = 86_400.0
+    assert (await mq.health())["warnings"] == []
+    nodes(virtual_cluster)[1].counters["disk_full_in_s"] = 7200.0
+    health = await mq.health()
+    texts = {finding["code"]: finding["text"] for finding in health["findings"]}
+    assert health["healthy"]
+    assert re.search(r"node 2 will be full in about 2 ?h.* events \(.* jobs \(", texts["disk-filling"])
+    assert re.search("the queue jobs keeps .* --config cleanup=settled", texts["finished-jobs-kept"])

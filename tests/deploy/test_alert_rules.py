@@ -147,7 +147,8 @@ def evaluate(folder: Path, scrapes: Scrapes, expected: dict[str, dict[str, float
 
 def check_alerts(folder: Path, scrapes: Scrapes, *names: str, ignored: str = "") -> None:
     """Check which alerts fire. The speed of this machine's disk and clock is not judged."""
-    firing = f'group by (alertname) (ALERTS{{alertstate="firing", alertname!~"Corgi(SlowDisk|ClockSkew|{ignored})"}})'
+    unjudged = f"Corgi(SlowDisk|DiskFilling|ClockSkew|{ignored})"
+    firing = f'group by (alertname) (ALERTS{{alertstate="firing", alertname!~"{unjudged}"}})'
     evaluate(folder, scrapes, {firing: {f'{{alertname="Corgi{name}"}}': 1 for name in names}})
 
 
@@ -167,6 +168,13 @@ def test_every_panel_of_the_dashboard_has_data(outage: Outage, tmp_path: Path) -
 
 def test_a_healthy_cluster_raises_no_alert(outage: Outage, tmp_path: Path) -> None:
     check_alerts(tmp_path, outage.healthy)
+
+
+@pytest.mark.parametrize(("left_s", "full", "alert"), [(3600, 0, "DiskFilling"), (0, 1, "DiskFull")])
+def test_a_disk_raises_an_alert_before_it_is_full(tmp_path: Path, left_s: int, full: int, alert: str) -> None:
+    scrape = f"corgi_disk_full_in_seconds {left_s}\ncorgi_log_full {full}\n"
+    firing = 'group by (alertname) (ALERTS{alertstate="firing", alertname=~"CorgiDisk.*"})'
+    evaluate(tmp_path, {1: scrape}, {firing: {f'{{alertname="Corgi{alert}"}}': 1.0}})
 
 
 def test_failing_jobs_raise_alerts_that_name_their_queues(outage: Outage, tmp_path: Path) -> None:

@@ -2,20 +2,56 @@
 
 import os
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from corgi import Verdict
 from corgi.base.errors import CorgiError
 from corgi.client.blocking.corgi import Corgi, connect
 from process_cluster import ProcessCluster
-from waiting import eventually_sync
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.integration("root")]
 
 ROOM_MIB = 48  # for three nodes with segments of 2 MiB
 VALUE = os.urandom(100_000)
+# In this order, these commands free no space.
+COMMANDS = """
+topic list
+topic describe t
+topic create more --partitions 1
+topic alter more --config retention_ms=60000
+topic delete more --yes
+queue stats jobs --group workers
+queue list jobs --group workers
+queue top jobs
+queue show jobs b --group workers
+queue peek jobs b --group workers
+queue pause jobs --group workers
+queue resume jobs --group workers
+queue purge jobs b --group workers
+job list jobs --group workers
+job cancel jobs/0@2 --group workers
+dlq list jobs workers
+dlq errors jobs workers
+dlq retry jobs workers
+timer list
+schedule put nightly t tick --cron @yearly
+schedule list
+schedule delete nightly t
+trace jobs --key a
+group list
+group describe workers
+group reset workers jobs --to earliest
+group delete workers --yes
+tx list
+node list
+cluster plan
+cluster level
+""".strip().splitlines()
 
 
 @pytest.fixture
@@ -64,3 +100,31 @@ def test_a_full_file_system_is_freed_by_shortening_retention(disk: Path) -> None
             eventually_sync(lambda: publish(mq, 1) == "")
         assert sum(mq.topics.offsets("t").values()) > 160
         assert not cluster.ended()
+
+
+def run(cluster: ProcessCluster, command: str) -> subprocess.CompletedProcess[str]:
+    words = [sys.executable, "-m", "corgi", *command.split(), "--cluster", cluster.native]
+    return subprocess.run(words, input="message", capture_output=True, text=True, check=False, timeout=PATIENCE_S)
+
+
+def test_an_operator_follows_the_guide_on_a_full_file_system(disk: Path) -> None:
+    with (
+        ProcessCluster(disk / "cluster", nodes=3, groups=2, program=("corgi.chaos.node_process",)) as cluster,
+        connect(cluster.native, publish_timeout="2s") as mq,
+    ):
+        mq.topics.create("t", partitions=1)
+        mq.topics.create("jobs", queues=True, partitions=1)
+        for key in "abc":
+            mq.publish("jobs", b"job", key=key)
+        assert publish(mq, 1000) == "disk-full"
+        jobs = mq.leases.receive("jobs", group="workers", wait=PATIENCE_S, lease="1h")
+        verdicts = [Verdict(job.receipt, "release" if number else "reject") for number, job in enumerate(jobs)]
+        assert not any(mq.leases.settle("jobs", verdicts))
+        assert {command: done.stderr for command in COMMANDS if (done := run(cluster, command)).returncode} == {}
+        codes = {finding["code"] for finding in mq.health()["findings"]}
+        assert "disk-full" in codes
+        assert "replicas-unknown" not in codes
+        assert all("disk_full_in_s" in reply.counters for reply in mq.status())
+        assert run(cluster, "topic trim t --before latest --yes").returncode == 0
+        eventually_sync(lambda: full_nodes(mq) == 0)
+        eventually_sync(lambda: publish(mq, 1) == "")

@@ -32,6 +32,7 @@ MOVED_VALUE_BYTES = 8 * KIB  # per-value overhead charged to the bandwidth limit
 TAIL_BYTES_MAX = 24 * MIB  # cache of recent values, per node
 KEYS_BYTES_MAX = 64 * MIB  # the key-to-latest-offset map of one compaction pass
 SEGMENT_BYTES = 64 * MIB  # one WAL segment
+DISK_WARNING_S = 6 * 3600.0  # the status warns about a disk that will be full within this time
 SPOOL_BYTES = 1024 * MIB  # messages that a node stores after accepting them without a quorum
 RESTART_WORK_MAX = 200_000  # commands to replay at restart (about 2 s of CPU) before a snapshot is taken
 CLIENT_OUTPUT_LOW = 64 * KIB  # buffered output below which ``client_drained`` resumes pushing

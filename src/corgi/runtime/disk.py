@@ -11,7 +11,9 @@ and records that need the segment wait.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import shutil
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -357,6 +359,21 @@ class DiskLog:
             self._schedule()
         elif self._failure is None:
             self._fail(_disk_failed(error))
+
+    def measure_space(self, done: Callable[[int | None], None]) -> None:
+        """Find out off the loop about how many bytes fit until the disk is full. ``done`` gets None on an error."""
+        free: list[int] = []
+
+        def measure() -> None:
+            with contextlib.suppress(OSError):
+                free.append(shutil.disk_usage(self._folder).free)
+
+        def measured(_: CorgiError | None) -> None:
+            # The last segment is the reserve, and a remainder of up to one segment cannot be used.
+            unusable = 2 * self._options.segment_bytes + self._options.spare_bytes
+            done(max(0, free[0] + self.unused_bytes - unusable) if free else None)
+
+        self._reads.call(measure, measured)
 
     def sync_totals(self) -> tuple[int, float]:
         """Return the number of syncs since the start, and their total duration in seconds."""

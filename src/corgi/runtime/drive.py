@@ -38,6 +38,7 @@ from corgi.runtime.clock import MonotonicClock, system_random
 from corgi.runtime.derived_files import DerivedFolder
 from corgi.runtime.directory_file import DirectoryFile
 from corgi.runtime.disk import DiskLog, DiskOptions, DiskStatistics
+from corgi.runtime.disk_forecast import DiskForecast
 from corgi.runtime.fault import fault_of, log_fatal, survive_bugs
 from corgi.runtime.folder import PROVIDER_KEYS, Folder, fenced_error
 from corgi.runtime.kafka import KafkaStatistics
@@ -318,6 +319,10 @@ class Driver:
     def _publish_failing_providers(self, count: int) -> None:
         self.node.counters["identity_providers_failing"] = count
 
+    def _publish_forecast(self, available_bytes: int, full_in_s: float) -> None:
+        self.node.counters["disk_available_bytes"] = available_bytes
+        self.node.counters["disk_full_in_s"] = full_in_s
+
     def _publish_certificate(self) -> None:
         """Copy the certificate's state to the node's counters, from which `corgi status` derives its warnings."""
         if self.tls.identity is not None:
@@ -433,6 +438,7 @@ class Driver:
         self.node.services.spools.open(self._spool, self._spool.sizes())
         self.node.services.key_indexes.open(self._derived)
         self._derived.starting = False
+        self._forecast = DiskForecast(self.disk, self._loop, self._publish_forecast)
         self._started = True
         assert self.listener is not None
         if self._founding is not None:
@@ -557,6 +563,7 @@ class Driver:
         await self.peers.close()
         if self._started:
             self._timer.cancel()
+            self._forecast.close()
         self._started = False
         if self._close_verifier is not None:
             self._close_verifier()

@@ -139,6 +139,8 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "log_syncs": MetricInfo("Syncs of the log.", counter=True),
         "log_pending_bytes": MetricInfo("Bytes waiting to be written."),
         "log_full": MetricInfo("1 if the disk is full."),
+        "disk_available_bytes": MetricInfo("About how many more bytes the log can store until the disk is full."),
+        "disk_full_in_seconds": MetricInfo("The time until the disk is full at the present rate, up to 30 days."),
         "log_unsynced_seconds": MetricInfo("The age of the oldest write that is not yet synced."),
         "log_sync_seconds": MetricInfo("The time to write and sync a batch, over the last 1,024.", _QUANTILE),
         "log_release_seconds": MetricInfo("The time from a finished sync until its records are released.", _QUANTILE),

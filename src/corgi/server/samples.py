@@ -11,6 +11,7 @@ from corgi.broker.node.internal_errors import set_aside
 from corgi.broker.node.probes import groups_served
 from corgi.broker.node.status import memory_gauges, placement_gauges
 from corgi.broker.service.scopes import Kind
+from corgi.runtime.disk_forecast import FORECAST_S_MAX
 from corgi.runtime.drive import Driver
 from corgi.server.metrics import Sample
 
@@ -171,6 +172,8 @@ def _disk(driver: Driver) -> Iterator[Sample]:
     yield Sample("log_syncs", disk.syncs, counter=True)
     yield Sample("log_pending_bytes", disk.pending_bytes)
     yield Sample("log_full", float(disk.full))
+    yield Sample("disk_available_bytes", driver.node.counters.get("disk_available_bytes", 0))
+    yield Sample("disk_full_in_seconds", driver.node.counters.get("disk_full_in_s", FORECAST_S_MAX))
     yield Sample("log_unsynced_seconds", driver.disk.unsynced_age())
     for quantile, value in (("0.5", disk.sync_p50_s), ("0.99", disk.sync_p99_s), ("1", disk.sync_max_s)):
         yield Sample("log_sync_seconds", value, (("quantile", quantile),))

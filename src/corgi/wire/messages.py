@@ -454,6 +454,15 @@ class TopicSize(msgspec.Struct, frozen=True, array_like=True, gc=False):
     max_bytes: int
 
 
+class DiskUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The bytes that a topic stores on one node."""
+
+    topic: str
+    bytes: int
+    recent_bytes: int  # stored in the last hour
+    finished_bytes: int  # of settled jobs, in a queue without cleanup=settled
+
+
 class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 141
     cluster: str
@@ -468,6 +477,7 @@ class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     impairments: tuple[Impairment, ...] = ()  # of this node, and of the neighbours that it hears
     set_aside: tuple[SetAside, ...] = ()  # after unexpected exceptions
     topic_sizes: tuple[TopicSize, ...] = ()  # of the topics that are full or nearly full
+    disk_usage: tuple[DiskUsage, ...] = ()  # if the disk is full, or soon will be
 
 
 class RaiseLevel(WireRequest, frozen=True, array_like=True, gc=False):

@@ -120,15 +120,17 @@ def test_join_fails_unless_it_is_stored() -> None:
     assert inbox.code(join) == "not-leader"
 
 
-def test_join_does_not_use_the_reserve_of_full_disks() -> None:
+@pytest.mark.parametrize(("left", "error"), [(1 / 2, ""), (1 / 8, "not-leader")])
+def test_join_works_on_full_disks_until_only_deletions_fit(left: float, error: str) -> None:
     inbox = Inbox()
     inbox.beat("one", LEAVE)  # starts the term
     for number in sorted(inbox.nodes.keys() - {inbox.leader()}):
-        inbox.wals[number].unused_bytes = inbox.wals[number].segment_bytes // 2
+        inbox.wals[number].unused_bytes = int(left * inbox.wals[number].segment_bytes)
         inbox.nodes[number].log_full(True)
     inbox.run(0.5)
     assert inbox.nodes[inbox.leader()].disk_space.restricted
-    assert (inbox.beat("one", JOIN), inbox.rosters()) == ("not-leader", [])
+    assert inbox.beat("one", JOIN) == error
+    assert len(inbox.rosters()) == (0 if error else 1)
 
 
 def test_earlier_members_count_towards_the_limit(monkeypatch) -> None:

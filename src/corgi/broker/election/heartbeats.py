@@ -89,7 +89,7 @@ class Heartbeats:
         wall_ms, date_shift, confirmed_shift = self._timekeeper.report()
         if detector.full or self._disk_space.full or self._disk_space.restricted:
             self._disk_space.refresh()
-        self.admitted = int(self._disk_space.admitted)
+        self.admitted = int(self._disk_space.admitted) if self._disk_space.full else 0
         lacking = tuple(self._backfill.lacking())
         targets = detector.heartbeat_targets()
         healthy = table.all_led and not (barred or lacking or self._progress.is_waiting)

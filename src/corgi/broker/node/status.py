@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Protocol
 
 from corgi.base.ids import NodeId
+from corgi.base.limits import DISK_WARNING_S
 from corgi.broker.groups.group import Group
 from corgi.broker.groups.values import Values
+from corgi.broker.node.disk_usage import disk_usage
 from corgi.broker.node.internal_errors import LISTED_MAX, set_aside
 from corgi.broker.node.parts import ElectionParts, MembershipParts, RecoveryParts, StorageParts
 from corgi.broker.node.services import Services
@@ -38,6 +41,8 @@ class StatusSource(Protocol):
     services: Services
     scopes: Scopes
 
+    def wall_ms(self) -> int: ...
+
     def peer_status(self) -> list[tuple[NodeId, bool, float, float]]: ...
 
 
@@ -57,6 +62,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
         "values_lost": float(len(node.storage.repairs.lost)),
     }
     damage["values_counting"] = float(node.values.counting)  # until then, values_to_come is too low
+    is_filling = node.disk_space.full or node.counters.get("disk_full_in_s", inf) < DISK_WARNING_S
     memory = memory_gauges(node)
     needed = [group for group in groups if memory.get("memory_topics") or not options.is_memory(group.group)]
     return StatusReply(
@@ -86,6 +92,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
         tuple(node.election.progress.impairments()),
         tuple(set_aside(node.scopes, node.groups, node.recovery.stopped_groups.causes)[:LISTED_MAX]),
         topic_sizes=node.services.topic_sizes.nearly_full(),
+        disk_usage=disk_usage(node.groups, node.meta, node.wall_ms()) if is_filling else (),
     )
 
 

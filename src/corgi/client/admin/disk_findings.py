@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import TYPE_CHECKING
+
+from corgi.base.formatting import format_bytes, format_duration
+from corgi.base.limits import DISK_WARNING_S
 
 if TYPE_CHECKING:
     from corgi.wire.messages import StatusReply
 
 FREE_SPACE = "trim or delete topics, shorten retention, or add disk space"
+TOPICS_MAX = 3  # named in a finding
 
 
 def reserve_problems(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
@@ -20,3 +25,27 @@ def reserve_problems(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
         text = "results and dead letters wait, because they have used their part of the full disks"
         return [("disk-reserve-low", f"{text}: purge queues, {FREE_SPACE}")]
     return []
+
+
+def disk_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
+    """Report the disks that will soon be full, and the queues that fill them with finished jobs."""
+    warnings = []
+    for reply in replies:
+        left_s = reply.counters.get("disk_full_in_s", inf)
+        if left_s < DISK_WARNING_S and not reply.counters.get("disk_full"):
+            text = f"the disk of node {reply.node} will be full in about {format_duration(left_s)} at the present rate"
+            warnings.append(("disk-filling", f"{text}: {FREE_SPACE}{_growing_topics(reply)}"))
+    usages = sorted((usage for reply in replies for usage in reply.disk_usage), key=lambda usage: usage.finished_bytes)
+    queues = {usage.topic: usage for usage in usages if 2 * usage.finished_bytes > usage.bytes}
+    for name, usage in sorted(queues.items()):
+        text = f"the queue {name} keeps {format_bytes(usage.finished_bytes)} of finished jobs"
+        command = f"corgi topic alter {name} --config cleanup=settled --config cleanup_groups=GROUP"
+        warnings.append(("finished-jobs-kept", f"{text}; to delete them, run: {command}"))
+    return warnings
+
+
+def _growing_topics(reply: StatusReply) -> str:
+    """Return a sentence to append to a finding, with the topics that have recently stored the most on a node."""
+    usages = sorted(reply.disk_usage, key=lambda usage: -usage.recent_bytes)[:TOPICS_MAX]
+    names = [f"{usage.topic} ({format_bytes(usage.recent_bytes)})" for usage in usages if usage.recent_bytes]
+    return f". In the last hour, these topics stored the most: {', '.join(names)}" if names else ""
