@@ -125,6 +125,6 @@ def test_an_operator_follows_the_guide_on_a_full_file_system(disk: Path) -> None
         assert "disk-full" in codes
         assert "replicas-unknown" not in codes
         assert all("disk_full_in_s" in reply.counters for reply in mq.status())
-        assert run(cluster, "topic trim t --before latest --yes").returncode == 0
+        assert run(cluster, "topic trim t --before latest").returncode == 0
         eventually_sync(lambda: full_nodes(mq) == 0)
         eventually_sync(lambda: publish(mq, 1) == "")
