@@ -193,7 +193,11 @@ async def test_consumer_group_resumes_when_memory_groups_recover(
             else:
                 submit(group, kind, body, done, **words)
 
+        def barrier_elsewhere(group: GroupId, done: Done, **options: Any) -> None:
+            submit_elsewhere(group, CommandKind.BARRIER, b"", done, **options)
+
         monkeypatch.setattr(node, "submit", submit_elsewhere)
+        monkeypatch.setattr(node, "barrier", barrier_elsewhere)
         monkeypatch.setattr(terms, "UNSEEN_RETRY_S", 0.2)
         found = []
         begun = []
