@@ -17,6 +17,7 @@ from corgi.paxos.messages import (
     Forward,
     ReadSlotFound,
 )
+from corgi.state.outcomes import Outcome
 from memory_cluster import Cluster
 
 pytestmark = pytest.mark.long
@@ -122,6 +123,65 @@ def test_barrier_is_a_command_once_after_a_command_has_timed_out():
     second = cluster.read(follower)
     cluster.settle()
     assert (first, second, cluster.written(follower) - before) == ([errors.OK], [errors.OK], 1)
+
+
+def test_full_disk_stops_no_barrier_after_a_command_has_timed_out():
+    cluster = ReadCluster()
+    follower = cluster.member("follower")
+    cluster.drop(Forward)
+    cluster.write(follower, timeout_s=0.05)
+    cluster.run(0.2)
+    node = cluster.nodes[follower]
+
+    def refuse(_group, _kind, _body, done, **_options):
+        node.later(lambda: done(Outcome(node.origin, 0, errors.DISK_FULL, (), -1)))
+
+    node.replication.submitter.submit = refuse
+    results = cluster.read(follower)
+    cluster.run(0.02)
+    assert results == [errors.OK]
+
+
+def test_barrier_of_the_leader_follows_a_command_that_was_forwarded_to_it():
+    cluster, slots = ReadCluster(), []
+    leader, follower = cluster.member("leader"), cluster.member("follower")
+    before = cluster.applied(leader)
+    cluster.write(follower)
+    cluster.nodes[follower].flush()
+    sender, _, forward, payload = cluster.posted.pop()
+    cluster.nodes[leader].peer_message(sender, forward, memoryview(payload))
+    cluster.nodes[leader].barrier(GROUP, lambda _: slots.append(cluster.applied(leader)), timeout_s=5.0)
+    cluster.nodes[leader].flush()
+    cluster.settle()
+    assert slots == [before + 1]
+
+
+def test_barrier_hurries_a_command_that_waits_to_share_a_round():
+    cluster = ReadCluster()
+    cluster.nodes[cluster.leader()].submit(GROUP, CommandKind.TICK, b"", lambda _: None, timeout_s=5.0, wait_s=1.0)
+    results = cluster.read(cluster.leader())
+    cluster.settle()
+    assert results == [errors.OK]
+
+
+def test_refusal_of_a_former_leader_is_no_answer():
+    cluster = ReadCluster()
+    leader, follower = cluster.member("leader"), cluster.member("follower")
+    cluster.drop(ConfirmBallot, Forward)
+    results = cluster.read(follower)
+    cluster.settle()
+    [question] = cluster.sent(AskReadSlot)
+    cluster.post(leader, follower, ReadSlotFound(GROUP, question.ballot, question.origin, question.number, 0, 0), b"")
+    cluster.settle()
+    assert results == []
+
+
+def test_leader_in_doubt_does_not_confirm_itself():
+    cluster = ReadCluster()
+    cluster.nodes[cluster.leader()].groups[GROUP].replica.acceptor.voting = False
+    cluster.read(cluster.leader())
+    cluster.settle()
+    assert cluster.sent(ConfirmBallot) == []
 
 
 def test_answer_to_an_earlier_question_confirms_no_later_one():

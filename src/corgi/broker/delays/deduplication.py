@@ -140,7 +140,8 @@ class Deduplication(Service):
         check_not_mirrored(route)
         keys = _portable_key(message), _table_id(message)
         wait_s = timeout_s(message.timeout_ms)
-        if message.holder is None:
+        if message.holder is None:  # the command advances the elapsed time, against which windows end
+            await write(self._host, route.group, CommandKind.BARRIER, b"", timeout_s=wait_s)
             holder = await self._queries.query_one(HOLDER, route.group, keys, wait_s)
             return FreeDedupIdReply(OK, "", holder)
         body = encode_data([], records=[data_record(Freed(keys, message.holder))])

@@ -36,13 +36,19 @@ PEER_READ_S = 5.0  # how long a leader works on a peer's question
 
 
 class _Read(NamedTuple):
-    """A barrier of this node. ``after`` is the counter of the last command that it waits for."""
+    """A barrier of this node.
+
+    Attributes:
+        after: The counter of the last command that it waits for.
+        was_refused: Whether a full disk has refused it as a command.
+    """
 
     done: Callable[[Outcome], None]
     deadline: float
     fence: Ballot | None
     frees_space: bool
     after: int
+    was_refused: bool = False
 
 
 class _PeerRead(NamedTuple):
@@ -54,10 +60,11 @@ class _PeerRead(NamedTuple):
 
 
 class _Source(NamedTuple):
-    """The leader that confirms a Paxos group's barriers."""
+    """The leader that confirms a Paxos group's barriers, and whether this node reads from a replica of its own."""
 
     leader: NodeId
     ballot: Ballot
+    is_serving: bool
 
 
 class _Question:
@@ -134,11 +141,16 @@ class Reads:
         proposals.hurry()
         bound = partial(ctx.scopes.call_as, ctx.scopes.current, done)
         read = _Read(bound, ctx.clock.now() + timeout_s, fence, frees_space, proposals.last_counter)
-        is_fenced_off = fence is not None and not (found.replica.leading and found.replica.ballot == fence)
-        if is_fenced_off or proposals.abandoned_to:
+        if proposals.abandoned_to or found.forwarded.waiting:  # only a command is ordered after those
             self._write(found, read)
         else:
-            self._add(found, read)
+            self._begin(found, read)
+
+    def _begin(self, group: Group, read: _Read) -> None:
+        if read.fence is None or (group.replica.leading and group.replica.ballot == read.fence):
+            self._add(group, read)
+        else:
+            self._write(group, read)  # which reports the error
 
     def _add(self, group: Group, read: _Read | _PeerRead) -> None:
         self._ctx.flush_again = True
@@ -157,9 +169,9 @@ class Reads:
         if group.level < levels.UNWRITTEN_BARRIERS or group.stopped_at:
             return None
         if replica.tenure is not None:
-            return _Source(replica.me, replica.tenure.ballot) if replica.acceptor.voting else None
+            return _Source(replica.me, replica.tenure.ballot, group.is_serving) if replica.acceptor.voting else None
         is_direct = replica.leader and replica.route() == replica.leader
-        return _Source(replica.leader, replica.ballot) if is_direct else None
+        return _Source(replica.leader, replica.ballot, group.is_serving) if is_direct else None
 
     # -- asking --------------------------------------------------------------------------------------------------------
 
@@ -179,7 +191,7 @@ class Reads:
         reads.unasked = []
         reads.questions.append(question)
         ctx.count("read_questions")
-        leader, ballot = reads.source
+        leader, ballot, _ = reads.source
         if (tenure := replica.tenure) is None:
             ctx.network.send(leader, AskReadSlot(group.id, ballot, ctx.origin, question.number, replica.prefix))
             return
@@ -254,7 +266,7 @@ class Reads:
                 del self.waiting[number]
             outcome = Outcome(self._ctx.origin, 0, errors.OK, (), group.machine.log_time_ms)
             for read in passed:
-                if group.proposals.abandoned_to:
+                if group.proposals.abandoned_to and not read.was_refused:
                     self._write(group, read)
                 else:
                     read.done(outcome)
@@ -322,6 +334,9 @@ class Reads:
 
     def _write(self, group: Group, read: _Read) -> None:
         def applied(outcome: Outcome) -> None:
+            if outcome.error == errors.DISK_FULL and not read.was_refused:
+                self._begin(group, read._replace(was_refused=True))
+                return
             if not outcome.error:
                 group.proposals.ordered_after(outcome.counter)
             read.done(outcome)
@@ -333,6 +348,6 @@ class Reads:
             b"",
             applied,
             timeout_s=read.deadline - self._ctx.clock.now(),
-            frees_space=read.frees_space or group.level >= levels.UNWRITTEN_BARRIERS,
+            frees_space=read.frees_space,
             fence=read.fence,
         )
