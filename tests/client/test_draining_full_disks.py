@@ -131,6 +131,29 @@ async def test_deleting_fits_after_other_commands_have_used_their_part(virtual_c
     await until(lambda: has_space(virtual_cluster))
 
 
+async def test_deleting_empties_a_sparse_segment_after_other_commands_have_used_their_part(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("debug", partitions=1)
+    await mq.topics.create("orders", partitions=1)
+    await fill(lambda number: mq.publish("debug" if number % 10 else "orders", JOB))
+    await fill(lambda number: mq.schedules.put("tick", "orders", JOB[:KIB] + b"%d" % number, cron="0 0 1 1 *"))
+    await mq.topics.delete("debug")
+    await until(lambda: has_space(virtual_cluster))
+    await mq.publish("orders", JOB)
+
+
+async def test_burst_of_commands_blocks_no_deletion(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    virtual_cluster.nodes.computers[1].disk.segments_max = 1000
+    await mq.topics.create("events", partitions=1)
+    await fill(lambda _: mq.publish("events", JOB))
+    puts = [mq.schedules.put(f"tick-{number}", "events", JOB, cron="0 0 1 1 *") for number in range(200)]
+    results = await asyncio.gather(*puts, return_exceptions=True)
+    assert {result.code for result in results if isinstance(result, Exception)} == {"disk-full"}
+    await mq.topics.delete("events")
+    await until(lambda: has_space(virtual_cluster))
+
+
 async def test_reads_and_steering_work_on_a_full_disk(virtual_cluster):
     mq = await connect(virtual_cluster)
     await mq.topics.create("events", partitions=1)

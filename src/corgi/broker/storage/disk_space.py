@@ -27,14 +27,17 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.storage.space_use import SpaceUse, use_of
 
 # Each share is the end of the last segment that is closed to something.
-MESSAGES_SHARE = 1 / 2  # to new results, and to the messages of groups that have a majority elsewhere
+RESULTS_SHARE = 5 / 8  # to new results
+MESSAGES_SHARE = 1 / 2  # to the messages of groups that have a majority elsewhere
+ORDINARY_SHARE = 3 / 8  # to new ordinary commands; the rest lets a deletion empty a sparse segment
 FLIGHT_SHARE = 1 / 4  # to in-flight messages of a restricted group, and to learned values
-FREEING_SHARE = 1 / 8  # to new ordinary commands, in-flight results, and plans to empty a segment
+FREEING_SHARE = 1 / 8  # to in-flight results, and to plans to empty a segment
 MOVES_SHARE = 3 / 32  # to the values of a segment that is being emptied
 FLOOR_SHARE = 1 / 16  # to everything except a candidate's promises and the state records of a restart
 RESULT_SHARE_MAX = 1 / 8  # a larger command with results counts as a message
+PENDING_SHARE_MAX = 1 / 16  # of a node's commands in restricted groups, which no heartbeat reflects yet
 
-assert MESSAGES_SHARE - RESULT_SHARE_MAX > FLIGHT_SHARE > FREEING_SHARE > MOVES_SHARE > FLOOR_SHARE
+assert RESULTS_SHARE - RESULT_SHARE_MAX > ORDINARY_SHARE > FLIGHT_SHARE > FREEING_SHARE > MOVES_SHARE > FLOOR_SHARE
 
 
 class DiskSpace:
@@ -69,9 +72,9 @@ class DiskSpace:
         """The highest use for which this node has space."""
         if not self.full:
             return SpaceUse.MESSAGE
-        if self._leaves(MESSAGES_SHARE, self.moving_bytes):
+        if self._leaves(RESULTS_SHARE, self.moving_bytes):
             return SpaceUse.RESULT
-        return SpaceUse.ORDINARY if self._leaves(FREEING_SHARE, self.moving_bytes) else SpaceUse.FREEING
+        return SpaceUse.ORDINARY if self._leaves(ORDINARY_SHARE, self.moving_bytes) else SpaceUse.FREEING
 
     def spent(self, use: SpaceUse) -> bool:
         """Return whether full disks refuse this use in a Paxos group that this node leads."""
@@ -102,6 +105,9 @@ class DiskSpace:
         if frees_space:
             return self.any
         if kind is CommandKind.RECLAIM:  # it copies batches
+            return False
+        pending_bytes = sum(self._ctx.groups[number].proposals.pending_bytes for number in self.restricted)
+        if pending_bytes > PENDING_SHARE_MAX * self._ctx.wal.segment_bytes:
             return False
         return self._use_of(kind, bytes(body)) <= self.admitted_in(group)
 

@@ -39,8 +39,8 @@ def disk_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
     queues = {usage.topic: usage for usage in usages if 2 * usage.finished_bytes > usage.bytes}
     for name, usage in sorted(queues.items()):
         text = f"the queue {name} keeps {format_bytes(usage.finished_bytes)} of finished jobs"
-        command = f"corgi topic alter {name} --config cleanup=settled --config cleanup_groups=GROUP"
-        warnings.append(("finished-jobs-kept", f"{text}; to delete them, run: {command}"))
+        command = f"corgi topic alter {name} --config cleanup=settled --config cleanup_groups=GROUPS"
+        warnings.append(("finished-jobs-kept", f"{text}; to delete them, name all its consumer groups in: {command}"))
     return warnings
 
 
