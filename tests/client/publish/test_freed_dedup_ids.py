@@ -28,6 +28,13 @@ async def test_freed_id_admits_one_replacement(mq, name, virtual_cluster, key, d
     assert [await is_duplicate(dedup_id) for dedup_id in ("a", "a", "b")] == [False, True, True]
 
 
+async def test_expired_id_is_not_in_use_on_an_idle_cluster(mq, name):
+    await mq.topics.create(name, partitions=1)
+    await mq.publish(name, b"job", dedup_id="a", dedup_window="1s")
+    await asyncio.sleep(2)
+    assert not await mq.topics.free_dedup_id(name, "a")
+
+
 async def test_topic_with_keys_needs_the_key_or_the_partition(mq, name):
     await mq.topics.create(name, partitions=4, queues=True)
     receipt = await mq.publish(name, b"job", key="user", dedup_id="a")
