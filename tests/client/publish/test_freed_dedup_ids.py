@@ -30,7 +30,7 @@ async def test_freed_id_admits_one_replacement(mq, name, virtual_cluster, key, d
 
 async def test_expired_id_is_not_in_use_on_an_idle_cluster(mq, name):
     await mq.topics.create(name, partitions=1)
-    await mq.publish(name, b"job", dedup_id="a", dedup_window="1s")
+    await mq.publish(name, b"job", dedup_id="a", dedup_for="1s")
     await asyncio.sleep(2)
     assert not await mq.topics.free_dedup_id(name, "a")
 
