@@ -94,6 +94,12 @@ def test_refusal_ends_when_the_batch_is_stored_another_way(publisher):
     assert publisher.send(4, room=1) == [OK]
 
 
+def test_stored_batch_that_is_sent_again_is_not_refused(publisher):
+    """After a refusal, later batches could push it out of the partition's window for duplicates."""
+    assert publisher.send(0, 1, 2, 3, 4, room=5) == [OK] * 5
+    assert publisher.send(0, room=0) == [OK]
+
+
 def test_old_refusal_does_not_hide_a_later_break(publisher):
     assert publisher.send(0, 1, 2, room=1) == [OK, OVERLOADED, UNSETTLED]
     store_through_another_connection(publisher, 1, 2, 3)

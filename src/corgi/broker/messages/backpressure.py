@@ -2,8 +2,8 @@
 
 - An idempotent producer's batch is refused as "overloaded". Its later batches are refused too, until that one returns
   or is stored through another node. They would otherwise be replicated, only to be rejected as out of order.
-- Any other batch is accepted, because a refusal would lose it or change its order. Its connection is not read until the
-  batch has an outcome.
+- Any other batch is accepted, because a refusal would lose it or change its order. So is a copy of a stored batch,
+  which later ones could push out of the window for duplicates. Its connection is not read until it has an outcome.
 """
 
 from __future__ import annotations

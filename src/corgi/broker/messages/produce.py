@@ -389,7 +389,7 @@ class Produces(Service):
             if route.check_size is not None and not is_resend(group, topic, partition, batch):
                 self._check_capacity(request.client, route, topic, header, batch)
             if group.backlog.limited_until or self._refused.by_producer:
-                self._check_backlog(request, group, topic, partition, header, len(batch))
+                self._check_backlog(request, group, topic, partition, header, batch)
             if route.delays is not None:
                 parts = divide(
                     batch,
@@ -433,16 +433,22 @@ class Produces(Service):
             self.breaks.stored_before(key, producer.next_sequence)
 
     def _check_backlog(
-        self, request: _Request, group: PaxosGroup, topic: TopicId, partition: int, header: BatchHeader, size: int
+        self,
+        request: _Request,
+        group: PaxosGroup,
+        topic: TopicId,
+        partition: int,
+        header: BatchHeader,
+        batch: memoryview,
     ) -> None:
         """Apply ``backpressure`` to a batch. Raises CorgiError "overloaded" or "unsettled"."""
         may_refuse = header.producer_id >= 0 and request.message.acks != ACKS_NONE
         if may_refuse:
             self._refused.check(request.client, topic, partition, header)
-        if group.backlog.admits(topic, size, self._host.clock.now()):
+        if group.backlog.admits(topic, len(batch), self._host.clock.now()):
             return
         self._host.count("backpressure_batches")
-        if may_refuse:
+        if may_refuse and not is_resend(group, topic, partition, batch):
             self._refused.add(request.client, topic, partition, header)
             what = f"Paxos group {group.id} gets more than its links, disks or processors can store"
             raise CorgiError("overloaded", what)
