@@ -110,6 +110,19 @@ async def test_deleted_group_leaves_nothing_and_can_start_again(virtual_cluster)
     assert len(set(await handle_some(mq, "app", 2 * KEYS))) == 2 * KEYS
 
 
+async def test_returning_group_with_priorities_keeps_its_scan(virtual_cluster):
+    mq = await corgi.connect(virtual_cluster.servers)
+    await mq.topics.create("events", queues=True, partitions=1, priorities=3)
+    (await mq.publish_many("events", [(f"key-{n}", b"job") for n in range(2 * KEYS)])).raise_first()
+    counts = []
+    for _ in range(2):
+        await handle_some(mq, "app")
+        await leap(virtual_cluster, 2 * REST_MAX_S)
+        counts.append(ready_counts(virtual_cluster)["app"])
+    assert counts[0] == 0
+    assert counts[1] > KEYS
+
+
 async def test_group_with_a_timed_lease_keeps_its_queues(virtual_cluster):
     mq = await connect(virtual_cluster)
     await handle_some(mq, "app")

@@ -88,11 +88,12 @@ class GroupConsumers:
         awaits_filter: A purge or a cancellation was refused until the filter has been applied.
         reconfigured: Its limits were set under this leader.
         was_scanned: A consumer has looked for messages since ``resting_groups`` last checked.
+        was_freed: ``resting_groups`` has dropped its queues under this leader.
     """
 
     __slots__ = (
         "absent", "awaits_filter", "confirmed", "confirming", "dispatch", "idle", "leaving", "name", "part", "pooled",
-        "reconfigured", "scope", "sessions", "shares", "timed", "was_scanned", "workers",
+        "reconfigured", "scope", "sessions", "shares", "timed", "was_freed", "was_scanned", "workers",
     )  # fmt: skip
 
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
@@ -111,6 +112,7 @@ class GroupConsumers:
         self.awaits_filter = False
         self.reconfigured = False
         self.was_scanned = False
+        self.was_freed = False
         self.shares: dict[str, Any] = {}
         self.idle: OrderedDict[Consumer, None] = OrderedDict()  # a plain dict is slow to pop from the front
         self.timed = TimedLeases(settled.tries, self.elapsed_ms(), self.steady_ms())

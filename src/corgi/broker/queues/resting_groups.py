@@ -62,18 +62,27 @@ class RestingGroups:
                 self._remove(work)
             elif size < SMALL_BYTES:
                 del self._used_at[work]
-            elif work.dispatch.has_many_backoffs:  # an occasional poll would never get past them again
+            elif _would_starve(work):
                 continue
             elif kept_bytes + size <= RESTING_BYTES_MAX and now < self._used_at[work] + REST_MAX_S:
                 kept_bytes += size
             else:
                 del self._used_at[work]
+                work.was_freed = True
                 work.dispatch.forget_queues()
 
     def _remove(self, work: GroupConsumers) -> None:
         del self._used_at[work]
         work.dispatch.forget_queues()  # the dispatcher has reference cycles, which a node seldom collects
         work.part.remove(work)
+
+
+def _would_starve(work: GroupConsumers) -> bool:
+    """Return whether an occasional poll could end before a new scan has found a job, each time.
+
+    With priorities, nothing is delivered until the scan has caught up, so a group that has returned keeps its queues.
+    """
+    return work.dispatch.has_many_backoffs or (work.was_freed and work.part.log.settings.priorities > 1)
 
 
 def _exists(work: GroupConsumers) -> bool:
