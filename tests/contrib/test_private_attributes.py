@@ -70,7 +70,8 @@ def inherited_names(kind):
     for base in kind.__mro__:
         if base.__module__.partition(".")[0] not in {"corgi", *sys.stdlib_module_names}:
             names |= private(vars(base))
-            names |= defined_names(classes_in(base.__module__).get(base.__name__, ast.Pass()))
+            if inspect.getsourcefile(sys.modules[base.__module__]):  # otherwise it is compiled
+                names |= defined_names(classes_in(base.__module__).get(base.__name__, ast.Pass()))
     return names
 
 

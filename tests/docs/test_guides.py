@@ -50,6 +50,7 @@ FILE = re.compile(r"# ([\w/]+\.py)\n")
 PRINTS = re.compile(r"<!-- prints: (.*?) -->")
 DEFAULT_CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 NAME = re.compile(r'"([A-Za-z][\w.-]*)"')
+GRANTED = re.compile(r"^corgi user grant .*--consume ([\w.-]+)$", re.MULTILINE)
 CREATED = re.compile(r'topics\.create\(\s*"([\w-]+)"')
 FRAMEWORKS = {"celery", "django", "dramatiq", "taskiq"}  # their topics start with their name
 OWN_PROCESS = {
@@ -96,6 +97,7 @@ async def add_user(broker: Broker, page: Path, code: str) -> str:
     """Add a user with roles for the names in the code, except for retry and dead-letter topics. Return its login."""
     names = sorted({name for name in NAME.findall(code) if not re.search(r"\.(dead|retry)\.", name)})
     names += [f"{page.stem}*", "workers"] if page.stem in FRAMEWORKS else []
+    names += GRANTED.findall(page.read_text(encoding="utf-8"))  # the page asks for these rights
     async with corgi.connect(broker.servers) as mq:
         await mq.users.add("reader", password="pw", publish=names, consume=names, groups=names, transactional_ids=names)
     return "reader:pw@"
