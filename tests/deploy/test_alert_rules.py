@@ -101,7 +101,13 @@ async def record(cluster: MonitoredCluster) -> Outage:
         await mq.topics.create("idle", redrive_topic="failures", redrive_attempts=1, **settings)
         await mq.queues.pause("idle", group="sqs")
     healthy = await cluster.scrapes_with(
-        voting=3, peer_connected=6, group_available=GROUPS, groups_under_replicated=0, consumer_lag=1, jobs_paused=1
+        voting=3,
+        peer_connected=6,
+        group_available=GROUPS,
+        groups_under_replicated=0,
+        consumer_lag=1,
+        jobs_paused=1,
+        jobs_redrive_topic=1,
     )
     async with corgi.connect(cluster.url) as mq:
         await add_failing_jobs(mq)
