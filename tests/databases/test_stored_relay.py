@@ -352,6 +352,16 @@ async def test_mysql_ends_the_transaction_of_a_paused_relay(shop, monkeypatch):
     assert await shop.values() == ["a1", "a2"]
 
 
+async def test_sending_never_searches_the_whole_backlog_for_a_mark(shop):
+    queries = []
+    sa.event.listen(shop.engine, "before_cursor_execute", lambda _connection, _cursor, query, *_: queries.append(query))
+    shop.publish("a1")
+    await shop.flush()
+    searches = [query for query in queries if query.startswith(f"SELECT 1 FROM {TABLE.name} WHERE run_id")]
+    assert searches
+    assert all("id IN" in query for query in searches)
+
+
 async def test_foreign_message_in_the_journal_is_ignored(shop):
     shop.publish("a1")
     async with shop.stopped_at("before claim"):

@@ -145,6 +145,8 @@ class Statements:
                 self._mark(claim)
             self._move(page.start, page.end)  # last, because SQLite may commit each statement
             position = page.end
+        if not run_id:  # the column has no index, so a search would read the whole backlog for each page
+            return Applied(position, is_marked=False)
         among = f" AND {_among(ids)}" if ids else ""
         marks = self._read(f"SELECT 1 FROM {self._table} WHERE run_id = :run_id{among} LIMIT 1", run_id=run_id)
         return Applied(position, bool(marks))
