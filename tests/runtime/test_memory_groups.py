@@ -1,4 +1,4 @@
-"""Topics with ``durability="memory"`` on real files: what survives a kill, and what survives a power loss."""
+"""Topics with ``durability="memory"`` on real files: recovery after a kill, and after a power loss."""
 
 from __future__ import annotations
 

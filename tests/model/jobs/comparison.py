@@ -1,6 +1,6 @@
-"""What the manual says that listings, counts and callers show for a state of the model.
+"""The listings, counts and outcomes that the manual specifies for a state of the model.
 
-A comparison also learns what the manual leaves open, such as IDs and whether an overdue job has expired yet.
+A comparison also learns the details that the manual leaves open, such as IDs and whether an overdue job has expired.
 This module imports nothing from Corgi.
 """
 
@@ -157,7 +157,7 @@ def _compare_status(state, number, status):
             allowed += listed_states(state, reopened)
     if "succeeded" in caller.endings and any(earlier.continued_by == number for earlier in state.log):
         allowed.append("succeeded")  # the manual's exception for an unfinished copy of its dead letter
-    if allowed == ["deleted"]:  # the new topic can tell only by a stored message at the job's offset
+    if allowed == ["deleted"]:  # the new topic can be recognised only by a stored message at the job's offset
         allowed.append("result_expired")
     may_be_deleted = job and (job.deleted or state.has("cleanup"))
     if state.reuses_name and caller.has_only_id and may_be_deleted and allowed[0] in _ONLY_IN_HISTORY:

@@ -1,6 +1,6 @@
 """The messages that wait for one link, and the order in which they leave.
 
-There are two lanes. *Values* has what writers wait for. *Copies* has what a node needs to catch up: learned values,
+There are two lanes. *Values* has the messages that delay writes. *Copies* has the data for catching up: learned values,
 snapshots and repairs. While both have messages, every COPY_TURN-th part is a copy. Within a lane, the Paxos groups take
 turns, one large message each.
 

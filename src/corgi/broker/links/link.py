@@ -71,7 +71,7 @@ class Link:
         lane.put(group, Waiting(message, payload, self._number, self.transit.marked_at))
 
     def send_waiting(self, *, may_split: bool) -> None:
-        """Send from the lanes while the budget has room. Small messages alone cannot keep it full."""
+        """Send from the lanes while the budget has capacity. Small messages alone cannot keep it full."""
         budget, lanes = self.budget, self.lanes
         budget.sent = self._port.bytes_queued(self._peer)
         while lanes and (budget.has_room or budget.completed >= self._last_end):
@@ -96,7 +96,7 @@ class Link:
                 self._port.send(self._peer, waiting.message, waiting.payload)
 
     def on_report(self, flow: Flow, trip_s: float, now: float, *, is_crowded: bool, may_split: bool) -> None:
-        """Take the counts of a heartbeat, and send what they make room for."""
+        """Take the counts of a heartbeat, and send the messages that now fit in the budget."""
         budget = self.budget
         queued = self._port.bytes_queued(self._peer)
         if flow.received > queued:  # it is the count of an earlier connection

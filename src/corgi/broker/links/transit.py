@@ -26,16 +26,16 @@ class Transit:
     """Times are local monotonic seconds.
 
     Attributes:
-        delivered_to: What this node sent before this time has arrived at the peer.
-        arrived_to: What the peer had to send before this time has arrived here.
-        answered_to: What this node sent before this time has been answered, or never will be.
+        delivered_to: This node's messages from before this time have arrived at the peer.
+        arrived_to: The peer's messages that were due before this time have arrived here.
+        answered_to: This node's messages from before this time have been answered, or never will be.
         marked_at: The time of the latest report. A message that is queued now was sent at or after it.
     """
 
     __slots__ = ("_busy_at", "_deliveries", "_marks", "answered_to", "arrived_to", "delivered_to", "marked_at")
 
     def __init__(self, now: float) -> None:
-        """Start on a new connection. Whatever was sent before ``now`` is lost."""
+        """Start on a new connection. Messages from before ``now`` are lost."""
         self.delivered_to = self.arrived_to = self.answered_to = self.marked_at = now
         self._marks: deque[tuple[int, float]] = deque()  # a byte count, and the ``delivered_to`` that it proves
         self._deliveries: deque[tuple[float, float]] = deque()  # a time, and the ``delivered_to`` of that time

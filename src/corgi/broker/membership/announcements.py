@@ -1,10 +1,10 @@
-"""Announcements, by which a leader tells all nodes that it leads a Paxos group and where the group is hosted.
+"""Announcements, by which a leader notifies all nodes that it leads a Paxos group and where the group is hosted.
 
 They are sent immediately after a change, and then at growing intervals. Heartbeats carry the same facts only between
 the nodes of a group. Nothing is sent in a cluster whose groups have always been on all nodes. ``migration`` handles
 incoming announcements.
 
-Invariant: an announcement affects where commands are sent and what a node copies, never what is chosen.
+Invariant: an announcement affects the routing of commands and the copying of replicas, never the chosen values.
 """
 
 from __future__ import annotations

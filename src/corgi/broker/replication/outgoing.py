@@ -3,8 +3,8 @@
 The commands from one iteration, and those that waited for the group's window, become the group's next value. A timer
 (``due``) is needed only on high-latency links, during a backup's cut, and for commands that wait to share a round.
 
-A large command waits until the replicas, or the link to the leader, have room for it. Small ones pass it meanwhile.
-The groups get that room in turns.
+A large command waits until the replicas, or the link to the leader, have capacity for it. Small ones pass it
+meanwhile. The groups share that capacity round-robin.
 """
 
 from __future__ import annotations

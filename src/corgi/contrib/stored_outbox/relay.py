@@ -66,18 +66,18 @@ class Relay:
         self._task = asyncio.create_task(self._run())
 
     async def flush(self) -> None:
-        """Wait until each row that is committed by now was sent, or is behind a failure of its lane."""
+        """Wait until each row that is committed by now was sent, or is blocked by a failure of its lane."""
         done = asyncio.Event()
         self._flushes.append(done)
         self.expected.set()
         await done.wait()
 
     async def close(self) -> None:
-        """Send what is committed, for up to ``CLOSE_S``. Then end the current transaction, and disconnect."""
+        """Send the committed rows, for up to ``CLOSE_S``. Then end the current transaction, and disconnect."""
         try:
             await asyncio.wait_for(self.flush(), CLOSE_S)
         except TimeoutError:
-            logger.warning("the outbox %r has closed early; the next relay sends what is left", self._producer)
+            logger.warning("the outbox %r has closed early; the next relay sends the remaining rows", self._producer)
         finally:
             self._task.cancel()
         await asyncio.wait([self._task, self._transaction or self._task], timeout=CLOSE_S)

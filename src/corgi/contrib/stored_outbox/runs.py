@@ -1,4 +1,4 @@
-"""Sending one run: the steps of the protocol, and what a refusal does to its rows."""
+"""Sending one run: the steps of the protocol, and the handling of refused rows."""
 
 from __future__ import annotations
 

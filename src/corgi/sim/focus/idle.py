@@ -1,7 +1,7 @@
 """The focus on idle clusters: everything that time drives must happen although no client is connected.
 
 A client starts a few timers and leaves. The checks then read the replicas' state directly, because a request would wake
-the cluster, and its barrier would advance log time.
+the cluster, and could advance log time.
 """
 
 from __future__ import annotations
