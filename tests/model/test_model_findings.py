@@ -193,3 +193,9 @@ def test_cancellation_reaches_a_reopened_job_and_its_copy():
         CancelSubmitted(1),
         features=["results"],
     )
+
+
+def test_cancellation_reaches_the_middle_copy():
+    rejection = Poll(), Settle(1, verdict="reject")
+    steps = Publish(1, submit=True), *rejection, ReplayLetter(1, copy=2), *rejection, ReplayLetter(1, copy=3)
+    JobRun.check(*steps, DeleteGroup(), CancelSubmitted(1), features=["results"])

@@ -32,6 +32,7 @@ NOT_STARTED = b"expired"
 TOKEN_CHARACTERS = 24
 RESULT_BYTES_MAX = 512 * KIB
 PROGRESS_BYTES_MAX = 4 * KIB
+COPIES_MAX = 200  # of one job, whose offsets are recorded
 
 State = Literal[
     "delayed", "ready", "running", "retrying",
@@ -88,13 +89,24 @@ def without_identity(headers: Sequence[Header]) -> list[Header]:
 
 
 def offset_in(text: bytes | None, default: int) -> int:
-    """Return the offset in a ``FIRST_OFFSET`` header or under an ``offset_key``, if it is valid."""
+    """Return the offset in a ``FIRST_OFFSET`` header, if it is valid."""
     return int(text[:18]) if text and text.isdigit() else default
 
 
 def offset_key(token: bytes) -> bytes:
-    """Return the key of the offset at which the copy of a dead letter continues a job."""
+    """Return the key of the offsets at which copies of dead letters continue a job."""
     return token + b"/offset"
+
+
+def encode_offsets(offsets: Iterable[int]) -> bytes:
+    """Return the value under an ``offset_key``."""
+    newest = sorted(set(offsets), reverse=True)[:COPIES_MAX]
+    return b" ".join([b"%d" % offset for offset in newest])
+
+
+def decode_offsets(value: bytes | None) -> list[int]:
+    """Return the valid offsets under an ``offset_key``."""
+    return [int(text[:18]) for text in (value or b"").split()[:COPIES_MAX] if text.isdigit()]
 
 
 def ending_key(token: bytes) -> bytes:

@@ -6,6 +6,7 @@ from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
+from corgi.base.job_results import TOKEN_CHARACTERS
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.queue_bounds import FOUND_MAX, TOKEN_BYTES_MAX
@@ -89,7 +90,10 @@ class CheckTimersReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class CancelJob(WireRequest, frozen=True, array_like=True, gc=False):
-    """Settles one job, and has its worker stop it. A request with the same ``token`` gets the same answer."""
+    """Settles one job, and has its worker stop it. A request with the same ``token`` gets the same answer.
+
+    ``job`` is the token of a submitted job. In the topic's ``results_group``, all its messages are then cancelled.
+    """
 
     TYPE: ClassVar[int] = 73
     topic: TopicId
@@ -98,10 +102,12 @@ class CancelJob(WireRequest, frozen=True, array_like=True, gc=False):
     offset: Offset
     token: bytes
     by: str = ""
+    job: bytes = b""
 
     def check(self) -> None:
         _check_jobs(self, self.offset, self.by)
         check_range("the length of a token", len(self.token), 1, TOKEN_BYTES_MAX)
+        check_range("the length of a job's token", len(self.job), 0, TOKEN_CHARACTERS)
 
 
 class CancelJobReply(WireMessage, frozen=True, array_like=True, gc=False):

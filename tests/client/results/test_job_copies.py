@@ -102,6 +102,23 @@ async def test_retried_job_can_be_cancelled(virtual_cluster, wait_s):
     assert not await acknowledge_all(mq)
 
 
+@pytest.mark.parametrize("delay", [None, "1ms"])
+@pytest.mark.parametrize("by_id", [False, True])
+async def test_cancellation_reaches_every_reopened_message(virtual_cluster, delay, by_id):
+    mq = await connected(virtual_cluster)
+    job = await mq.submit(TOPIC, b"x", delay=delay)
+    await mq.publish(TOPIC, b"other", delay="1s")
+    await asyncio.sleep(0.1)
+    for _ in range(3):
+        await reject_all(mq)
+        await mq.dead_letters(TOPIC, group=GROUP).replay(lambda letter: letter.value == b"x")
+        await asyncio.sleep(1)
+    await mq.groups.reset(GROUP, TOPIC, to="earliest")
+    assert await (mq.jobs.cancel(job.id, group=GROUP) if by_id else job.cancel())
+    assert await state_of(job) == "cancelled"
+    assert [message.value for message in await acknowledge_all(mq)] == [b"other"]
+
+
 @on_every_topic
 async def test_retry_passes_the_filter_but_its_follow_up_does_not(virtual_cluster, settings):
     mq = await connected(virtual_cluster, **settings)

@@ -60,6 +60,7 @@ from corgi.broker.queues.inspection import Inspection
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.queues.management import Management
+from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.outcomes.notes import EndingNotes
 from corgi.broker.queues.outcomes.reports import Readers
 from corgi.broker.queues.outcomes.service import JobOutcomes
@@ -294,9 +295,10 @@ class Services:
             self._holders,
             self.key_indexes.search,
         )  # fmt: skip
-        cancellations = Cancellations(node, self.led_partitions, self.revocations, self.end_notices)
         history = JobHistory(node, self.traces.indexes, node.values.read)
         readers = Readers(lookup, NewestMessages(self.key_indexes, self.delivering), history)
+        copies = JobCopies(node, readers)
+        cancellations = Cancellations(node, self.led_partitions, self.revocations, self.end_notices, copies.messages_of)
         self.scheduler = Scheduler(node, self.users, ScheduleMoves(node, self.queries))
         self.replanning = Replanning(node)
         self.deduplication = Deduplication(node, self.router, self.queries)
@@ -373,7 +375,14 @@ class Services:
             JobLists(node, self.led_partitions),
             cancellations,
             JobOutcomes(
-                node, self.led_partitions, self.barriers, self.sleeps, readers, cancellations.cancel, self.revocations
+                node,
+                self.led_partitions,
+                self.barriers,
+                self.sleeps,
+                readers,
+                copies,
+                cancellations.cancel,
+                self.revocations,
             ),
             EndingNotes(node, self.led_partitions),
             BulkCancellations(node, self.led_partitions, self.revocations, self.end_notices, node.values.read),

@@ -21,7 +21,7 @@ from corgi.base.ids import DELAY, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.records import RecordFields
 from corgi.broker.service.fence import Unfenced
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.job_reader import JobReader, TimerReader
 from corgi.broker.service.waits import submit
 from corgi.delivery.ports import ReadValue
@@ -68,6 +68,15 @@ def _results_for(meta: Catalog, source: Topic, group: str | None) -> Topic | Non
     if target is None or target.settings.is_following or target.partitions != source.partitions:
         return None
     return target if job_results.source_of(target.name, target.config) else None
+
+
+def results_beside(host: ServiceHost, home: GroupId, log: PartitionLog) -> PartitionLog | None:
+    """Return the partition with the results of this one's jobs, if it is open in the same Paxos group."""
+    source = host.meta.topics.by_id.get(log.topic)
+    target = None if source is None else _results_for(host.meta, source, None)
+    if target is None or not target.settings.compacted:
+        return None
+    return log_in(host.groups[home], target.topic, log.partition)
 
 
 class EndNotices:

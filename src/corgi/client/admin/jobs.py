@@ -198,7 +198,8 @@ class Jobs:
                 return await self.cancel(id, group=group)  # it is a message now
             return Cancellation(started=False, running=False)
         token = self._shell.token().encode()
-        request = s.CancelJob(route.topic, partition, group_name(group), place, token, self._by())
+        job = parse_id(id).query.token if is_submitted(id) else b""
+        request = s.CancelJob(route.topic, partition, group_name(group), place, token, self._by(), job)
         home = int(route.groups[partition])
         cancel = partial(ask_for, self._shell, request, s.CancelJobReply, group=home, timeout_s=STEER_S)
         async with (

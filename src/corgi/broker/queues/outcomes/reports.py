@@ -27,8 +27,8 @@ from corgi.base.job_results import (
     NOT_STARTED,
     Ending,
     State,
+    decode_offsets,
     ending_key,
-    offset_in,
     offset_key,
     progress_key,
     token_of,
@@ -159,12 +159,6 @@ class Inquiry:
                 reports.append(JobReport(index, self._state_of(job), job, progress=self._progress.get(index)))
         return tuple(reports)
 
-    async def copy_of(self, token: bytes) -> Offset:
-        """Return the offset of the newest copy that continues a job, or -1."""
-        records = await self._readers.results.read(self._group.id, self._results, [offset_key(token)], REPLY_BYTES_MAX)
-        offset = offset_in(records[0].value, -1) if records and records[0] else -1
-        return Offset(offset if offset < self._part.log.end else -1)
-
     def _settled(self) -> Settled:
         return self._group.machine.settled_set(self._consumers, self._part.log)
 
@@ -230,8 +224,8 @@ class Inquiry:
             return []
         keys = [offset_key(self.unfinished[index].token) for index in indexes]
         records = await self._readers.results.read(self._group.id, self._results, keys, REPLY_BYTES_MAX)
-        offsets = {index: offset_in(one.value, -1) for index, one in zip(indexes, records, strict=False) if one}
-        return [index for index in indexes if not self._continue_at(index, offsets.get(index, -1))]
+        copies = {index: decode_offsets(one.value) for index, one in zip(indexes, records, strict=False) if one}
+        return [index for index in indexes if not self._continue_at(index, max(copies.get(index, ()), default=-1))]
 
     def _continue_at(self, index: int, offset: int) -> bool:
         """Move a job to a message with its token. Return False if that is not a later one."""

@@ -13,26 +13,24 @@ from contextlib import contextmanager
 
 from corgi.auth.access import Kind, Operation
 from corgi.base import job_results, levels
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import OK, CorgiError, error_from_number
+from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
-from corgi.base.records import encode_batch
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.entries import Entry, NameOf, detail
 from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.outcomes.holders import Holders
 from corgi.broker.queues.outcomes.reports import Inquiry, Readers
 from corgi.broker.queues.outcomes.watch import Watch
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.revocations import Revocations
-from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
 from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
-from corgi.broker.service.waits import Deadline, submit
+from corgi.broker.service.waits import Deadline
 from corgi.state.index import PartitionLog
 from corgi.wire.outcome_messages import (
     AwaitJobs,
@@ -88,6 +86,7 @@ class JobOutcomes(Service):
         barriers: Barriers,
         sleeps: Sleeps,
         readers: Readers,
+        copies: JobCopies,
         cancel: Cancel,
         revocations: Revocations,
     ) -> None:
@@ -96,6 +95,7 @@ class JobOutcomes(Service):
         self._barriers = barriers
         self._sleeps = sleeps
         self._readers = readers
+        self._copies = copies
         self._cancel = cancel
         self._revocations = revocations
         self._watches: dict[GroupId, dict[Partition, Watch]] = {}
@@ -149,49 +149,27 @@ class JobOutcomes(Service):
 
     @handles(CancelSubmittedJob, permission=_may_steer, feature=_FEATURE, audit=_audit_cancel)
     async def cancel(self, client: ClientSession, message: CancelSubmittedJob) -> CancelSubmittedJobReply:
-        """Cancel a job's message, and the copy of its dead letter. Both are open if the message was reopened."""
         request = AwaitJobs(message.topic, message.partition, (JobQuery(message.job, message.offset),), values=False)
         async with self._led.leading(message.topic, message.partition) as part:
             inquiry = await self._inquiry(client, part, request)
             await self._led.barrier(part)
             await inquiry.refresh()
-            first = Offset(inquiry.continued.get(0, message.offset))
-            offsets = sorted({first, max(first, await inquiry.copy_of(message.job))})
-            records = await self._readers.messages.find(part.group, part.log, offsets)
-        offsets = [
-            at for at in offsets if (one := records.get(at)) and job_results.token_of(one.headers) == message.job
-        ]
-        if not offsets:
-            raise CorgiError("job-over", f"offset {first} does not hold a submitted job with this ID")
+        offset = Offset(inquiry.continued.get(0, message.offset))
         group = part.log.settings.results_group
-        refusals: list[CorgiError] = []
-        for offset in offsets:
-            try:
-                await self._cancel(
-                    client, CancelJob(message.topic, message.partition, group, offset, message.token, message.by)
-                )
-            except CorgiError as error:
-                if error.code != "job-over":
-                    raise
-                refusals.append(error)
-        if len(refusals) == len(offsets):
-            raise refusals[-1]
+        await self._cancel(
+            client, CancelJob(message.topic, message.partition, group, offset, message.token, message.by, message.job)
+        )
         return CancelSubmittedJobReply(OK)
 
     @handles(ContinueJob, permission=_may_steer, feature=_CONTINUING, messaging=True)
     async def continue_job(self, client: ClientSession, message: ContinueJob) -> ContinueJobReply:
         """Write the record for the caller, who may lack the right to write results."""
-        record = job_results.offset_key(message.job), b"%d" % message.offset, (), self._host.wall_ms()
         async with self._led.leading(message.topic, message.partition) as part:
             results = await self._results_of(client, part)
             if results.settings.is_following:
                 raise CorgiError("topic-frozen")
-            body = encode_data([(results.topic, results.partition, encode_batch([record]))])
-            outcome = await submit(
-                self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot
-            )
-        if error := outcome.error or outcome.appends[0].error:
-            raise error_from_number(error, outcome.detail)
+            await self._led.barrier(part)
+            await self._copies.record(part, results, message.job, message.offset)
         return ContinueJobReply(OK)
 
     def values_applied(self, group: PaxosGroup) -> None:

@@ -11,12 +11,14 @@ leader, a timed lease stays in the retry table (``state/settled_sets``), and a s
 
 A job that continues after its acknowledgement is settled already, so only its worker is told.
 
+A submitted job can have several open messages (``outcomes/copies``). One command settles them all.
+
 Invariant: a job that is reported as not running never starts afterwards.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
 from typing import NamedTuple
@@ -26,7 +28,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset
-from corgi.base.offset_ranges import contains
+from corgi.base.offset_ranges import contains, ranges_of
 from corgi.base.ports import ClientSession
 from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import Feature, handles
@@ -50,6 +52,8 @@ from corgi.state.dedup import DedupEntry
 from corgi.state.settlement_records import SettledKey, Settlement
 from corgi.wire.steering_messages import CancelJob, CancelJobReply
 
+MessagesOf = Callable[[Partition, bytes, Offset], Awaitable[list[Offset]]]
+
 
 class _Progress(NamedTuple):
     """How far a job had come. These are the fields of a CancelJobReply."""
@@ -66,7 +70,15 @@ _RUNNING = _Progress(started=True, running=True)
 class Cancellations(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations, notices: EndNotices) -> None:
+    def __init__(
+        self,
+        host: ServiceHost,
+        led: LedPartitions,
+        revocations: Revocations,
+        notices: EndNotices,
+        messages_of: MessagesOf,
+    ) -> None:
+        self._messages_of = messages_of
         self._notices = notices
         self._host = host
         self._led = led
@@ -80,45 +92,76 @@ class Cancellations(Service):
         audit=rules.audit_cancel,
     )
     async def cancel(self, client: ClientSession, message: CancelJob) -> CancelJobReply:
-        offset = message.offset
         async with self._led.leading(message.topic, message.partition) as part:
             index_of(part)
             await self._led.barrier(part)
+            offsets = await self._offsets_of(part, message)
             progress = self._earlier_answer(part, message)
-            if progress is None and (offset >= part.log.end or contains(self._led.undecided(part), offset)):
-                raise job_over(offset)
+            if progress is None and not offsets:
+                raise job_over(message.offset)
             consumers = self._led.consumers_of(part, message.group)
             consumers.require_holders()
-            if (consumers, offset) in self._withheld:
+            if any((consumers, offset) in self._withheld for offset in offsets):
                 raise CorgiError("unsettled", "the job is being cancelled")
-            if progress is not None:
-                await self._stop_worker(consumers, offset)
-                return CancelJobReply(OK, "", *progress)
-            if offset < part.log.start or consumers.dispatch.is_gone(offset):
-                return await self._cancel_continuing(consumers, offset)
-            with self._withholding(consumers, offset):
-                progress = await self._revoke(consumers, offset)
-                await self._write_notice(consumers, offset, progress)
-                if not await self._settle(consumers, message, progress):
-                    return await self._cancel_continuing(consumers, offset)
-                await self._stop_worker(consumers, offset)
+            if progress is None:
+                progress = await self._cancel_messages(consumers, message, offsets)
+            else:
+                await self._stop_workers(consumers, offsets)
             return CancelJobReply(OK, "", *progress)
 
-    async def _cancel_continuing(self, consumers: GroupConsumers, offset: Offset) -> CancelJobReply:
-        """Cancel a job that is settled. Raises CorgiError "job-over" unless it still runs."""
+    async def _offsets_of(self, part: Partition, message: CancelJob) -> list[Offset]:
+        """Return the committed messages of the job."""
+        offsets = [message.offset]
+        if message.job and message.group == part.log.settings.results_group:
+            offsets = await self._messages_of(part, message.job, message.offset)
+        undecided = self._led.undecided(part)
+        return [offset for offset in offsets if offset < part.log.end and not contains(undecided, offset)]
+
+    async def _cancel_messages(
+        self, consumers: GroupConsumers, message: CancelJob, offsets: Sequence[Offset]
+    ) -> _Progress:
+        """Raises CorgiError "job-over" if none is open or still runs."""
+        start = consumers.part.log.start
+        unsettled = [offset for offset in offsets if offset >= start and not consumers.dispatch.is_gone(offset)]
+        progress = await self._cancel_unsettled(consumers, message, unsettled) if unsettled else None
+        for offset in offsets:
+            is_cancelled = progress is not None and offset in unsettled
+            if not is_cancelled and await self._cancel_continuing(consumers, offset):
+                progress = _RUNNING
+        if progress is None:
+            raise job_over(message.offset)
+        return progress
+
+    async def _cancel_unsettled(
+        self, consumers: GroupConsumers, message: CancelJob, offsets: Sequence[Offset]
+    ) -> _Progress | None:
+        """Return None if its consumer has settled the only message first."""
+        with self._withholding(consumers, offsets):
+            progress = {offset: await self._revoke(consumers, offset) for offset in offsets}
+            await self._write_notices(consumers, progress)
+            furthest = max(progress.values())
+            if await self._settle(consumers, message, offsets, furthest):
+                await self._stop_workers(consumers, offsets)
+                return furthest
+        if len(offsets) > 1:
+            raise CorgiError("unsettled", "one of the job's messages has just been settled")
+        return None
+
+    async def _cancel_continuing(self, consumers: GroupConsumers, offset: Offset) -> bool:
+        """Cancel a job that is settled. Return False unless it still runs."""
         worker = continuing_worker(consumers, offset)
         if worker is None:
-            raise job_over(offset)
-        await self._write_notice(consumers, offset, _RUNNING)
+            return False
+        await self._write_notices(consumers, {offset: _RUNNING})
         worker.cancelled.add(offset)
         await self._revocations.revoke(consumers, (offset,))
-        return CancelJobReply(OK, "", *_RUNNING)
+        return True
 
-    async def _write_notice(self, consumers: GroupConsumers, offset: Offset, progress: _Progress) -> None:
+    async def _write_notices(self, consumers: GroupConsumers, progress: Mapping[Offset, _Progress]) -> None:
         part = consumers.part
-        running = [offset] if progress.running else []
+        running = [offset for offset, one in progress.items() if one.running]
         await self._notices.write_for_messages(
-            part.group, part.log, consumers.name, [offset], CANCELLED, running=running
+            part.group, part.log, consumers.name, progress, CANCELLED, running=running
         )
 
     def _earlier_answer(self, part: Partition, message: CancelJob) -> _Progress | None:
@@ -130,14 +173,15 @@ class Cancellations(Service):
         return None
 
     @contextmanager
-    def _withholding(self, consumers: GroupConsumers, offset: Offset) -> Iterator[None]:
-        self._withheld.add((consumers, offset))
-        consumers.dispatch.withheld.begin_settling([offset])
+    def _withholding(self, consumers: GroupConsumers, offsets: Sequence[Offset]) -> Iterator[None]:
+        withheld = {(consumers, offset) for offset in offsets}
+        self._withheld |= withheld
+        consumers.dispatch.withheld.begin_settling(offsets)
         try:
             yield
         finally:
-            self._withheld.discard((consumers, offset))
-            consumers.dispatch.withheld.end_settling([offset])
+            self._withheld -= withheld
+            consumers.dispatch.withheld.end_settling(offsets)
 
     async def _revoke(self, consumers: GroupConsumers, offset: Offset) -> _Progress:
         """Take the job back unless its worker has reported the start, and return how far it had come."""
@@ -147,18 +191,20 @@ class Cancellations(Service):
         await self._revocations.revoke(consumers, (offset,))
         return _progress_of(consumers, offset)
 
-    async def _settle(self, consumers: GroupConsumers, message: CancelJob, progress: _Progress) -> bool:
-        """Return False if its consumer has settled the job first."""
+    async def _settle(
+        self, consumers: GroupConsumers, message: CancelJob, offsets: Sequence[Offset], progress: _Progress
+    ) -> bool:
+        """Return False, and settle none, if a consumer has settled one of the messages first."""
         part = consumers.part
-        offset = message.offset
         settlement = Settlement(
-            ((offset, offset + 1),),
+            ranges_of(offsets),
             once=True,
             by=message.by,
             cause=Cause.CANCELLATION,
             resets=consumers.dispatch.settled.resets,
         )
-        settlement = record_lease(consumers, offset, settlement)
+        for offset in offsets:
+            settlement = record_lease(consumers, offset, settlement)
         key = SettledKey(consumers.name, message.topic, message.partition)
         append = CHECKPOINTS, int(part.group), settlement_batch(self._host, part.group, key, settlement)
         machine = self._host.groups[part.group].machine
@@ -175,6 +221,10 @@ class Cancellations(Service):
                 return False
             raise
         return True
+
+    async def _stop_workers(self, consumers: GroupConsumers, offsets: Sequence[Offset]) -> None:
+        for offset in offsets:
+            await self._stop_worker(consumers, offset)
 
     async def _stop_worker(self, consumers: GroupConsumers, offset: Offset) -> None:
         """Let the key of a settled job continue, or notify the worker that holds the job."""
@@ -212,7 +262,7 @@ def _entry_of(message: CancelJob, progress: _Progress) -> DedupEntry:
     call = b"cancel job/%d/%d/%d/%d/%b" % (
         message.topic,
         message.partition,
-        message.offset,
+        -1 if message.job else message.offset,  # a repeated request may name another of the job's messages
         sum(progress),
         message.token,
     )

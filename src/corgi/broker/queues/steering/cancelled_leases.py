@@ -29,7 +29,7 @@ def record_lease(consumers: GroupConsumers, offset: Offset, cancellation: Settle
             write_mark(worker, offset)
         return cancellation
     lease = (offset, holder_number(worker.name))
-    return replace(cancellation, cancelled=(lease,), cancelled_over=_ended_leases(consumers))
+    return replace(cancellation, cancelled=(*cancellation.cancelled, lease), cancelled_over=_ended_leases(consumers))
 
 
 def _ended_leases(consumers: GroupConsumers) -> tuple[int, ...]:

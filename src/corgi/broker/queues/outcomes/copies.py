@@ -1,0 +1,68 @@
+"""The messages of one submitted job: its first, and the copies of its dead letters.
+
+Only the newest is open as a rule. A reset, the deletion of the consumer group or a retry can reopen the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from corgi.base import job_results
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.ids import Offset
+from corgi.base.records import encode_batch
+from corgi.broker.queues.lookup import Found
+from corgi.broker.queues.outcomes.reports import REPLY_BYTES_MAX, Readers
+from corgi.broker.queues.partition import Partition
+from corgi.broker.queues.settlement.settlements import SUBMIT_S
+from corgi.broker.service.end_notices import results_beside
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.waits import submit
+from corgi.state.index import PartitionLog
+
+
+class JobCopies:
+    """Writes and reads the records under ``job_results.offset_key``. Callers have passed a barrier."""
+
+    def __init__(self, host: ServiceHost, readers: Readers) -> None:
+        self._host = host
+        self._readers = readers
+        self._recording: set[bytes] = set()
+
+    async def record(self, part: Partition, results: PartitionLog, token: bytes, offset: Offset) -> None:
+        """Add a copy to the record of its job. Raises CorgiError."""
+        if token in self._recording:
+            raise CorgiError("unsettled", "another copy of the job is being recorded")
+        self._recording.add(token)
+        try:
+            value = job_results.encode_offsets([offset, *await self._recorded(part, results, token)])
+            batch = encode_batch([(job_results.offset_key(token), value, (), self._host.wall_ms())])
+            body = encode_data([(results.topic, results.partition, batch)])
+            outcome = await submit(
+                self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot
+            )
+        finally:
+            self._recording.discard(token)
+        if error := outcome.error or outcome.appends[0].error:
+            raise error_from_number(error, outcome.detail)
+
+    async def messages_of(self, part: Partition, token: bytes, known: Offset) -> list[Offset]:
+        """Return the ascending offsets of a job's stored messages. ``known`` may be one of them."""
+        results = results_beside(self._host, part.group, part.log)
+        recorded = [] if results is None else await self._recorded(part, results, token)
+        found = await self._find(part, token, {known, *recorded})
+        headers = [dict(message.headers).get(job_results.FIRST_OFFSET) for message in found.values()]
+        originals = {Offset(job_results.offset_in(header, known)) for header in headers}
+        found |= await self._find(part, token, originals - {known, *recorded})
+        return sorted(found)
+
+    async def _recorded(self, part: Partition, results: PartitionLog, token: bytes) -> list[Offset]:
+        keys = [job_results.offset_key(token)]
+        [record] = await self._readers.results.read(part.group, results, keys, REPLY_BYTES_MAX)
+        offsets = [] if record is None else job_results.decode_offsets(record.value)
+        return [Offset(offset) for offset in offsets if offset < part.log.end]
+
+    async def _find(self, part: Partition, token: bytes, offsets: Iterable[Offset]) -> Found:
+        found = await self._readers.messages.find(part.group, part.log, offsets)
+        return {offset: one for offset, one in found.items() if job_results.token_of(one.headers) == token}
