@@ -112,9 +112,11 @@ def decode_offsets(value: bytes | None) -> list[int]:
 def ending_key(token: bytes) -> bytes:
     """Return the key of a job's ending, which keeps the cause for as long as a result would be kept.
 
-    The leader writes it before it cancels, purges or expires the job. A worker writes it with the error of the last
-    attempt, and without the header ``ENDING``. Neither is atomic with the settlement, so the record counts only for a
-    job that has ended without a result, and only if the history has no ending for it.
+    The leader writes it before it cancels, purges or expires the job. That is not atomic with the settlement, so the
+    record counts only for a job that has ended without a result, and only if the history has no ending for it.
+
+    With a dead letter, the leader writes the error, and no header ``ENDING``. Below feature level 8 the worker also
+    does, although an operator may have ended the job first.
     """
     return token + b"/ending"
 

@@ -121,6 +121,7 @@ CONTINUED_JOBS = Level(8)  # the copy of a dead letter can pass a filter, and th
 REUSED_NAMES = Level(8)  # a topic with results records whether it has the name of a deleted one
 DELETION_FENCES = Level(8)  # `__groups` records the deletion of a consumer group, which workers cannot join meanwhile
 SCHEDULE_MOVES = Level(8)  # the nodes move a schedule between Paxos groups, with its times
+LETTER_ENDINGS = Level(8)  # the leader stores a submitted job's error with its dead letter, so workers do not
 UNWRITTEN_BARRIERS = Level(8)  # a majority confirms a read, which writes nothing to the log
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import corgi
+from corgi.base import levels
 from corgi.base.job_results import Ending
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
 
@@ -187,17 +188,35 @@ async def test_delayed_job_without_message_or_result_has_ended(virtual_cluster):
     assert (await failure_of(job, "1s")).state == "result_expired"
 
 
+async def purge_before_rejection(mq, job):
+    async def handle(message):
+        await mq.queues.purge(TOPIC, "key", group=GROUP)
+        message.reject("too late")
+
+    async with working(mq, handle):
+        await asyncio.sleep(1)
+
+
 async def outlive(mq, job):
     await mq.topics.alter(TOPIC, queue_age_ms=1_000)
     await asyncio.sleep(4)
 
 
 @pytest.mark.parametrize("delay", [None, "100ms"])
-@pytest.mark.parametrize(("end", "state"), [(cancel, "cancelled"), (purge, "purged"), (outlive, "expired")])
+@pytest.mark.parametrize(
+    ("end", "state"),
+    [
+        (cancel, "cancelled"),
+        (purge, "purged"),
+        (outlive, "expired"),
+        (reject, "dead"),
+        (purge_before_rejection, "purged"),
+    ],
+)
 async def test_cause_outlives_the_history(virtual_cluster, monkeypatch, end, state, delay):
     monkeypatch.setattr("corgi.broker.trace.submitted_jobs._ending_of", lambda *_: Ending("result_expired"))
     mq = await connected(virtual_cluster, partitions=2)
-    job = await mq.submit(TOPIC, b"x", delay=delay, partition=1)
+    job = await mq.submit(TOPIC, b"x", key="key", delay=delay)
     await asyncio.sleep(0.5)
     await end(mq, job)
     await trim(mq, job)
@@ -222,14 +241,24 @@ async def test_dead_job_has_its_error(virtual_cluster):
     assert "ValueError: no such image" in str(failure)
 
 
-async def test_error_is_kept_without_the_history(virtual_cluster):
+@pytest.mark.parametrize("level", [levels.LETTER_ENDINGS, levels.NEWEST + 1])
+async def test_error_is_kept_without_the_history(virtual_cluster, monkeypatch, level):
     """The history cannot be searched for a delayed job whose message is deleted."""
+    monkeypatch.setattr(levels, "LETTER_ENDINGS", level)
     mq = await connected(virtual_cluster)
     job = await mq.submit(TOPIC, b"x", delay="100ms")
     async with working(mq, lambda message: message.reject("no such image")):
         await asyncio.sleep(1)
     await trim(mq, job)
     assert await job.status() == corgi.JobStatus("dead", "Rejected: no such image")
+
+
+async def test_trace_of_a_dead_job_names_only_its_letter(virtual_cluster):
+    mq = await connected(virtual_cluster)
+    job = await mq.submit(TOPIC, b"x")
+    await reject(mq, job)
+    assert len(await stored(mq, "jobs.results")) == 1
+    assert "jobs.results" not in repr(await mq.trace(TOPIC, at=(0, 0)))
 
 
 async def test_retried_dead_letter_gets_a_result(virtual_cluster):

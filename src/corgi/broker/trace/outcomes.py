@@ -12,6 +12,7 @@ from corgi.broker.service.host import PaxosGroup
 from corgi.broker.trace.jobs import RECORDS_PER_STEP, Job, StoredBatch
 from corgi.broker.trace.links import Result, command_of, sources_of
 from corgi.broker.trace.provenance import find_result
+from corgi.state.settlement_records import Settlement
 from corgi.state.topics import Topics
 from corgi.state.trace_notes import HistoryRecord
 
@@ -55,8 +56,11 @@ def outcomes_of(
     names = {origin.topic for origin in origins}
     dead = {dead_letters.dead_topic(name, record.key.group) for name in names}
     retry = {dead_letters.retry_topic(name, record.key.group) for name in names}
+    has_letters = isinstance(record.body, Settlement) and bool(record.body.why)
     for result in command_of(batch).results:
         target = topics.by_id.get(result.topic)
+        if has_letters and target is not None and job_results.source_of(target.name, target.config):
+            continue  # the errors of submitted jobs, which are no results
         owners = dict(enumerate(sources_of(record, result) or ()))
         if target is None or target.name in dead or target.name in retry:  # a deleted topic may have held letters
             letters = yield from _letters(batch, result, origins)

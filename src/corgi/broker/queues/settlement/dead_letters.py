@@ -6,6 +6,8 @@ created it, or the source was recreated), the copies are stored first. Each take
 repeats the work after a failure in between stores none twice. Reopening a message frees its ID, because it may fail
 again. Below feature level 6, only the copies for a ``redrive_topic`` have IDs.
 
+The command that settles a submitted job also stores its error in the results topic (``job_results.ending_key``).
+
 Invariant: a stored message is never settled here unless its dead letter is stored.
 """
 
@@ -19,16 +21,17 @@ from itertools import groupby
 from typing import NamedTuple, Protocol
 
 from corgi.base import dead_letters as d
-from corgi.base import levels
+from corgi.base import job_results, levels
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_CODE, BY_NUMBER, NOT_LEADER, OK, RECORD_TOO_LARGE, TOPIC_EXISTS, UNSETTLED, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.letter_topics import route_letter
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
-from corgi.base.records import RecordFields, iter_batch
+from corgi.base.records import RecordFields, encode_batch, iter_batch
 from corgi.base.settlements import Cause
 from corgi.broker.queues.partition import Partition
+from corgi.broker.service.end_notices import results_beside
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import write
@@ -282,6 +285,7 @@ class DeadLetters:
         if not self._topics.accepts(topic, size_max):
             job.done(UNSETTLED)
             return
+        home += self._endings(job, letters)
         offsets = [one.offset for one in letters]
         if letters[0].fields is None:  # without a reason, so that their traces show no dead letter
             settlement = Settlement(ranges_of(offsets), once=True, cause=Cause.RETENTION)
@@ -291,6 +295,24 @@ class DeadLetters:
         batch = encode_settlement(job.key, settlement, self._host.wall_ms(), self._host.meta.level)
         home.append((CHECKPOINTS, int(job.part.group), batch))
         self._store(job, copies, home)
+
+    def _endings(self, job: _Job, letters: Sequence[_Letter]) -> list[_Append]:
+        """Return the errors of submitted jobs, unless the results topic would refuse them and thereby the letters."""
+        part = job.part
+        if job.key.group != part.log.settings.results_group:
+            return []
+        results = results_beside(self._host, part.group, part.log)
+        if results is None or results.frozen or results.mirror is not None:
+            return []
+        now_ms = self._host.wall_ms()
+        endings: list[RecordFields] = []
+        for _, _, headers, _ in [one.fields for one in letters if one.fields is not None]:
+            if token := job_results.token_of(headers):
+                endings.append((job_results.ending_key(token), dict(headers)[d.ERROR], (), now_ms))
+        if not endings:
+            return []
+        batch = encode_batch(endings)
+        return [(results.topic, results.partition, batch)] if len(batch) <= results.batch_bytes_max else []
 
     def _takes_dedup_ids(self, job: _Job, topic: Topic) -> bool:
         if job.target is None and self._host.meta.level < levels.LETTER_DEDUP_IDS:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from corgi.base import job_results
+from corgi.base import job_results, levels
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import expiry_of
 from corgi.base.records import Header
@@ -89,7 +89,8 @@ class ResultRunner(HandlerRunner):
 
     def _fail(self, message: Delivered[Any], error: BaseException) -> None:
         is_last = isinstance(error, Rejected) or not self._failures.policy.allows(message.attempt + 1)
-        if is_last and not isinstance(error, Postponed) and self._source.holds(message):
+        is_stored_by_leader = self._shell.core.routing.level >= levels.LETTER_ENDINGS
+        if is_last and not (is_stored_by_leader or isinstance(error, Postponed)) and self._source.holds(message):
             self._progress.report_error(message, error_text(error))
         super()._fail(message, error)
 
