@@ -32,18 +32,20 @@ def main():
     failures = Counter()
     totals = Counter()
     _print(f"The first seed is {options.seed}.")
-    for seed in range(options.seed, options.seed + options.seeds):
-        if time.monotonic() > ends_at or (failures and options.first):
-            break
-        model = _model_of(seed, options)
-        run = model.explore(seed, avoids, **choices)
-        totals.update(programs=1, steps=len(run.taken), inconclusive=int(not run.is_conclusive))
-        if run.failure:
-            failures[run.failure.rule] += 1
-            _print(f"seed {seed}: {run.failure.rule}")
-            if failures[run.failure.rule] <= options.examples:
-                _print(shrinking.describe(shrinking.shrink(run, options.replays)))
-    _print(", ".join(f"{count} {name}" for name, count in totals.items()) + f", {failures.total()} failed")
+    try:
+        for seed in range(options.seed, options.seed + options.seeds):
+            if time.monotonic() > ends_at or (failures and options.first):
+                break
+            model = _model_of(seed, options)
+            run = model.explore(seed, avoids, **choices)
+            totals.update(programs=1, steps=len(run.taken), inconclusive=int(not run.is_conclusive))
+            if run.failure:
+                failures[run.failure.rule] += 1
+                _print(f"seed {seed}: {run.failure.rule}")
+                if failures[run.failure.rule] <= options.examples:
+                    _print(shrinking.describe(shrinking.shrink(run, options.replays)))
+    finally:  # also after Ctrl-C
+        _print(", ".join(f"{count} {name}" for name, count in totals.items()) + f", {failures.total()} failed")
     return bool(failures) or totals["inconclusive"] > INCONCLUSIVE_SHARE_MAX * totals["programs"]
 
 
