@@ -107,6 +107,9 @@ class MemoryWal:
     def free(self, segments: Sequence[int]) -> None:
         raise AssertionError("nothing is freed without snapshots")
 
+    def end_segment(self) -> None:
+        raise AssertionError("nothing is rewritten without snapshots")
+
     def sync(self) -> bool:
         if self.held or not self.waiting:
             return False

@@ -4,58 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import re
-from random import Random
 
 import pytest
+from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_worker, until
 
 import corgi
 from corgi.base.limits import KIB
 
 pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=2, segment_bytes=256 * KIB, snapshot_segments=1)
 
-WORKERS = set()
-SEGMENTS = 4
-JOB = Random(1).randbytes(4 * KIB)
-SETTLED = {"queues": True, "keyless": True, "cleanup": "settled", "cleanup_groups": ["workers"], "partitions": 1}
-
-
-def nodes(cluster):
-    return [cluster.nodes.process_of(node).node for node in cluster.nodes.up()]
-
-
-async def connect(cluster):
-    for computer in cluster.nodes.computers.values():
-        computer.disk.segments_max = SEGMENTS
-    return await corgi.connect(cluster.servers, publish_timeout="2s")
-
-
-async def fill(publish):
-    """Call ``publish`` with 0, 1, 2 and so on until the disks are full. Return how many calls succeeded."""
-    for number in range(1000):
-        try:
-            await publish(number)
-        except corgi.CorgiError as error:
-            if error.code != "disk-full":
-                raise
-            return number
-    raise AssertionError("the disks took everything")
-
-
-async def until(done):
-    for _ in range(600):
-        if done():
-            return
-        await asyncio.sleep(0.1)
-    raise AssertionError("the condition did not become true")
-
-
-def run_worker(running):
-    WORKERS.add(task := asyncio.ensure_future(running))
-    task.add_done_callback(WORKERS.discard)
-
-
-def has_space(cluster):
-    return not any(node.disk_space.full for node in nodes(cluster))
+LETTER = {"corgi-topic": b"jobs", "corgi-error": b"poison"}
 
 
 async def test_workers_drain_a_full_disk_and_publishing_resumes(virtual_cluster):
@@ -113,7 +71,7 @@ async def test_letters_stop_at_the_end_of_their_part(virtual_cluster):
     await mq.topics.create("jobs", **SETTLED)
     await mq.topics.create("jobs.dead.workers", partitions=1)
     await fill(lambda _: mq.publish("jobs", JOB))
-    assert await fill(lambda _: mq.publish("jobs.dead.workers", JOB)) > 10
+    assert await fill(lambda _: mq.publish("jobs.dead.workers", JOB, headers=LETTER)) > 10
     assert "results and dead letters wait" in " ".join((await mq.health())["problems"])
     await mq.queues.purge_all("jobs", group="workers")
     await until(lambda: has_space(virtual_cluster))
@@ -121,7 +79,7 @@ async def test_letters_stop_at_the_end_of_their_part(virtual_cluster):
 
 @pytest.mark.parametrize("full", [(1, 2, 3), (2, 3)])
 async def test_deleting_fits_after_other_commands_have_used_their_part(virtual_cluster, full):
-    mq = await connect(virtual_cluster)
+    mq = await connect(virtual_cluster, segments=2)
     for node in {1, 2, 3}.difference(full):
         virtual_cluster.nodes.computers[node].disk.segments_max = 1000
     await mq.topics.create("events", partitions=1)
@@ -132,7 +90,7 @@ async def test_deleting_fits_after_other_commands_have_used_their_part(virtual_c
 
 
 async def test_deleting_empties_a_sparse_segment_after_other_commands_have_used_their_part(virtual_cluster):
-    mq = await connect(virtual_cluster)
+    mq = await connect(virtual_cluster, segments=2)
     await mq.topics.create("debug", partitions=1)
     await mq.topics.create("orders", partitions=1)
     await fill(lambda number: mq.publish("debug" if number % 10 else "orders", JOB))

@@ -137,6 +137,35 @@ def test_only_the_requested_segment_can_be_prepared() -> None:
     assert (log.journal.next_segment, log.journal.segments_ahead) == (2, 1)
 
 
+def test_spare_segment_is_needed_once_an_earlier_one_exists() -> None:
+    log = Log()
+    log.journal.append(accept(1, b"x"))
+    log.write_all()
+    assert log.journal.segments_lacking(1) == 1
+    log.prepare()
+    assert log.journal.segments_lacking(2) == 0
+    assert log.journal.segments_lacking(3) == 1
+    log.prepare()
+    assert log.journal.segments_lacking(4) == 0
+
+
+def test_segment_ends_early_only_if_the_next_one_exists() -> None:
+    log = Log()
+    log.journal.append(accept(1, b"first"))
+    log.write_all()
+    log.journal.end_segment()
+    assert log.journal.take(0.0) is None
+    log.prepare()
+    log.journal.end_segment()
+    assert log.journal.unused_bytes == log.segment_bytes
+    log.write()
+    log.write()
+    assert log.journal.synced_segment == 2
+    log.journal.append(accept(2, b"second"))
+    log.write_all()
+    assert [(record.slot, record.position // log.segment_bytes) for record in log.restart()] == [(1, 1), (2, 2)]
+
+
 def test_a_batch_never_spans_segments_and_the_last_one_seals() -> None:
     log = Log()
     for slot in range(1, 200):

@@ -46,6 +46,10 @@ class LogLife(RuleBasedStateMachine):
     def prepare(self) -> None:
         self.log.prepare()
 
+    @rule()
+    def end_segment(self) -> None:
+        self.log.journal.end_segment()
+
     @precondition(lambda self: self.under_way is None)
     @rule(close=st.booleans())
     def write(self, close: bool) -> None:

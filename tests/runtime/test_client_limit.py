@@ -172,18 +172,18 @@ async def test_log_resumes_when_descriptors_are_available(tmp_path: Path, monkey
 
 
 async def test_segment_is_created_when_descriptors_are_available(tmp_path: Path) -> None:
-    told: list[bool | int] = []
+    told: list[str | int] = []
     preparer = Preparer(
         tmp_path, LogIdentity(CLUSTER, NodeId(1)), SEGMENT_BYTES, asyncio.get_running_loop(), NO_FILL,
-        retry_s=0.001, spare_bytes=0, on_made=lambda number, _: told.append(number), on_full=told.append,
-        on_failed=lambda error: pytest.fail(str(error)),
+        retry_s=0.001, spare_bytes=0, on_made=lambda number, _: told.append(number),
+        on_full=lambda: told.append("full"), on_failed=lambda error: pytest.fail(str(error)),
     )  # fmt: skip
     preparer.begin(1, DATA_FROM, [])
     try:
         with no_files_left():
             preparer.make(7)
-            await eventually(lambda: told[:1] == [True])
-        await eventually(lambda: told[-2:] == [False, 7])
+            await eventually(lambda: told[:1] == ["full"])
+        await eventually(lambda: told[-1:] == [7])
         assert segment_numbers(tmp_path) == [7]
     finally:
         preparer.close()

@@ -33,6 +33,7 @@ from disk_fixture import (
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Position
 from corgi.base.ports import LogRecord
+from corgi.log.record import DATA_FROM
 from corgi.runtime import preparer, segments
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.io_vector import IoVector
@@ -340,6 +341,43 @@ async def test_full_disk_is_reported_and_loses_nothing(tmp_path: Path, monkeypat
     await again.log.close()
 
 
+async def fill_file_system(world: DiskLogFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let another program take every byte that is free, now or later, and write until the log notices."""
+    world.append(*range(10), size=8000)
+    await world.until_released(10)
+    await eventually(lambda: world.log.segments() == [1, 2, 3, 4])
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((0,) * 10))
+    world.log.end_segment()
+    await eventually(lambda: world.log.full)
+
+
+async def test_full_disk_reuses_the_file_of_a_deleted_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running(tmp_path) as world:
+        await fill_file_system(world, monkeypatch)
+        world.log.end_segment()
+        await eventually(lambda: world.log.segment == 4)
+        world.log.free([1])
+        await eventually(lambda: world.log.segments() == [2, 3, 4, 5])
+        assert world.fullness == [True]  # the spare is still lacking
+        assert not any(segment_path(tmp_path / "wal", 5).read_bytes()[DATA_FROM:])
+        world.log.free([2, 3])
+        await eventually(lambda: not world.log.full)
+        await eventually(lambda: sorted(int(path.name[:16], 16) for path in (tmp_path / "wal").iterdir()) == [4, 5, 6])
+        assert not world.failures
+
+
+async def test_segment_with_a_hard_link_is_not_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running(tmp_path) as world:
+        await fill_file_system(world, monkeypatch)
+        copy = tmp_path / "copy"
+        copy.hardlink_to(segment_path(tmp_path / "wal", 1))
+        content = copy.read_bytes()
+        world.log.free([1])
+        await eventually(lambda: copy.stat().st_nlink == 1)
+        assert world.log.full
+    assert copy.read_bytes() == content
+
+
 async def test_a_node_can_stop_while_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = FullDisk(monkeypatch)
     async with running(tmp_path) as world:
@@ -614,5 +652,5 @@ async def test_segments_are_opened_and_closed_off_the_event_loop(
         await world.until_released(60)
         assert world.log.segment > 5
         assert threading.current_thread() not in threads
-        await eventually(lambda: len(descriptors) <= 1 + SMALL.segments_ahead)
+        await eventually(lambda: len(descriptors) <= 3)
     assert not descriptors

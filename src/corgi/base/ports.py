@@ -196,6 +196,10 @@ class Wal(Protocol):
         """Release segments whose contents are no longer needed."""
         ...
 
+    def end_segment(self) -> None:
+        """Continue in the next segment, if that exists, so that the current one can be freed."""
+        ...
+
 
 class SnapshotName(NamedTuple):
     """Identifies a snapshot of a group's state at ``slot``. The rest of its log starts in ``first_segment``."""

@@ -15,12 +15,13 @@ from corgi.base.ids import Position
 class Space:
     """Live values and bytes by segment number."""
 
-    __slots__ = ("_bytes", "_gone", "_values", "oldest", "segment_bytes")
+    __slots__ = ("_bytes", "_gone", "_squares", "_values", "oldest", "segment_bytes")
 
     def __init__(self, segment_bytes: int) -> None:
         self.segment_bytes = segment_bytes
         self._values: dict[int, int] = {}
         self._bytes: dict[int, int] = {}
+        self._squares: dict[int, int] = {}  # the sum of the squared lengths
         self.oldest = 0  # the first existing segment
         self._gone: set[int] = set()  # later segments that no longer exist
 
@@ -42,8 +43,11 @@ class Space:
     def add(self, position: Position, length: int) -> None:
         """Count a live value at ``position``."""
         segment = position // self.segment_bytes
-        self._values[segment] = self._values.get(segment, 0) + 1
-        self._bytes[segment] = self._bytes.get(segment, 0) + length
+        if segment not in self._values:
+            self._values[segment] = self._bytes[segment] = self._squares[segment] = 0
+        self._values[segment] += 1
+        self._bytes[segment] += length
+        self._squares[segment] += length * length
 
     def remove(self, position: Position, length: int) -> None:
         """Stop counting the value at ``position``."""
@@ -52,9 +56,11 @@ class Space:
         if left:
             self._values[segment] = left
             self._bytes[segment] -= length
+            self._squares[segment] -= length * length
         else:
             del self._values[segment]
             del self._bytes[segment]
+            del self._squares[segment]
 
     def holds(self, position: Position) -> bool:
         """Return whether the segment that contains ``position`` exists."""
@@ -72,6 +78,10 @@ class Space:
 
     def bytes_in(self, segment: int) -> int:
         return self._bytes.get(segment, 0)
+
+    def typical_length(self, segment: int) -> int:
+        """Return the expected length of the value that contains a random live byte of the segment."""
+        return self._squares.get(segment, 0) // max(1, self.bytes_in(segment))
 
     @property
     def live_bytes(self) -> int:

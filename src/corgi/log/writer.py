@@ -144,6 +144,7 @@ class Journal:
         self._own: deque[LogRecord] = deque()  # STATE and CLOSE records, placed before appended ones
         self._pending: deque[LogRecord] = deque()
         self._pending_bytes = 0
+        self._ended_early = 0  # the segment that takes no more records
         self._is_usual = True  # no queued record is lazy or large
         self.urgent = False
         self.outstanding: WriteBatch | None = None
@@ -204,6 +205,15 @@ class Journal:
         """The number of segments that are prepared and not yet used."""
         return self.next_segment - 1 - self._segment
 
+    def segments_lacking(self, existing: int) -> int:
+        """Return how many segments should be created, if ``existing`` ones exist in all.
+
+        One is always prepared ahead. A log with earlier segments needs a spare one too, to rewrite them on a full disk.
+        """
+        has_earlier = existing > 1 + self.segments_ahead
+        wanted = 2 if has_earlier else 1
+        return max(0, wanted - self.segments_ahead)
+
     @property
     def unused_bytes(self) -> int:
         """Free bytes in the existing segments after the queued records, assuming large batches."""
@@ -232,6 +242,12 @@ class Journal:
         if not record.unhurried or self._pending_bytes >= UNHURRIED_BYTES_MAX:
             self.urgent = True
 
+    def end_segment(self) -> None:
+        """Seal the current segment and begin the next one, if that is prepared."""
+        if self._begun and self.segments_ahead and self._ended_early != self._segment:
+            self._ended_early = self._segment
+            self._own.append(_close_record())  # it does not fit, which seals the segment
+
     def take(self, now: float, *, close: bool = False) -> WriteBatch | None:
         """Return the next batch to write, or None if idle, a batch is outstanding, or no segment is prepared.
 
@@ -251,7 +267,7 @@ class Journal:
             self._quiet_since = now
         if not close and now < self._quiet_since + self._close_after_s:
             return None
-        self._own.append(LogRecord(RecordKind.CLOSE, NO_GROUP, Ballot(0), Slot(0), Slot(0)))
+        self._own.append(_close_record())
         return self._place()
 
     def close_at(self) -> float | None:
@@ -283,6 +299,8 @@ class Journal:
 
     def _free_in_segment(self) -> int:
         """Return the bytes available for one batch's records in this segment, reserving a sealing header."""
+        if self._segment == self._ended_early:
+            return 0
         return self._segment_bytes - self._offset - 2 * BATCH_HEADER_BYTES
 
     def _begin(self) -> bool:
@@ -449,6 +467,10 @@ class _Layout:
         else:
             self._buffers.append(header)
         return self._buffers
+
+
+def _close_record() -> LogRecord:
+    return LogRecord(RecordKind.CLOSE, NO_GROUP, Ballot(0), Slot(0), Slot(0))
 
 
 def _size(record: LogRecord) -> int:

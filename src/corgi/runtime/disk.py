@@ -56,7 +56,6 @@ class DiskOptions:
     segment_bytes: int = SEGMENT_BYTES
     batch_bytes_max: int = BATCH_BYTES_MAX
     close_after_s: float = CLOSE_AFTER_S
-    segments_ahead: int = 1  # segments prepared in the background after the current one
     spare_bytes: int = 16 * MIB  # disk space that a new segment must leave free, for snapshots
     retry_s: float = 1.0  # retry interval on a full disk
     fill: FillOptions = field(default_factory=FillOptions)
@@ -139,7 +138,7 @@ class DiskLog:
             retry_s=self._options.retry_s,
             spare_bytes=self._options.spare_bytes,
             on_made=self._prepared,
-            on_full=self._report_full,
+            on_full=lambda: self._report_full(has_failed=True),
             on_failed=lambda error: self._fail(_disk_failed(error)),
         )
         self._fd = -1
@@ -162,7 +161,7 @@ class DiskLog:
 
     @property
     def full(self) -> bool:
-        """Whether there is no space for the next segment, so that client writes should fail with "disk-full"."""
+        """Whether there is no space for the segments ahead, so that client writes should fail with "disk-full"."""
         return self._full
 
     @property
@@ -203,10 +202,18 @@ class DiskLog:
 
     def free(self, segments: Sequence[int]) -> None:
         """Delete these segments. A late read of one fails with "record-damaged"."""
+        reuse = self._lacking() if self._full else 0
         if self._segments is not None:
             self._segments.difference_update(segments)
         self._reads.freed(segments)
-        self._preparer.delete(segments)
+        self._preparer.delete(segments, reuse=reuse)
+        self._report_full()
+
+    def end_segment(self) -> None:
+        """Continue in the next segment, if that exists."""
+        if self._journal is not None:
+            self._journal.end_segment()
+            self._schedule()
 
     def recover(self, first_segment: int = 1) -> Iterator[LogRecord | Hole]:
         """Yield the log's records and holes in order, starting at ``first_segment``.
@@ -369,8 +376,8 @@ class DiskLog:
                 free.append(shutil.disk_usage(self._folder).free)
 
         def measured(_: CorgiError | None) -> None:
-            # The last segment is the reserve, and a remainder of up to one segment cannot be used.
-            unusable = 2 * self._options.segment_bytes + self._options.spare_bytes
+            # The last two segments are the reserve, and a remainder of up to one segment cannot be used.
+            unusable = 3 * self._options.segment_bytes + self._options.spare_bytes
             done(max(0, free[0] + self.unused_bytes - unusable) if free else None)
 
         self._reads.call(measure, measured)
@@ -543,18 +550,26 @@ class DiskLog:
     def _prepare(self) -> None:
         """Create the next segment in the background if it is missing."""
         journal = self._journal
-        if journal is not None and journal.segments_ahead < self._options.segments_ahead and self._failure is None:
+        if journal is not None and self._lacking() and self._failure is None:
             self._preparer.make(journal.next_segment)
+
+    def _lacking(self) -> int:
+        if self._journal is None or self._segments is None:
+            return 0
+        return self._journal.segments_lacking(len(self._segments))
 
     def _prepared(self, number: int, salt: int) -> None:
         assert self._journal is not None
         assert self._segments is not None
         self._segments.add(number)
         self._journal.prepared(number, salt)
+        self._report_full()
         self._prepare()
         self.flush()
 
-    def _report_full(self, full: bool) -> None:
+    def _report_full(self, *, has_failed: bool = False) -> None:
+        """Report the disk as full from a failure to create a segment until none is lacking."""
+        full = (has_failed or self._full) and self._lacking() > 0
         if full != self._full:
             self._full = full
             if self._on_full is not None:

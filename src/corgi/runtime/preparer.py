@@ -26,7 +26,15 @@ from corgi.base.limits import KIB, MIB
 from corgi.log.record import DATA_FROM, LogIdentity
 from corgi.runtime import platform
 from corgi.runtime.client_limit import NO_FILES
-from corgi.runtime.segments import NO_SPACE, delete_segments, first_hole, make_segment, segment_path, write_zeros
+from corgi.runtime.segments import (
+    NO_SPACE,
+    delete_segments,
+    first_hole,
+    make_segment,
+    retire_segments,
+    segment_path,
+    write_zeros,
+)
 
 _PAGE = 4 * KIB
 
@@ -59,10 +67,10 @@ class Preparer:
         retry_s: float,
         spare_bytes: int,
         on_made: Callable[[int, int], None],
-        on_full: Callable[[bool], None],
+        on_full: Callable[[], None],
         on_failed: Callable[[OSError], None],
     ) -> None:
-        """Calls ``on_made(number, salt)`` for each segment, and ``on_full(True)`` each time there is no space.
+        """Calls ``on_made(number, salt)`` for each segment, and ``on_full()`` each time there is no space.
 
         It then retries after ``retry_s``. It leaves ``spare_bytes`` free for snapshots, which are needed to free
         segments.
@@ -80,8 +88,7 @@ class Preparer:
         self._thread = ThreadPoolExecutor(1, "corgi-prepare")
         self._descriptors: dict[int, int] = {}  # for the writer, by segment
         self._making = 0
-        self._is_full = False
-        self._may_replace = False  # a segment was deleted from the full disk, so a new one need not leave spare bytes
+        self._reusable: list[Path] = []  # the files of deleted segments; only the thread uses this list
         self._retry: asyncio.TimerHandle | None = None
         self._fill: asyncio.TimerHandle | None = None
         self._filled: dict[int, int] = {}  # segment -> offset up to which it has been written
@@ -110,10 +117,10 @@ class Preparer:
             self._making = number
             self._start_making()
 
-    def make_now(self, number: int) -> int:
+    def make_now(self, number: int, reused: Path | None = None) -> int:
         """Create a segment synchronously and return its salt. Raises OSError."""
         salt = int.from_bytes(os.urandom(8), "big")
-        make_segment(self._folder, self._identity, number, self._segment_bytes, salt)
+        make_segment(self._folder, self._identity, number, self._segment_bytes, salt, reused)
         self._open(number)
         self.made += 1
         return salt
@@ -127,11 +134,17 @@ class Preparer:
         if not self._closed:
             self._thread.submit(self._close, number)
 
-    def delete(self, numbers: Sequence[int]) -> None:
-        """Delete segments in the background. A failure only wastes their space until the next start."""
-        self._may_replace |= self._is_full
-        if not self._closed:
-            self._thread.submit(delete_segments, self._folder, list(numbers))
+    def delete(self, numbers: Sequence[int], *, reuse: int = 0) -> None:
+        """Delete segments in the background. A failure only wastes their space until the next start.
+
+        Up to ``reuse`` of their files are kept for the next segments, so that no other writer can take that space.
+        """
+        if self._closed:
+            return
+        self._thread.submit(self._delete, list(numbers), reuse)
+        if self._retry is not None:
+            self._retry.cancel()
+            self._start_making()
 
     def admit(self, segment: int, start: int, end: int) -> bool:
         """Record that [start, end) of ``segment`` is given to the writer.
@@ -174,18 +187,23 @@ class Preparer:
             with contextlib.suppress(OSError):  # only a sync says whether data is durable
                 os.close(descriptor)
 
+    def _delete(self, numbers: list[int], reuse: int) -> None:
+        kept = numbers[: max(0, reuse - len(self._reusable))]
+        self._reusable += retire_segments(self._folder, kept)
+        delete_segments(self._folder, numbers)
+
     def _start_making(self) -> None:
         self._retry = None
-        spare_bytes = 0 if self._may_replace else self._spare_bytes
-        future = self._loop.run_in_executor(self._thread, self._make, self._making, spare_bytes)
+        future = self._loop.run_in_executor(self._thread, self._make, self._making)
         future.add_done_callback(self._made)
 
-    def _make(self, number: int, spare_bytes: int) -> tuple[int, int]:
+    def _make(self, number: int) -> tuple[int, int]:
         """Create a segment if enough space stays free. Return its salt and filled offset. Raises OSError."""
+        reused = self._reusable.pop() if self._reusable else None
         free = os.statvfs(self._folder)
-        if free.f_bavail * free.f_frsize < self._segment_bytes + spare_bytes:
+        if reused is None and free.f_bavail * free.f_frsize < self._segment_bytes + self._spare_bytes:
             raise OSError(errno.ENOSPC, "the remaining space is reserved for snapshots")
-        return self.make_now(number), first_hole(segment_path(self._folder, number), DATA_FROM)
+        return self.make_now(number, reused), first_hole(segment_path(self._folder, number), DATA_FROM)
 
     def _made(self, future: asyncio.Future[tuple[int, int]]) -> None:
         if self._closed or future.cancelled():
@@ -194,16 +212,13 @@ class Preparer:
         if error is None:
             number, self._making = self._making, 0
             salt, self._filled[number] = future.result()
-            self._is_full = self._may_replace = False
-            self._on_full(False)
             self._on_made(number, salt)
             self._schedule(self._options.pause_s)
         elif isinstance(error, OSError) and error.errno in NO_SPACE | NO_FILES:
             if error.errno in NO_FILES:
                 logger.warning("cannot create the next log segment yet: %s", error)
             self._retry = self._loop.call_later(self._retry_s, self._start_making)
-            self._is_full = True
-            self._on_full(True)
+            self._on_full()
         else:
             self._on_failed(error if isinstance(error, OSError) else OSError(str(error)))
 

@@ -55,19 +55,23 @@ def segment_numbers(folder: Path) -> list[int]:
     return sorted(numbers)
 
 
-def make_segment(folder: Path, identity: LogIdentity, number: int, segment_bytes: int, salt: int) -> None:
-    """Durably create a segment with its header and preallocated space.
+def make_segment(
+    folder: Path, identity: LogIdentity, number: int, segment_bytes: int, salt: int, reused: Path | None = None
+) -> None:
+    """Durably create a segment with its header and preallocated space, or by erasing a file of ``retire_segments``.
 
     Raises OSError. ENOSPC leaves no file.
     """
     path = segment_path(folder, number)
-    unfinished = path.with_name(path.name + UNFINISHED)
+    unfinished = reused or path.with_name(path.name + UNFINISHED)
     try:
-        fd = os.open(unfinished, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+        fd = os.open(unfinished, os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            platform.allocate(fd, segment_bytes)
+            if reused is None:
+                os.ftruncate(fd, 0)
+                platform.allocate(fd, segment_bytes)
             write_fully(fd, [encode_segment_header(identity, number, segment_bytes, salt)], 0)
-            write_zeros(fd, DATA_FROM, min(FIRST_FILL_BYTES, segment_bytes))
+            write_zeros(fd, DATA_FROM, segment_bytes if reused else min(FIRST_FILL_BYTES, segment_bytes))
             platform.sync_file(fd)
         finally:
             os.close(fd)
@@ -76,6 +80,22 @@ def make_segment(folder: Path, identity: LogIdentity, number: int, segment_bytes
         raise
     unfinished.rename(path)
     sync_folder(folder)
+
+
+def retire_segments(folder: Path, numbers: Sequence[int]) -> list[Path]:
+    """Durably remove segments from the log, and return their files for reuse. A start deletes those that are left.
+
+    A file with a second name is skipped, because that may be somebody's copy of the folder.
+    """
+    retired = []
+    for number in numbers:
+        path = segment_path(folder, number)
+        with contextlib.suppress(OSError):
+            if path.stat().st_nlink == 1:
+                retired.append(path.rename(path.with_name(path.name + UNFINISHED)))
+    if retired:
+        sync_folder(folder)
+    return retired
 
 
 def delete_segments(folder: Path, numbers: Sequence[int]) -> None:

@@ -26,6 +26,7 @@ class NodeWal:
         "_disk",
         "_own",
         "append",
+        "end_segment",
         "free",
         "read_cached",
         "segment_bytes",
@@ -38,6 +39,7 @@ class NodeWal:
         self._disk = disk
         self._own = own
         self.append = disk.append
+        self.end_segment = disk.end_segment
         self.free = disk.free
         self.read_cached = disk.read_cached
         self.segments = disk.segments

@@ -29,7 +29,6 @@ from corgi.sim.host import StorageHost
 from corgi.sim.world import World
 
 SECTOR = 512
-SEGMENTS_AHEAD = 1
 PREPARE_S = 0.010
 WRITE_S = 0.000_02  # into the page cache
 FULL_RETRY_S = 1.0  # a full disk is retried after this, as in runtime.disk
@@ -306,6 +305,10 @@ class SimWal:
         for number in segments:
             self.disk.free(number)
 
+    def end_segment(self) -> None:
+        self._opened().end_segment()
+        self._appended = True
+
     # ---- driven by the process
 
     def open(self, first_segment: int) -> list[LogRecord | Hole]:
@@ -378,7 +381,7 @@ class SimWal:
         if disk.on_write is not None and batch.length > SECTOR:
             trap, disk.on_write = disk.on_write, None
             trap(done)
-        if journal.segments_ahead < SEGMENTS_AHEAD:
+        if journal.segments_lacking(len(disk.segments)):
             self._prepare_ahead()
 
     def _synced(self, journal: Journal, batch: WriteBatch) -> None:
@@ -424,20 +427,20 @@ class SimWal:
     def _report_full(self, full: bool) -> None:
         if full != self._full:
             self._full = full
-            self.process.fact("log_full", full)
-            if full:
-                self.process.count("disk_full")
+            self.process.disk_full(full)
 
     def _prepare(self, journal: Journal) -> None:
         self._preparing = False
-        if self.journal is not journal or journal.segments_ahead >= SEGMENTS_AHEAD:
+        if self.journal is not journal:
+            return
+        if not journal.segments_lacking(len(self.disk.segments)):
+            self._report_full(False)
             return
         if self.disk.full or len(self.disk.segments) >= self.disk.segments_max:
             self._report_full(True)
             self._preparing = True
             self.world.after(FULL_RETRY_S, self._prepare, journal)
             return
-        self._report_full(False)
         number = journal.next_segment
         journal.prepared(number, self.disk.prepare(number))
         self._prepare_ahead()

@@ -328,6 +328,12 @@ class Process:
     def sync_failed(self) -> None:
         self.cluster.sync_failed(self)
 
+    def disk_full(self, full: bool) -> None:
+        self.fact("log_full", full)
+        self.cluster.log_starts.full_disks[self.id].note(self.cluster.world.now, holds=full)
+        if full:
+            self.count("disk_full")
+
     def count(self, name: str) -> None:
         self.cluster.count(name)
 

@@ -249,7 +249,9 @@ class Services:
             lambda: node.disk_space.restricted,
             self.end_notices,
         )
-        self.retention = Retention(node, node.timekeeper.deletion_ms, boundaries, self.limits.hold)
+        self.retention = Retention(
+            node, node.timekeeper.deletion_ms, boundaries, self.limits.hold, node.disk_space.history_limit
+        )
         self.expiry = Expiry(node, self.led_partitions, letters, self.end_notices)
         self.rate_shares = RateShares(node, self.led_partitions, self.queries)
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)

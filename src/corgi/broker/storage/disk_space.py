@@ -1,20 +1,26 @@
-"""Disk space admission control. The last segment of a full disk is a reserve, for draining and deleting data.
+"""Disk space admission control. The last two segments of a full disk are a reserve, for draining and deleting data.
 
-A disk is reported full when the next segment cannot be created, while the current one is still nearly empty. New
-messages are then rejected early. Each other use (``space_use``) ends at its own mark in that segment, so that it cannot
-take the space of a more important one. A cluster recovers like this:
+A disk is reported full when a segment cannot be created, while the current one is still nearly empty and the next one,
+the spare, is unused. New messages are then rejected early. A cluster recovers like this:
 
 1. Too few nodes have free space to form a majority.
 2. Leaders stop proposing messages, and clients get "disk-full".
 3. Values already in flight still get their votes.
 4. Workers settle their jobs, retention expires, or an operator deletes data.
-5. Log starts advance, segments are deleted, and the next segment is created.
+5. Log starts advance, segments are deleted, and new ones are created.
+
+The reserve renews itself. Leases and settlements are dead once a snapshot covers them, so when they have filled the
+current segment, the log continues in the spare and the filled segment becomes the next spare (``segment_rewriting``).
+Data that stays, such as results, may therefore take only a part of the reserve, and never the space of the spare.
+
+A disk may have no spare: it is too small, or it was already full under an earlier release. So each use (``space_use``)
+also ends at its own mark in the very last segment, and cannot take the space of a more important one.
 
 A value that the acceptors refuse blocks every later slot. So each node reports in its heartbeats what it still admits,
 a command is proposed only while a majority admits it, and acceptors take it beyond that mark. Safety does not depend on
 this module.
 
-Invariant: everything that a node accepts while its disk is full fits in its current segment.
+Invariant: everything that a node accepts while its disk is full fits in its existing segments.
 """
 
 from __future__ import annotations
@@ -35,15 +41,16 @@ FREEING_SHARE = 1 / 8  # to in-flight results, and to plans to empty a segment
 MOVES_SHARE = 3 / 32  # to the values of a segment that is being emptied
 FLOOR_SHARE = 1 / 16  # to everything except a candidate's promises and the state records of a restart
 RESULT_SHARE_MAX = 1 / 8  # a larger command with results counts as a message
+HISTORY_SHARE = 1 / 32  # for the newest settlements of all Paxos groups, once the older ones are deleted
 PENDING_SHARE_MAX = 1 / 16  # of a node's commands in restricted groups, which no heartbeat reflects yet
 
 assert RESULTS_SHARE - RESULT_SHARE_MAX > ORDINARY_SHARE > FLIGHT_SHARE > FREEING_SHARE > MOVES_SHARE > FLOOR_SHARE
 
 
 class DiskSpace:
-    """``full``: the next segment cannot be created. ``restricted``: groups without a majority that has free space."""
+    """``full``: a segment cannot be created. ``restricted``: groups without a majority that has free space."""
 
-    __slots__ = ("_ctx", "_detector", "full", "moving_bytes", "restricted")
+    __slots__ = ("_ctx", "_detector", "full", "moving_bytes", "restricted", "withheld_bytes")
 
     def __init__(self, ctx: NodeContext, detector: FailureDetector) -> None:
         self._ctx = ctx
@@ -51,6 +58,7 @@ class DiskSpace:
         self.full = False
         self.restricted: set[GroupId] = set()
         self.moving_bytes = 0  # set aside for the rest of the segment that is being emptied
+        self.withheld_bytes = 0  # unused space that the spare needs, beyond the dead space that can replace it
 
     def refresh(self) -> None:
         """Recompute ``restricted``. Only full disks restrict a group; disconnected members alone do not."""
@@ -72,7 +80,7 @@ class DiskSpace:
         """The highest use for which this node has space."""
         if not self.full:
             return SpaceUse.MESSAGE
-        if self._leaves(RESULTS_SHARE, self.moving_bytes):
+        if self._leaves(RESULTS_SHARE, max(self.moving_bytes, self.withheld_bytes)):
             return SpaceUse.RESULT
         return SpaceUse.ORDINARY if self._leaves(ORDINARY_SHARE, self.moving_bytes) else SpaceUse.FREEING
 
@@ -80,6 +88,12 @@ class DiskSpace:
         """Return whether full disks refuse this use in a Paxos group that this node leads."""
         groups = [self._ctx.groups[number] for number in self.restricted]
         return any(group.replica.leading and self.admitted_in(group) < use for group in groups)
+
+    def history_limit(self) -> int | None:
+        """Return the bytes of settlements that each Paxos group may keep, if the reserve is low. Else return None."""
+        if not self.spent(SpaceUse.RESULT):
+            return None
+        return int(HISTORY_SHARE * self._ctx.wal.segment_bytes / len(self._ctx.groups))
 
     def admitted_in(self, group: Group) -> int:
         """Return the highest use for which a majority of a group's replicas has space, including a local leader."""
@@ -130,7 +144,7 @@ class DiskSpace:
     @property
     def for_messages(self) -> bool:
         """Whether this node may propose messages in groups that are not restricted."""
-        return self._leaves(MESSAGES_SHARE)
+        return self._leaves(MESSAGES_SHARE, self.withheld_bytes)
 
     def is_full(self, node: NodeId) -> bool:
         """Return whether the disk of a node is known to be full."""
@@ -141,9 +155,9 @@ class DiskSpace:
         """Return whether already chosen values may be written, without freeing a segment."""
         return self._leaves(FLIGHT_SHARE, length)
 
-    def for_emptying(self, length: int) -> bool:
-        """Return whether there is space for all the live values of a segment."""
-        return self._leaves(FREEING_SHARE, length)
+    def for_emptying(self, length: int, *, is_urgent: bool) -> bool:
+        """Return whether there is space for all the live values of a segment. If urgent, ordinary commands may wait."""
+        return self._leaves(FREEING_SHARE if is_urgent else ORDINARY_SHARE, length)
 
     def for_moves(self, length: int) -> bool:
         """Return whether more values may be moved out of the segment that is being emptied."""
@@ -151,7 +165,9 @@ class DiskSpace:
 
     def takes(self, value: Buffer) -> bool:
         """Return whether a value from a peer may be written. Raises CorgiError if it is malformed."""
-        if not self.full or self._leaves(FLIGHT_SHARE if self.restricted else MESSAGES_SHARE, len(value)):
+        if not self.full or self._leaves(MESSAGES_SHARE, len(value) + self.withheld_bytes):
+            return True
+        if self.restricted and self._leaves(FLIGHT_SHARE, len(value)):
             return True
         uses = {self._use_of(command.kind, command.body) for command in iter_commands(value)}
         if SpaceUse.MESSAGE in uses:

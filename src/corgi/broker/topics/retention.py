@@ -11,6 +11,9 @@ out of range, a Kafka consumer would by default skip to the end of the partition
 Only a later value dates the slots after the timeline's last mark. An idle group has none, so its leader proposes one
 TICK if a batch is aged by its slot. The compaction lag and the age limit of queues rely on that too.
 
+Commits, settlements and transactions are kept for traces. If they use up the reserve of a full disk, all but the newest
+are deleted, or consumers could not continue.
+
 A partition with nothing to delete is *quiet*. It is not checked again until it changes or its oldest batch expires.
 
 Invariant: this node has one such command in flight per group at most, and a step checks a bounded number of partitions.
@@ -25,7 +28,18 @@ from typing import NamedTuple
 
 from corgi.base import levels
 from corgi.base.command import CommandKind
-from corgi.base.ids import CHECKPOINTS, DELAY, EVENTS, FIRST_USER_TOPIC, META, GroupId, Offset, TopicId
+from corgi.base.ids import (
+    CHECKPOINTS,
+    DELAY,
+    EVENTS,
+    FIRST_USER_TOPIC,
+    GROUPS,
+    META,
+    TRANSACTIONS,
+    GroupId,
+    Offset,
+    TopicId,
+)
 from corgi.base.limits import MIB
 from corgi.base.objects import is_object
 from corgi.base.setting_values import UNLIMITED
@@ -42,6 +56,7 @@ from corgi.state.timeline import UNKNOWN, Timeline
 PARTITIONS_PER_LOOK = 500
 SUBMIT_TIMEOUT_S = 5.0
 SYSTEM_BYTES = 4 * MIB  # bytes retained per partition of an internal topic (group members, transactions, ...)
+HISTORIES = (CHECKPOINTS, GROUPS, TRANSACTIONS)  # the internal topics that grow while consumers work
 RETENTION = "retention"  # the name of a partition's scope
 
 
@@ -61,12 +76,18 @@ class Retention(Service):
         deletion_ms: Callable[[], int],
         boundaries: Boundaries,
         hold: Callable[[PaxosGroup, PartitionLog, Offset], Offset] = lambda _group, _log, start: start,
+        history_limit: Callable[[], int | None] = lambda: None,
     ) -> None:
-        """``deletion_ms`` returns the agreed time against which message age is measured."""
+        """``deletion_ms`` returns the agreed time against which message age is measured.
+
+        ``history_limit`` returns the bytes that a partition of HISTORIES may keep on a full disk, or None.
+        """
         self._host = host
         self._deletion_ms = deletion_ms
         self._boundaries = boundaries
         self._hold = hold  # may lower a new log start, until dead letters of the messages before it are stored
+        self._history_limit = history_limit
+        self._history_bytes: int | None = None  # its result in the last round
         self._rounds: dict[GroupId, Iterator[PartitionLog]] = {}  # partitions not yet checked in this round
         self._busy: set[GroupId] = set()
         self._next_at = 0.0
@@ -101,10 +122,13 @@ class Retention(Service):
 
     def _start_rounds(self) -> None:
         now_ms = self._deletion_ms()
-        if now_ms < self._round_ms:  # some timestamps may be in the future now
+        history_bytes = self._history_limit()
+        has_gone_back = now_ms < self._round_ms  # some timestamps may be in the future now
+        if has_gone_back or history_bytes != self._history_bytes:
             self._quiet.clear()
             self._watch.reset()
         self._round_ms = now_ms
+        self._history_bytes = history_bytes
         for group in self._watch.take():
             self._due_ms[group.id] = -inf
         for number in sorted([number for number, due_ms in self._due_ms.items() if due_ms < now_ms]):
@@ -170,6 +194,8 @@ class Retention(Service):
     def _due(self, group: PaxosGroup, log: PartitionLog, now_ms: int) -> Offset:
         """Return the log start that the partition's settings require. It may be inside a chunk."""
         start = due(log, now_ms, group.machine.timeline, self._host.options.trace_bytes)
+        if self._history_bytes is not None and log.topic in HISTORIES and log.bytes > self._history_bytes:
+            return max(start, log.excess(self._history_bytes))
         if log.mirror is not None:
             return start
         start = self._within_chunk(group, log, start, now_ms)

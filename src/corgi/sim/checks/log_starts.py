@@ -8,6 +8,7 @@ restart and snapshot must then have the same start at the same slot. Ages are ju
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable
 from struct import Struct
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
@@ -16,10 +17,10 @@ from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import NOT_LEADER, UNSETTLED
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.base.setting_values import UNLIMITED
-from corgi.broker.topics.retention import system_bytes
+from corgi.broker.topics.retention import HISTORIES, system_bytes
 from corgi.sim.checks.chunks import Chunks
 from corgi.sim.checks.findings import Findings
-from corgi.sim.checks.true_time import Deadline, Kind
+from corgi.sim.checks.true_time import Deadline, Kind, Periods
 from corgi.sim.world import true_s
 from corgi.state.commands import decode_log_start
 from corgi.state.rules import starts_in_gaps
@@ -66,6 +67,7 @@ class LogStarts:
         self._violate = findings.violate
         self._tally = findings.tally
         self._time = findings.time
+        self.full_disks: defaultdict[NodeId, Periods] = defaultdict(Periods)
         self._applied_at: dict[tuple[GroupId, Slot], float] = {}  # by the first replica
         self._asked: dict[PartitionKey, int] = {}  # the highest offset that clients asked to delete up to
         self._known: dict[PartitionKey, list[tuple[Slot, Offset]]] = {}  # (first slot, log start) for each move
@@ -157,8 +159,11 @@ class LogStarts:
         asked = move.wanted <= self._asked.get((log.topic, log.partition), 0)
         if asked or (size != UNLIMITED and self._live_bytes(group, log) + move.last_bytes > size):
             return self._tally.fails(NAME, broken=False)
+        stored_at = self._applied_at.get((group, move.last.slot), 0.0)
+        if log.topic in HISTORIES:  # a full disk deletes the history of traces early
+            was_full = any(periods.overlaps(stored_at, self._time.now) for periods in self.full_disks.values())
+            return self._tally.fails(NAME, broken=not was_full)
         if age_ms != UNLIMITED:
-            stored_at = self._applied_at.get((group, move.last.slot), 0.0)
             return self._time.too_early(NAME, expiry(move.last.max_timestamp, stored_at, age_ms), self._time.now)
         rewritten_at = self._rewritten.get((log.topic, log.partition))  # perhaps after the leader had measured it
         shrinks = size != UNLIMITED and rewritten_at is not None and not self._time.waited(rewritten_at, self._time.now)

@@ -1,0 +1,127 @@
+"""The reserve of a full disk renews itself through the spare segment."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_worker, until
+
+from corgi.base.limits import KIB
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.virtual_cluster(nodes=3, groups=2, segment_bytes=64 * KIB, snapshot_segments=1),
+]
+
+
+def segment(cluster):
+    return min(node.wal.segment for node in nodes(cluster))
+
+
+def rewritten(cluster):
+    return sum(node.counters.get("segments_rewritten", 0) for node in nodes(cluster))
+
+
+async def fill_up(mq, topic="events", value=JOB[:KIB]):
+    """Publish until the disks stay full. Rewriting may make space for some more messages at first."""
+    stored = 0
+    while count := await fill(lambda _: mq.publish(topic, value)):
+        stored += count
+        await asyncio.sleep(10)
+    return stored
+
+
+async def write_dead_records(mq, count):
+    """Write commands that store nothing, as leases and settlements do."""
+    for _ in range(count):
+        await mq.queues.pause("jobs", group="workers")
+        await mq.queues.resume("jobs", group="workers")
+        await asyncio.sleep(0.05)
+
+
+async def connect_with_topics(virtual_cluster):
+    mq = await connect(virtual_cluster, segments=8)
+    await mq.topics.create("events", partitions=1)
+    await mq.topics.create("jobs", **SETTLED)
+    return mq
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["steady", "restarts"])
+async def test_slow_worker_writes_more_than_the_reserve(virtual_cluster, restarts):
+    mq = await connect_with_topics(virtual_cluster)
+    await asyncio.gather(*[mq.publish("jobs", b"small") for _ in range(600)])
+    events = await fill_up(mq)
+    first = segment(virtual_cluster)
+    handled = set()
+
+    async def handle(job):
+        await asyncio.sleep(0.05)
+        handled.add(job.offset)
+
+    run_worker(mq.run(handle, "jobs", group="workers", concurrency=1))
+    for node in (1, 2, 3) if restarts else ():
+        await until(lambda node=node: len(handled) >= 150 * node)
+        virtual_cluster.nodes.kill(node, power=True)
+        await asyncio.sleep(0.5)
+        virtual_cluster.nodes.start(node)
+    await until(lambda: len(handled) == 600, limit_s=120)
+    assert segment(virtual_cluster) >= first + 2
+    assert len([message async for message in mq.replay("events")]) == events
+
+
+async def test_results_are_stored_after_dead_records_have_filled_a_segment(virtual_cluster):
+    mq = await connect_with_topics(virtual_cluster)
+    await mq.topics.create("reports", queues=True, keyless=True, partitions=1, results="1h")
+    job = await mq.submit("reports", b"first")
+    await fill_up(mq)
+    first = segment(virtual_cluster)
+    while segment(virtual_cluster) < first + 2:
+        await write_dead_records(mq, 10)
+
+    async def handle(_):
+        return b"done"
+
+    run_worker(mq.run(handle, "reports", group="workers", results=True))
+    assert await job.result(timeout="30s") == b"done"
+
+
+@pytest.mark.parametrize("dead_records", [0, 40, 80])
+async def test_deleting_a_tenth_of_every_segment_frees_it(virtual_cluster, dead_records):
+    mq = await connect_with_topics(virtual_cluster)
+    await mq.topics.create("debug", partitions=1)
+    await mq.topics.create("jobs.dead.workers", partitions=1)
+    await fill(lambda number: mq.publish("events" if number % 10 else "debug", JOB[:KIB]))
+    await fill_up(mq)
+    await write_dead_records(mq, dead_records)
+    deleted = (await mq.topics.offsets("debug"))[0]
+    await mq.topics.delete("debug")
+    await asyncio.sleep(20)
+    assert await fill_up(mq) >= deleted // 2
+
+
+@pytest.mark.parametrize("size", [KIB // 2, 3 * KIB, 7 * KIB])
+async def test_rewriting_ends_when_nothing_is_dead(virtual_cluster, size):
+    mq = await connect_with_topics(virtual_cluster)
+    await fill_up(mq, value=(2 * JOB)[:size])
+    await asyncio.sleep(10)
+    before = rewritten(virtual_cluster)
+    await asyncio.sleep(30)
+    assert rewritten(virtual_cluster) == before
+
+
+async def test_disk_without_space_for_a_spare_still_drains(virtual_cluster):
+    mq = await connect(virtual_cluster, segments=2)
+    await mq.topics.create("jobs", **SETTLED)
+    stored = await fill(lambda _: mq.publish("jobs", JOB))
+    handled = set()
+
+    async def handle(job):
+        handled.add(job.offset)
+        if job.offset == 0:
+            raise ValueError("a poison message")
+
+    run_worker(mq.run(handle, "jobs", group="workers", attempts=1))
+    await until(lambda: len(handled) == stored > 5 and has_space(virtual_cluster))
+    await asyncio.sleep(5)
+    assert await mq.topics.offsets("jobs.dead.workers") == {0: 1}
