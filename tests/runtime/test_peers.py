@@ -16,7 +16,7 @@ from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions
 from corgi.paxos.catalog import PEER_VERSION
 from corgi.paxos.messages import Accept, Commit, PeerMessage
-from corgi.paxos.node_messages import Gossip, Heartbeat, HeartbeatReply, PeerHello
+from corgi.paxos.node_messages import Gossip, Heartbeat, HeartbeatReply, PeerHello, before_level_8
 from corgi.runtime import peer_dialer
 from corgi.runtime import peers as peers_module
 from corgi.runtime.handshake import BEAT, DATA, check_hello, make_hello
@@ -400,7 +400,7 @@ async def test_beats_do_not_wait_behind_data_that_is_not_read() -> None:
             machines[3].peers.send(NodeId(2), accept(1), b"v" * (4 * MIB))
         machines[3].peers.beat(NodeId(2), BEATS)
         async with asyncio.timeout(PATIENCE_S):
-            said = await beat.reader.readuntil(encode_frame(Heartbeat.TYPE, BEATS, 0, 0))
+            said = await beat.reader.readuntil(encode_frame(Heartbeat.TYPE, before_level_8(BEATS), 0, 0))
         assert said
         await data.close()
         await beat.close()

@@ -7,7 +7,7 @@ They carry handshakes, heartbeats, gossip, metadata, queries, repairs, snapshots
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, TypeVar, cast
 
 import msgspec
 
@@ -56,7 +56,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     whole: bool
     restricted: bool
     level: Level = FIRST  # the group's feature level; release 0.2.0 neither sends nor reads it
-    admitted: int = 0  # the highest ``SpaceUse`` for which a majority has space. Releases before 0.8.0 ignore it
+    admitted: int = 0  # the highest ``SpaceUse`` for which a majority has space. See ``before_level_8``
 
 
 class Announce(PeerMessage, frozen=True, array_like=True, gc=False):
@@ -334,13 +334,29 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     known: int = 0  # the version of the receiver's entries that the sender has
     slack_ms: int = 0  # like ``pause_ms``, but the sender is busy and gets no more patience. Since feature level 6
     flow: Flow | None = None  # releases before 0.7.0 ignore this
-    admitted: int = 0  # with ``full``, the highest ``SpaceUse`` that its reserve still admits. Older releases ignore it
+    admitted: int = 0  # with ``full``, the highest ``SpaceUse`` that its reserve still admits. See ``before_level_8``
 
 
 class HeartbeatReply(Heartbeat, frozen=True, array_like=True, gc=False):
     """A heartbeat sent only in response to the receiver's heartbeats. It does not solicit further ones."""
 
     TYPE: ClassVar[int] = 98
+
+
+def _without_admitted(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
+    *fields, last = kind.__struct_fields__
+    assert last == "admitted"
+    namespace = {"admitted": 0, "TYPE": getattr(kind, "TYPE", 0)}
+    return msgspec.defstruct(kind.__name__, fields, namespace=namespace, frozen=True, array_like=True, gc=False)
+
+
+_Reporting = TypeVar("_Reporting", Announcement, Heartbeat)
+_SHORT_FORMS = {kind: _without_admitted(kind) for kind in (Announcement, Heartbeat, HeartbeatReply)}
+
+
+def before_level_8(message: _Reporting) -> _Reporting:
+    """Return a message as release 0.7.0 encodes it, without ``admitted``. The receiver reads that as 0."""
+    return cast("_Reporting", _SHORT_FORMS[type(message)](*msgspec.structs.astuple(message)[:-1]))
 
 
 class CutStep(IntEnum):

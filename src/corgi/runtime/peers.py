@@ -25,7 +25,7 @@ from corgi.base.ports import Message
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
 from corgi.paxos.founding import Founding
-from corgi.paxos.node_messages import Gossip, Heartbeat, PeerHello
+from corgi.paxos.node_messages import Gossip, Heartbeat, PeerHello, before_level_8
 from corgi.runtime.connection import FrameConnection
 from corgi.runtime.founding import FoundingDriver
 from corgi.runtime.handshake import DATA, FOUND, KNOCK, make_hello, same_process
@@ -149,7 +149,7 @@ class Peers:
         """Queue a message on the heartbeat link, or drop it if the link is down."""
         end = self._beat.get(peer)
         if end is not None:
-            end.put(message)
+            end.put(before_level_8(message) if isinstance(message, Heartbeat) and not message.admitted else message)
             if type(message) is Heartbeat or (type(message) is Gossip and message.packet.kind == Kind.PING):
                 end.asked = True
 

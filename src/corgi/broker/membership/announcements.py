@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corgi.base import levels
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.groups.context import NodeContext
@@ -19,7 +20,7 @@ from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.paxos.node_messages import Announce, Announcement
+from corgi.paxos.node_messages import Announce, Announcement, before_level_8
 
 CHECK_S = 0.1
 REPEAT_MAX_S = 3.2
@@ -81,7 +82,8 @@ class Announcements:
 
     def send_to(self, peer: NodeId) -> None:
         if self._ctx.spread:
-            self._ctx.network.send(peer, Announce(tuple(self._own.values()), self._ctx.meta.end))
+            own = [one if one.level >= levels.RESERVE_REPORTS else before_level_8(one) for one in self._own.values()]
+            self._ctx.network.send(peer, Announce(tuple(own), self._ctx.meta.end))
 
     @staticmethod
     def _has_begun(group: Group) -> bool:
