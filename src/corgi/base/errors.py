@@ -68,7 +68,7 @@ _ROWS: tuple[ErrorKind, ...] = (
               "an idempotent producer can retry without creating duplicates"),
     ErrorKind(14, "overloaded", True, "The node has reached its limit of pending requests or of memory.",
               "reduce the request rate, or add nodes"),
-    ErrorKind(15, "disk-full", True, "Too many nodes are out of disk space; new messages are rejected.",
+    ErrorKind(15, "disk-full", True, "Too many nodes are out of disk space for this write.",
               "trim or delete topics, shorten retention, or add disk space; corgi status says what still works"),
     ErrorKind(16, "unsupported-version", False, "The request or data needs a newer release, or a feature level that is not active.",
               "corgi cluster level shows each node's release; upgrade any older node or client, then run: corgi cluster level --raise"),

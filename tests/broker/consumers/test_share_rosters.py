@@ -117,10 +117,10 @@ def test_join_fails_unless_it_is_stored() -> None:
     inbox.filter = lambda _from, _to, message: not isinstance(message, Accepted)
     join = inbox.begin("two", JOIN)
     inbox.run(SUBMIT_TIMEOUT_S + 1, 0.05)
-    assert inbox.code(join) == "not-leader"
+    assert inbox.code(join) == "disk-full"
 
 
-@pytest.mark.parametrize(("left", "error"), [(1 / 2, ""), (1 / 8, "not-leader")])
+@pytest.mark.parametrize(("left", "error"), [(1 / 2, ""), (1 / 8, "disk-full")])
 def test_join_works_on_full_disks_until_only_deletions_fit(left: float, error: str) -> None:
     inbox = Inbox()
     inbox.beat("one", LEAVE)  # starts the term

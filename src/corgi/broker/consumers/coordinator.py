@@ -480,6 +480,9 @@ class Coordinator(Service):
             term.saving.discard(name)
         if error == errors.UNSETTLED:
             self._mark(term, name)  # the record has changed in the meantime
+        if error == errors.DISK_FULL:  # the members would otherwise only see a timeout
+            for heartbeat in term.joining.pop(name, []):
+                heartbeat.fail(CorgiError("disk-full"))
         if error:
             return  # ``advance`` retries
         group.saved(roster, members, epoch)

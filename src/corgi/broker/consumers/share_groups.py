@@ -103,7 +103,8 @@ class ShareGroups(Service):
         if request.epoch <= 0:
             failure = await failure_of(self._rosters.save(name))
             if failure is not None and request.epoch == 0:
-                raise CorgiError("not-leader", f"the member could not be stored: {failure.message}")  # clients retry
+                code = failure.code if failure.code == "disk-full" else "not-leader"  # clients retry both
+                raise CorgiError(code, f"the member could not be stored: {failure.message}")
         return result
 
     def conflict(self, term: Term, name: str, topics: Iterable[str]) -> CorgiError | None:

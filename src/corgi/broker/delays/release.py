@@ -19,7 +19,7 @@ from functools import partial
 
 from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER, TOPIC_FROZEN, UNSETTLED, CorgiError
+from corgi.base.errors import BY_NUMBER, DISK_FULL, TOPIC_FROZEN, UNSETTLED, CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.limits import MIB
 from corgi.base.origin_headers import is_named
@@ -47,6 +47,7 @@ DECODED_BYTES_PER_TURN = 4 * MIB  # of batches in `__delay`
 READ_AHEAD_TIMERS = 64
 SUBMIT_TIMEOUT_S = 5.0
 RETRY_S = 0.25
+DISK_FULL_RETRY_S = 2.0
 REFUSED_RETRY_S = 5.0
 TAKEOVER_DELAY_S = 0.05  # a new leader first serves the writes that waited for it
 CLOCK_CHECK_S = 60.0  # the longest sleep, in case the date steps forward
@@ -252,7 +253,8 @@ class Release(Service):
                 self._released += batches.count
                 return
             if not term.single:
-                term.not_before = self._host.clock.now() + RETRY_S
+                pause_s = DISK_FULL_RETRY_S if outcome.error == DISK_FULL else RETRY_S
+                term.not_before = self._host.clock.now() + pause_s
             elif len(keys) == 1 and outcome.error not in (UNSETTLED, TOPIC_FROZEN):  # the topic's settings have changed
                 self._hold_back(group, term, *keys, error=outcome.error)
             term.schedule.add(keys.values())

@@ -14,7 +14,7 @@ from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import next_time_ms
 from corgi.base.directory import Owner
-from corgi.base.errors import CorgiError
+from corgi.base.errors import DISK_FULL, CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
@@ -29,6 +29,7 @@ from corgi.state.schedules import Fired, Phase, Schedule, ScheduleKey
 
 SUBMIT_TIMEOUT_S = 5.0
 RETRY_MS = 250
+DISK_FULL_RETRY_MS_MAX = 15_000  # on a full disk, a schedule waits for as long as it is already late
 MOVE_CHECK_MS = 1_000  # a move that has not advanced for this long is completed here
 PAUSED_CHECK_MS = 1_000
 LATE_MS = 60_000  # with missed="skip", a time that is later than this is not published
@@ -171,7 +172,9 @@ class Scheduler(Service):
             self._in_flight.discard(key)
             if not outcome.error:
                 self._host.count("schedules_fired" if batch else "schedules_skipped")
-            self._plan(key, self._host.timekeeper.confirmed_ms() + RETRY_MS if outcome.error else 0)
+            late_ms = now_ms - schedule.next_ms if outcome.error == DISK_FULL else 0
+            pause_ms = max(RETRY_MS, min(late_ms, DISK_FULL_RETRY_MS_MAX))
+            self._plan(key, self._host.timekeeper.confirmed_ms() + pause_ms if outcome.error else 0)
 
         fired = Fired(schedule.topic, schedule.name, schedule.version, schedule.next_ms, time_ms, next_ms)
         body = encode_data([(schedule.topic, schedule.partition, batch)] if batch else [], records=[data_record(fired)])

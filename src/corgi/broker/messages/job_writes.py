@@ -25,7 +25,7 @@ from corgi.broker.messages import rules
 from corgi.broker.messages.mirrors import reply_to_write
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
-from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.host import PaxosGroup, ServiceHost, lacks_reserve_reports
 from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
@@ -79,7 +79,7 @@ class JobWrites(Service):
             CommandKind.COPIED_JOBS,
             encode_copied_jobs(stored, batches, level),
             timeout_s=timeout_s(message.timeout_ms),
-            frees_space=not any(batches),  # settlements must get through on a full disk
+            frees_space=not any(batches) and lacks_reserve_reports(self._host, group),
             fence=Unfenced.GUARDED,
         )
         return reply_to_write(command)

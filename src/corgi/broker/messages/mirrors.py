@@ -27,7 +27,7 @@ from corgi.broker.messages import rules
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import ServiceHost, lacks_reserve_reports, log_in
 from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
@@ -87,10 +87,18 @@ class Mirrors(Service):
             CommandKind.MIRRORED,
             encode_mirrored(message.entries, payload, self._host.groups[group].level),
             timeout_s=timeout_s(message.timeout_ms),
-            frees_space=not payload,  # a new log start must get through on a full disk
+            frees_space=not payload and (lacks_reserve_reports(self._host, group) or self._trims(group, message)),
             fence=Unfenced.GUARDED,
         )
         return reply_to_write(command)
+
+    def _trims(self, group: GroupId, message: WriteMirror) -> bool:
+        """Return whether the request may move a log start. Reports and offsets alone free no space."""
+        for entry in message.entries:
+            log = log_in(self._host.groups[group], TopicId(entry.topic), entry.partition)
+            if entry.source_start and (log is None or log.start < min(entry.source_start, log.end)):
+                return True
+        return False
 
     @handles(DescribeMirror, permission=rules.may_describe_mirror)
     def describe(self, client: ClientSession, message: DescribeMirror) -> Awaitable[DescribeMirrorReply]:

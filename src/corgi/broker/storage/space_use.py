@@ -1,22 +1,32 @@
 """What a command uses disk space for, which decides how long a full disk accepts it (``disk_space``).
 
-Proposers and acceptors both classify a command by its content, with these functions.
+Proposers and acceptors both classify a command by its content, with these functions. Only a topic of results is looked
+up in the catalog, whose copies differ while a topic is being created or deleted. An unknown topic gets the lower use,
+so that an acceptor does not refuse what the proposer has admitted.
+
+A part of a two-phase transaction does not show whether the transaction settles an input. So all parts count as results,
+and the node that receives any other transaction refuses it before it writes anything.
 """
 
 from __future__ import annotations
 
 from enum import IntEnum
 
+from corgi.base import dead_letters
+from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, parse_header
 from corgi.base.command import Buffer, CommandKind, decode_data
-from corgi.base.dead_letters import holds_letters
-from corgi.base.ids import CHECKPOINTS, DELAY, FIRST_USER_TOPIC, TopicId
+from corgi.base.errors import CorgiError
+from corgi.base.ids import CHECKPOINTS, DELAY, FIRST_USER_TOPIC, TRANSACTIONS, TopicId
+from corgi.base.job_headers import RETRY_OF
 from corgi.base.job_results import RESULTS_SUFFIX, source_of
 from corgi.base.records import iter_batch
 from corgi.state.catalog import Catalog
 from corgi.state.mirrored import holds_batches
+from corgi.state.timers import message_of
 
 _COPIES = (CommandKind.MIRRORED, CommandKind.COPIED_JOBS)  # their bodies are a table, and then any batches
 _WITH_MESSAGES = (CommandKind.CHUNKED, CommandKind.COMPACTED, CommandKind.SPOOLED)
+_LETTER_HEADERS = frozenset((dead_letters.TOPIC, dead_letters.ERROR))
 
 
 class SpaceUse(IntEnum):
@@ -24,7 +34,7 @@ class SpaceUse(IntEnum):
 
     FREEING = 0  # deletions, changes of settings and elections; the submitter declares it with ``frees_space``
     ORDINARY = 1  # everything without messages, such as leases, settlements and commits
-    RESULT = 2  # the messages that draining a backlog produces: results and dead letters
+    RESULT = 2  # the messages that continue accepted ones: results, dead letters, retries and due timers
     MESSAGE = 3  # new messages, and copies that use space before they free any
 
 
@@ -37,27 +47,43 @@ def use_of(kind: int, body: Buffer, meta: Catalog) -> SpaceUse:
     return SpaceUse.ORDINARY
 
 
+def is_new(topic: TopicId, batch: Buffer, meta: Catalog) -> bool:
+    """Return whether a batch for a user topic has new messages, and not only results, dead letters or retries."""
+    return not (_may_hold_results(topic, meta) or _continues_jobs(batch))
+
+
 def _use_of_data(body: memoryview, meta: Catalog) -> SpaceUse:
     data = decode_data(body, 0)
-    topics = [append.topic for append in data.appends]
-    with_messages = {topic for topic in topics if topic >= FIRST_USER_TOPIC or topic == DELAY}
-    if not with_messages:
+    batches = [(append.topic, body[append.at : append.at + append.length]) for append in data.appends]
+    messages = [(topic, batch) for topic, batch in batches if topic >= FIRST_USER_TOPIC]
+    timers = [record.value for topic, batch in batches if topic == DELAY for record in iter_batch(batch)]
+    delayed = [message_of(timer) for timer in timers if timer is not None]
+    if not messages and not delayed:
         return SpaceUse.ORDINARY
-    settles_input = bool(data.guards) and CHECKPOINTS in topics
-    ends_timers = topics == [DELAY] and _has_no_values(body[data.appends[0].at :])
-    if settles_input or ends_timers or all(_holds_results(topic, meta) for topic in with_messages):
+    # A guarded command that also writes one of these settles an input, or commits a prepared message.
+    has_input = any(topic in (CHECKPOINTS, TRANSACTIONS) for topic, _ in batches)
+    fires_timers = bool(timers) and not delayed and not data.records  # a client's request has a deduplication entry
+    if data.guards and (has_input or fires_timers):
         return SpaceUse.RESULT
-    return SpaceUse.MESSAGE
+    has_new = any(not _is_transactional(batch) and is_new(topic, batch, meta) for topic, batch in messages)
+    return SpaceUse.MESSAGE if has_new or not all(map(_continues_jobs, delayed)) else SpaceUse.RESULT
 
 
-def _has_no_values(batch: memoryview) -> bool:
-    return all(record.value is None for record in iter_batch(batch))
+def _is_transactional(batch: Buffer) -> bool:
+    return len(batch) >= HEADER_BYTES and bool(parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL)
 
 
-def _holds_results(topic: TopicId, meta: Catalog) -> bool:
-    """Return whether a topic is known to hold results, dead letters or retries."""
-    found = meta.topics.by_id.get(topic)
-    if found is None:
+def _continues_jobs(batch: Buffer) -> bool:
+    """Return whether every record is a dead letter, a record for a retry topic, or a framework's retry."""
+    try:
+        names = (dict(record.headers).keys() for record in iter_batch(batch, checked=True))
+        return all(RETRY_OF in headers or headers >= _LETTER_HEADERS for headers in names)
+    except CorgiError:  # plain topics store batches without decoding them
         return False
-    is_companion = bool(source_of(found.name, found.config))
-    return holds_letters(found.name) or (is_companion and found.name.endswith(RESULTS_SUFFIX))
+
+
+def _may_hold_results(topic: TopicId, meta: Catalog) -> bool:
+    found = meta.topics.by_id.get(topic)
+    if found is None or (found.source and ".dead." in found.name):
+        return True
+    return bool(source_of(found.name, found.config)) and found.name.endswith(RESULTS_SUFFIX)

@@ -115,7 +115,8 @@ class Decisions:
             change = f"transaction {after.number} of {name!r}: {previous.name} becomes {after.state.name}"
             self._host.note("transaction-wrong", self.home(name), change)
             raise CorgiError("invariant-failed", change)
-        await self.records.replace(name, stored.version, encode(after), remaining_s)
+        ends = previous != Phase.DONE and after.state not in (Phase.OPEN, Phase.STAGED)
+        await self.records.replace(name, stored.version, encode(after), remaining_s, ends=ends)
 
     def markers_applied(self, name: str, record: TransactionState) -> bool:
         """Return whether the markers of this record are applied, so that it could become done."""

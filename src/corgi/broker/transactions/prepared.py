@@ -162,7 +162,7 @@ class Prepared:
             # The freeze has overtaken it. Its producer will not settle it, and the promotion would wait for that.
             version = written.result().appends[0].base_offset
             rollback = _settling(group, key, record, version, self._host.wall_ms(), commit=False)
-            await unless_overtaken(self._write(group, rollback, patience_s))
+            await unless_overtaken(self._write(group, rollback, patience_s, frees_space=True))
             raise CorgiError("topic-frozen")
         return t.PrepareReply(OK, "")
 
@@ -176,8 +176,9 @@ class Prepared:
             return False
         return any(key in replica.machine.transaction_records.by_key for key in self._keys(group, message))
 
-    def _write(self, group: GroupId, body: bytes, remaining_s: float) -> Future[Outcome]:
-        return write(self._host, group, CommandKind.DATA, body, timeout_s=remaining_s, fence=Unfenced.GUARDED)
+    def _write(self, group: GroupId, body: bytes, remaining_s: float, *, frees_space: bool = False) -> Future[Outcome]:
+        kind, fence = CommandKind.DATA, Unfenced.GUARDED
+        return write(self._host, group, kind, body, timeout_s=remaining_s, frees_space=frees_space, fence=fence)
 
     def _is_handed_over(self, group: GroupId, message: t.Prepare) -> bool:
         """Return whether the topic is draining or frozen, so that a commit could be refused later (ADR 51)."""
@@ -204,7 +205,7 @@ class Prepared:
             if record.settled:
                 return t.SettleReply(OK, "", NO_OFFSET, -1)
             body = _settling(group, key, record, stored.version, self._host.wall_ms(), commit=message.commit)
-            written = self._write(group, body, deadline.remaining_s)
+            written = self._write(group, body, deadline.remaining_s, frees_space=not message.commit)
             if await unless_overtaken(written):
                 break
             stored = None  # a concurrent request won, so read its outcome

@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.fence import Unfenced
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import ServiceHost, lacks_reserve_reports
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.waits import barrier, write
 from corgi.broker.transactions.queries import RECORD
@@ -76,8 +76,13 @@ class Records:
             self._reported.forget(name)
         self._cache(name, record or NO_RECORD)
 
-    async def replace(self, name: str, version: int, body: bytes | None, remaining_s: float) -> None:
-        """Replace ``version`` with ``body``, or delete it. Raises "unsettled" if another write came first."""
+    async def replace(
+        self, name: str, version: int, body: bytes | None, remaining_s: float, *, ends: bool = True
+    ) -> None:
+        """Replace ``version`` with ``body``, or delete it. Raises "unsettled" if another write came first.
+
+        A write that ``ends`` a transaction may use the last part of a full disk.
+        """
         home = self.home(name)
         key = key_of(name)
         batch = encode_record(key, body, self._host.wall_ms())
@@ -89,7 +94,7 @@ class Records:
                 CommandKind.DATA,
                 command,
                 timeout_s=remaining_s,
-                frees_space=True,
+                frees_space=ends or lacks_reserve_reports(self._host, home),
                 fence=Unfenced.GUARDED,
             )
         except CorgiError as error:

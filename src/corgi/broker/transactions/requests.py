@@ -47,7 +47,7 @@ class TransactionRequests(Service):
         self._queries = queries
         self.decisions = Decisions(host, queries)
         fencing = Fencing(host, queries, self.decisions)
-        self.transactions = Transactions(host, router, self.decisions, fencing, producers, names)
+        self.transactions = Transactions(host, router, self.decisions, fencing, producers, names, disk_full)
         self.epochs = Epochs(host, self.transactions, self.decisions, producers, names)
         self.staged = StagedTransactions(host, router, queries, self.decisions, self.transactions)
         self.prepared = Prepared(host, router, queries, disk_full)

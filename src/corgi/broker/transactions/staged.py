@@ -29,6 +29,7 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.validation import check_capacity, check_writable
 from corgi.broker.service.waits import failure_of, write
+from corgi.broker.storage.space_use import is_new
 from corgi.broker.transactions import rules
 from corgi.broker.transactions.attempts import Attempts
 from corgi.broker.transactions.decisions import Decisions
@@ -103,6 +104,9 @@ class StagedTransactions:
             check_writable(place, batch)
             if full is None and topic not in inputs:
                 full = _refusal_if_full(place, batch)
+            lacks_space = not has_results and place.group in self._transactions.disk_full()
+            if lacks_space and is_new(topic, batch, self._host.meta):  # a transactional batch would pass as a result
+                full = CorgiError("disk-full")
             batches.append(_Batch(place.group, topic, partition, bytes(batch)))
         checkpoints = checkpoints_by_group(self._router, message.checkpoints)
         acknowledgements = acknowledgements_by_group(self._router, message.acknowledgements)
@@ -154,7 +158,7 @@ class _Request:
         self._attempts = Attempts(host, decisions, message.name, message.timeout_ms)
 
     async def run(self, queries: Queries, full: CorgiError | None) -> t.TransactReply:
-        """Return the reply. ``full`` is the error of a full topic, which refuses a transaction that has not begun."""
+        """Return the reply. ``full`` is the error of a full topic or disk, for a transaction that has not begun."""
         try:
             await self._commit(full)
         except CorgiError as error:

@@ -11,7 +11,7 @@ on the record alone is sent only after a barrier. ``epochs`` protects newer Kafk
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Container, Iterable
 
 import msgspec
 
@@ -63,7 +63,9 @@ class Transactions:
         fencing: Fencing,
         producers: NewProducers,
         names: ProducerNameLog,
+        disk_full: Callable[[], Container[GroupId]],
     ) -> None:
+        self.disk_full = disk_full  # returns the Paxos groups that refuse new messages
         self._host = host
         self._router = router
         self._decisions = decisions
@@ -149,6 +151,10 @@ class Transactions:
 
     @handles(t.OpenTransaction, permission=rules.may_transact, messaging=True)
     async def open(self, client: ClientSession, message: t.OpenTransaction) -> t.OpenTransactionReply:
+        has_input = message.checkpoints or message.acknowledgements
+        groups = (self._router.to_write(*place).group for place in message.partitions)
+        if not has_input and any(group in self.disk_full() for group in groups):
+            raise CorgiError("disk-full")  # its batches would pass as results
         await self.begin(message)
         return t.OpenTransactionReply(OK, "")
 

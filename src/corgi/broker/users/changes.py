@@ -32,7 +32,7 @@ from corgi.broker.service.bounds import check_range
 from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import ServiceHost, lacks_reserve_reports
 from corgi.broker.service.waits import write
 from corgi.broker.users.audit import audit_batch, entry_of
 from corgi.broker.users.audit_budget import AuditBudget
@@ -319,12 +319,14 @@ class Changes:
             secret = authority.random_bytes(SECRET_BYTES)
             change = replace(change, secret=secret, first_admin=authority.policy.files.first_admin)
         body = encode_change(change, audit_batch(caller, entries, host.wall_ms()))
-        return host.driver.start(self._write(body, timeout_s))
+        # Programs create tokens all day, which would use up the part of a full disk that is kept for deletions.
+        is_routine = any(edit.token for edit in change.edits) and not lacks_reserve_reports(host, META_GROUP)
+        return host.driver.start(self._write(body, timeout_s, frees_space=not is_routine))
 
-    async def _write(self, body: bytes, timeout_s: float) -> None:
+    async def _write(self, body: bytes, timeout_s: float, *, frees_space: bool) -> None:
         kind = CommandKind.USERS
         outcome = await write(
-            self._host, META_GROUP, kind, body, timeout_s=timeout_s, frees_space=True, fence=Unfenced.REQUEST
+            self._host, META_GROUP, kind, body, timeout_s=timeout_s, frees_space=frees_space, fence=Unfenced.REQUEST
         )
         enforced: Future[None] = Future()
         self._copy.spread(int(outcome.detail), SPREAD_S, enforced.finish)

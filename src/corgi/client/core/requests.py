@@ -29,7 +29,7 @@ from corgi.client.core.options import ClientOptions
 from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.delay_messages import CancelTimer, PublishLater
-from corgi.wire.group_messages import Commit
+from corgi.wire.group_messages import Commit, GroupHeartbeat
 from corgi.wire.messages import Fetch, InitProducer, Metadata, WireMessage
 from corgi.wire.poll_messages import Poll
 from corgi.wire.queue_messages import SettleMessages, Work
@@ -49,6 +49,8 @@ _HEDGED = frozenset({
     PublishLater, PublishOnce, PublishTogether, CancelTimer, Metadata, InitProducer, Commit, SettleMessages,
     Atomic, Transact, OpenTransaction, EndTransaction, Prepare, Settle,
 })  # fmt: skip
+_CONSUMING = (Work, GroupHeartbeat, SettleMessages, Commit)  # consumers repeat these, so no caller may see their errors
+DISK_FULL_WARNING_S = 60.0  # between warnings that consumers wait for disk space
 
 
 class PendingRequest:
@@ -119,6 +121,8 @@ class RequestTracker:
         self._timeout_at = inf  # no request times out earlier; thousands of long polls must not be scanned each time
         self._refusal: CorgiError | None = None  # set once the client is closed or has failed
         self.epoch_s: float | None = None  # the cluster's time minus this client's clock
+        self.on_disk_full: Callable[[CorgiError], None] = lambda _: None
+        self._warned_at = -inf
 
     def ask(
         self,
@@ -248,11 +252,20 @@ class RequestTracker:
             return
         if error.code in ("outcome-unknown", "timeout"):
             self._in_doubt(ask)
-        ask.last_error = error
+        if error.code == "disk-full" and isinstance(ask.message, _CONSUMING):
+            self._warn(error)
+        was_full = ask.last_error is not None and ask.last_error.code == "disk-full"
+        if not (was_full and error.code == "not-leader"):  # a retry goes to another node, which only redirects it
+            ask.last_error = error
         ask.retry_at = 0.0 if lost else self._clock.now() + ask.backoff.next()
         del self._out[ask]
         self._hedged.pop(ask, None)
         self._waiting[ask] = None
+
+    def _warn(self, error: CorgiError) -> None:
+        if self._clock.now() - self._warned_at >= DISK_FULL_WARNING_S:
+            self._warned_at = self._clock.now()
+            self.on_disk_full(error)
 
     def _in_doubt(self, ask: PendingRequest) -> None:
         """Record that the cluster may have acted on the latest attempt."""

@@ -105,6 +105,7 @@ class Shell:
         )
         self.core.queue_workers.wall_offset_s = wall() - self.precise_time()
         self.core.on_replaced = lambda error: logger.warning("%s; pending calls and consumers end", error.message)
+        self.core.requests.on_disk_full = lambda error: logger.warning("a consumer waits for disk space: %s", error)
 
     async def start(self) -> None:
         """Connect, and return once the cluster metadata is known.

@@ -29,7 +29,7 @@ from corgi.base.batch import (
 )
 from corgi.base.command import Buffer
 from corgi.base.compression import CODECS
-from corgi.base.errors import INVALID_RECORD, OUT_OF_ORDER_SEQUENCE, TRANSACTION_FENCED, CorgiError
+from corgi.base.errors import DISK_FULL, INVALID_RECORD, OUT_OF_ORDER_SEQUENCE, TRANSACTION_FENCED, CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.job_headers import are_valid
 from corgi.base.job_results import BATCHES_SUFFIX
@@ -308,6 +308,8 @@ def handle(call: Call[Request]) -> None:
             group = GroupId(0) if topic is None else topic.group_of(partition)
             if not error and not call.quiet and context.hosted_elsewhere(group):
                 error = Code.NOT_LEADER_OR_FOLLOWER  # or the client would keep using this node
+            if not error and request.transactional_id and _is_disk_full(context, group):
+                error = code_of(DISK_FULL)
             result = _Result(partition, group, error)
             results.append(result)
             if not error and topic is not None and batch is not None:
@@ -323,6 +325,14 @@ def handle(call: Call[Request]) -> None:
         pending.submit(batches)
 
 
+def _is_disk_full(context: KafkaContext, group: GroupId) -> bool:
+    """Return whether transactional batches must be refused here, because they would pass as results.
+
+    A Kafka client sends its input's offsets only after its batches, so these count as new messages.
+    """
+    return group in context.services.transactions.transactions.disk_full()
+
+
 def _handle_single(call: Call[Request]) -> bool:
     """Do what ``handle`` would for one valid batch of a hosted partition. Return False for any other request."""
     request, session = call.request, call.session
@@ -332,6 +342,8 @@ def _handle_single(call: Call[Request]) -> bool:
         return False
     group = topic.group_of(partition)
     if call.version < _FLEXIBLE or not session.context.node.groups[group].is_serving or _fault(data, call.version):
+        return False
+    if request.transactional_id and _is_disk_full(session.context, group):
         return False
     if not session.caller.unchecked and not _is_plainly_permitted(call, name, data):
         return False

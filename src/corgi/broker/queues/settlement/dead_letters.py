@@ -17,14 +17,24 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import NamedTuple, Protocol
 
 from corgi.base import dead_letters as d
 from corgi.base import job_results, levels
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.errors import BY_CODE, BY_NUMBER, NOT_LEADER, OK, RECORD_TOO_LARGE, TOPIC_EXISTS, UNSETTLED, CorgiError
+from corgi.base.errors import (
+    BY_CODE,
+    BY_NUMBER,
+    DISK_FULL,
+    NOT_LEADER,
+    OK,
+    RECORD_TOO_LARGE,
+    TOPIC_EXISTS,
+    UNSETTLED,
+    CorgiError,
+)
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.letter_topics import route_letter
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
@@ -52,6 +62,7 @@ COMMAND_LETTERS_MAX = 100
 COMMAND_BYTES = MIB  # a command is closed once its letters reach this size
 SUBMIT_S = 5.0
 TOPIC_CHANGE_MS = 5_000
+DISK_FULL_PAUSE_S = 2.0  # for which letters that a full disk has refused are not read and submitted again
 DUPLICATE = BY_CODE["duplicate"].number
 DEDUP_IDS_FULL = BY_CODE["too-many-dedup-ids"].number
 
@@ -187,6 +198,7 @@ class DeadLetters:
         self._host = host
         self._read = read
         self._topics = DeadLetterTopics(host, administration)
+        self._paused: dict[tuple[SettledKey, Offset], float] = {}  # until when, by the first offset; oldest first
 
     def bury(
         self,
@@ -211,7 +223,23 @@ class DeadLetters:
         """
         reasons = dict.fromkeys(offsets, why.decode()) if isinstance(why, bytes) else why
         target = self.redrive_topic(part, group)
-        self._continue(_Job(part, group, offsets, tries, done, reasons, tracebacks, by, keep_deleted, target))
+        first = SettledKey(group, part.log.topic, part.log.partition), min(offsets, default=Offset(-1))
+
+        def ended(error: int) -> None:
+            if error == DISK_FULL:
+                self._paused.setdefault(first, self._host.clock.now() + DISK_FULL_PAUSE_S)
+            done(error)
+
+        self._end_pauses()
+        if first in self._paused:
+            self._host.later(partial(done, DISK_FULL))
+        else:
+            self._continue(_Job(part, group, offsets, tries, ended, reasons, tracebacks, by, keep_deleted, target))
+
+    def _end_pauses(self) -> None:
+        now = self._host.clock.now()
+        for first, _ in list(takewhile(lambda item: item[1] <= now, self._paused.items())):
+            del self._paused[first]
 
     async def free_ids(self, part: Partition, group: str, offsets: Iterable[Offset]) -> None:
         """Let these messages have new dead letters. Call it before they are reopened. Raises CorgiError."""

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, GroupId
+from corgi.base.settlements import Cause
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.host import ServiceHost
 from corgi.state.outcomes import Outcome
@@ -23,7 +24,8 @@ def submit_settlement(
     fence: Fence = None,
 ) -> None:
     body = encode_data([(CHECKPOINTS, int(group), settlement_batch(host, group, key, settlement))])
-    host.submit(group, CommandKind.DATA, body, done, timeout_s=SUBMIT_S, fence=fence)
+    is_purge = settlement.cause == Cause.PURGE
+    host.submit(group, CommandKind.DATA, body, done, timeout_s=SUBMIT_S, frees_space=is_purge, fence=fence)
 
 
 def settlement_batch(host: ServiceHost, group: GroupId, key: SettledKey, settlement: Settlement) -> bytes:

@@ -388,6 +388,7 @@ class Settling(Service):
             body,
             applied,
             timeout_s=timeout_s(message.timeout_ms),
+            frees_space=message.cause == Cause.PURGE and not appends,
             fence=part.ballot,
             wait_s=wait_s,
         )

@@ -176,7 +176,7 @@ class _Poll:
     def _failed(self, call: _Call, error: CorgiError) -> None:
         if self.found:
             call.abandon(keep=False)
-        elif not (self._attempts and is_passing(error)) or error.code == "overloaded":
+        elif not (self._attempts and is_passing(error)) or error.code in ("overloaded", "disk-full"):
             raise error
 
 

@@ -1,0 +1,51 @@
+"""Nodes agree on what a command uses disk space for, and report their reserves only from feature level 8."""
+
+import msgspec
+import pytest
+
+import corgi
+from corgi.base import dead_letters
+from corgi.base.command import CommandKind, encode_append
+from corgi.base.records import encode_batch
+from corgi.broker.storage.space_use import SpaceUse, use_of
+from corgi.paxos.node_messages import Heartbeat, HeartbeatReply, before_level_8
+from corgi.wire.frame import encode_header
+
+PLAIN = (b"key", b"value", (), 1)
+LETTER = dead_letters.letter(PLAIN, dead_letters.Origin("jobs", 0, 0), 1, "it failed")
+
+
+def catalog(cluster):
+    return cluster.nodes.process_of(1).node.meta
+
+
+@pytest.mark.parametrize(("name", "record"), [("jobs.dead.workers", LETTER), ("jobs.results", PLAIN)])
+async def test_deleting_its_topic_does_not_change_the_use_of_a_result(virtual_cluster, name, record):
+    mq = await corgi.connect(virtual_cluster.servers)
+    await mq.topics.create("jobs", queues=True, results="1h")
+    await mq.topics.create("jobs.dead.workers")
+    meta = catalog(virtual_cluster)
+    body = encode_append(meta.topics.get(name).topic, 0, encode_batch([record]))
+    assert use_of(CommandKind.DATA, body, meta) is SpaceUse.RESULT
+    await mq.topics.delete("jobs.dead.workers")
+    await mq.topics.delete("jobs")
+    assert meta.topics.get(name) is None
+    assert use_of(CommandKind.DATA, body, meta) is SpaceUse.RESULT
+
+
+@pytest.mark.parametrize(
+    "batch", [encode_batch([LETTER, PLAIN]), encode_batch([LETTER])[:-9]], ids=["mixed", "malformed"]
+)
+async def test_batch_is_new_unless_all_its_records_are_letters(virtual_cluster, batch):
+    mq = await corgi.connect(virtual_cluster.servers)
+    await mq.topics.create("events")
+    meta = catalog(virtual_cluster)
+    assert use_of(CommandKind.DATA, encode_append(meta.topics.get("events").topic, 0, batch), meta) is SpaceUse.MESSAGE
+
+
+@pytest.mark.parametrize("kind", [Heartbeat, HeartbeatReply])
+def test_short_heartbeat_ends_with_the_last_field_of_level_7(kind):
+    heartbeat = kind(1, 2, 3, 4, (), full=True)
+    short = before_level_8(heartbeat)
+    assert len(msgspec.msgpack.decode(encode_header(short))) == kind.__struct_fields__.index("flow") + 1
+    assert (short.TYPE, msgspec.msgpack.decode(encode_header(short), type=kind)) == (kind.TYPE, heartbeat)
