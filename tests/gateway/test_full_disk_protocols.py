@@ -15,7 +15,7 @@ from sqs_support import Queue, bodies, redrive_to, sqs_client
 import corgi
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import serve
-from full_cluster import FullCluster
+from full_processes import FullCluster
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long

@@ -117,7 +117,7 @@ def test_join_fails_unless_it_is_stored() -> None:
     inbox.filter = lambda _from, _to, message: not isinstance(message, Accepted)
     join = inbox.begin("two", JOIN)
     inbox.run(SUBMIT_TIMEOUT_S + 1, 0.05)
-    assert inbox.code(join) == "disk-full"
+    assert inbox.code(join) == "not-leader"
 
 
 @pytest.mark.parametrize(("left", "error"), [(1 / 2, ""), (1 / 8, "disk-full")])
