@@ -18,10 +18,7 @@ DAY_S = 24 * HOUR_S
 AWAKE_S = (2.33, 2.67, 3.19, 5.43)
 
 # Open faults. A test checks that each still occurs.
-KNOWN_LEAKS = {
-    "Sender._queues": "a client keeps its send queue for each partition of a deleted topic",
-    "Identity.sequences": "a transactional producer keeps its sequence number for each partition of a deleted topic",
-}
+KNOWN_LEAKS = {}
 
 # The tables that need not shrink, by reason.
 BOUNDED = {

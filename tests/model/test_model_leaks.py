@@ -49,12 +49,13 @@ def test_remains_of_a_topic_are_found(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("table", leaks.KNOWN_LEAKS)
-def test_known_leak_still_occurs(table, monkeypatch):
-    monkeypatch.delitem(leaks.KNOWN_LEAKS, table)
-    with pytest.raises(Mismatch) as raised:
-        JobRun.check(*PROGRAM)
-    assert raised.value.rule.endswith(table)
+def test_only_the_known_leaks_occur(monkeypatch):
+    JobRun.check(*PROGRAM)
+    for table in list(leaks.KNOWN_LEAKS):
+        with monkeypatch.context() as patch:
+            patch.delitem(leaks.KNOWN_LEAKS, table)
+            with pytest.raises(Mismatch, match=table):
+                JobRun.check(*PROGRAM)
 
 
 @pytest.mark.long

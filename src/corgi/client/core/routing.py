@@ -8,6 +8,8 @@ takeover order.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Protocol
+from weakref import WeakSet
 from zlib import crc32
 
 from msgspec.structs import replace
@@ -87,6 +89,13 @@ class TopicRoute:
         return info.topic < self.topic or (info.topic == self.topic and len(info.groups) < self.partitions)
 
 
+class TopicWriter(Protocol):
+    """An owner of sequence numbers."""
+
+    def forget_topic(self, topic: TopicId) -> None:
+        """Free the state of a topic that seems deleted. It may return, because a node's answer can be stale."""
+
+
 class Routing:
     """The routing table, built from metadata responses, pushes and link events."""
 
@@ -107,6 +116,7 @@ class Routing:
         self.suspected: dict[NodeId, float] = {}  # connected but unusually silent nodes, and since when
         self.answered_s: dict[NodeId, float] = {}  # the first response time on each link
         self.downlink = Downlink()
+        self._writers: dict[TopicId, WeakSet[TopicWriter]] = {}  # of known topics
 
     def is_foreign(self, incarnation: str | None) -> bool:
         """Return whether a node that reports this incarnation has another history than the one in use."""
@@ -133,7 +143,8 @@ class Routing:
         """Discard everything that was learned from the cluster's history."""
         self.incarnation, self.level, self._version = None, 0, 0
         self.leaders, self.terms, self.replicas = [], [], []
-        self.topics.clear()
+        for route in list(self.topics.values()):
+            self._drop_topic(route)
 
     def learn(self, reply: MetadataReply) -> list[str]:
         """Apply a metadata response. Return the names of new or changed topics."""
@@ -154,15 +165,34 @@ class Routing:
         Any error other than "unknown-topic" leaves the cached entry unchanged. A topic that is not open is being
         created or expanded: some of its partitions reject requests briefly, and the others work.
         """
-        if info.error:
-            return info.error == UNKNOWN_TOPIC and self.topics.pop(info.name, None) is not None
         known = self.topics.get(info.name)
+        if info.error:
+            if known is None or info.error != UNKNOWN_TOPIC:
+                return False
+            self._drop_topic(known)
+            return True
         if known is not None and known.topic == info.topic and not info.family:  # from a node of an older release
             info = replace(info, family=known.info.family)
         if known is not None and (known.info == info or known.newer_than(info)):
             return False
+        if known is not None and known.topic != info.topic:
+            self._drop_topic(known)
         self.topics[info.name] = TopicRoute(info)
         return True
+
+    def add_writer(self, topic: TopicId, writer: TopicWriter) -> bool:
+        """Have a writer notified when a topic is no longer known. Return False if that is so already."""
+        if topic not in self._writers:
+            if all(route.topic != topic for route in self.topics.values()):
+                return False
+            self._writers[topic] = WeakSet()
+        self._writers[topic].add(writer)
+        return True
+
+    def _drop_topic(self, route: TopicRoute) -> None:
+        del self.topics[route.name]
+        for writer in self._writers.pop(route.topic, ()):
+            writer.forget_topic(route.topic)
 
     def two_phase_obstacle(self, topics: Sequence[TopicRoute]) -> str:
         """Return why these topics cannot take part in a two-phase transaction, or ""."""

@@ -14,6 +14,8 @@ How order is preserved and duplicates are avoided:
    the rejected batch had an attempt with an unknown outcome, later batches that also had one fail as unknown.
 6. After a node has refused a batch as overloaded, the queue sends one batch at a time for a while.
 7. ``spooling`` adds rules for topics that accept messages without a quorum.
+8. The queues of a deleted topic are dropped once they are empty. If that topic returns, its new queues count from 0,
+   so they get another producer id.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from functools import cache, partial
 from math import inf
 
 from corgi.base.errors import CorgiError
-from corgi.base.ids import NodeId
+from corgi.base.ids import NodeId, TopicId
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.batch import (
     EPOCH_MAX,
@@ -77,6 +79,8 @@ class Sender:
         self._results = DeliveryResults(routing, self.counters, removed, self.offer, doubt_topic)
         self._need_identity = need_identity
         self._queues: dict[tuple[int, int, int], PartitionQueue] = {}
+        self._deleted: dict[PartitionQueue, None] = {}  # queues of deleted topics
+        self._dropped_topic = -1  # no dropped queue of a later topic has used ``identity``
         self._groups: dict[tuple[int, int], GroupQueue] = {}
         self._dirty: dict[GroupQueue, None] = {}
         self._out: dict[ProduceRequest, None] = {}  # oldest first
@@ -93,12 +97,16 @@ class Sender:
         """Return the queue for a partition of a known topic."""
         key = (route.topic, partition, acks)
         queue = self._queues.get(key)
+        self._routing.add_writer(route.topic, self)
         if queue is None:
+            if route.topic <= self._dropped_topic:
+                self.identity, self._dropped_topic = None, -1
             number = route.groups[partition]
             group = self._groups.setdefault((number, acks), GroupQueue(number, acks))
             backoff = Backoff(self._options.retry_min_s, self._options.retry_max_s, self._chance)
             queue = PartitionQueue(route.topic, route.name, partition, acks, group, backoff)
             self._queues[key] = queue
+        self._deleted.pop(queue, None)
         return queue
 
     def offer(self, queue: PartitionQueue) -> None:
@@ -129,6 +137,16 @@ class Sender:
         self.identity = identity
         self.unblock()
 
+    def forget_topic(self, topic: TopicId) -> None:
+        """Have ``advance`` drop a topic's queues. Until the producer has heard of this too, it may still fill them."""
+        self._deleted |= {queue: None for queue in self._queues.values() if queue.topic == topic}
+
+    def _drop_empty_queues(self) -> None:
+        for queue in [queue for queue in self._deleted if not queue]:
+            del self._deleted[queue], self._queues[queue.topic, queue.partition, queue.acks]
+            self._spooling.remove(queue)
+            self._dropped_topic = max(self._dropped_topic, queue.topic)
+
     def unblock(self) -> None:
         """Retry sending after a change that may unblock batches: a new link, a new leader or a drained socket."""
         for group in (*self._groups.values(), *self._spooling.groups.values()):
@@ -139,6 +157,8 @@ class Sender:
         """Run due timers: retries, hedges and batch deadlines."""
         self._results.advance(now)
         self._dirty |= self._pace.due(now)
+        if self._deleted:
+            self._drop_empty_queues()
         if self._out and next(iter(self._out)).sent_at + PROBE_SHARE * self._options.hedge_s <= now:
             self._hedge_late_requests(now)
         if self._results.active and now >= self._scan_at:

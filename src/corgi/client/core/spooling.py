@@ -81,6 +81,11 @@ class Spooling:
                 self._begin(queue)
         return moved + stalled
 
+    def remove(self, queue: PartitionQueue) -> None:
+        """Forget a queue that is dropped."""
+        if isinstance(queue.group, SpoolQueue):
+            _end(queue, queue.group)
+
     def node_for(self, group: SpoolQueue) -> NodeId:
         """Return the node that has the earlier batches, unless it is down or has refused. NO_NODE if no link is up."""
         routing = self._routing

@@ -269,7 +269,6 @@ class AtomicBlocks:
                 if two_phase:
                     receipts = await self._in_two_phases(identity, batches, moved, groups, timeout_s, len(items))
                 else:
-                    await self._two_phases.begin(identity)
                     receipts = await self._in_one_command(identity, batches, moved, timeout_s, groups.pop(), len(items))
             except BaseException as error:
                 identity.id = -1  # the outcome of its batches is unknown, so it must be initialised again
@@ -355,6 +354,7 @@ class AtomicBlocks:
         count: int,
     ) -> tuple[Receipt, ...]:
         parts = [batch.part() for batch in batches]
+        await self._two_phases.begin(identity, places=[part.place for part in parts])
         encoded = [identity.stamp(part, transactional=False) for part in parts]
         message = t.Atomic(
             int(timeout_s * 1000),

@@ -6,6 +6,7 @@ transaction never commits. After a failure during it, the outcome is unknown unt
 the producer began.
 
 Invariant: a producer serves one transaction at a time, and its sequence numbers count what was stored in its epoch.
+It forgets those of a deleted topic, and begins a new epoch before it writes where it may have forgotten one.
 """
 
 from __future__ import annotations
@@ -64,18 +65,33 @@ class Identity:
         self.epoch = -1
         self.number = 0
         self.sequences: dict[PartitionKey, int] = {}
+        self._forgotten_topic = -1  # no sequence number of a later topic was forgotten in this epoch
 
     def begin(self, producer_id: int, epoch: int, number: int = 0) -> None:
         self.id, self.epoch, self.number = producer_id, epoch, number
         self.sequences = {}
+        self._forgotten_topic = -1
+
+    def forget_topic(self, topic: TopicId) -> None:
+        for place in [place for place in self.sequences if place[0] == topic]:
+            del self.sequences[place]
+            self._forgotten_topic = max(self._forgotten_topic, topic)
+
+    def may_have_forgotten(self, place: PartitionKey) -> bool:
+        """Return whether the next sequence number for a partition is unknown."""
+        topic, _ = place
+        return topic <= self._forgotten_topic and place not in self.sequences
 
     def stamp(self, part: Part, *, transactional: bool) -> bytes:
         """Return the batch with this producer's ID and its next sequence number for the partition."""
+        if self.may_have_forgotten(part.place):
+            raise CorgiError("unknown-topic", "a topic of the transaction was deleted")
         first = self.sequences.get(part.place, 0)
         return bytes(restamped(part.batch, self.id, self.epoch, first, transactional=transactional))
 
     def sent(self, part: Part) -> None:
-        self.sequences[part.place] = (self.sequences.get(part.place, 0) + part.records) & SEQUENCE_MAX
+        if not self.may_have_forgotten(part.place):
+            self.sequences[part.place] = (self.sequences.get(part.place, 0) + part.records) & SEQUENCE_MAX
 
 
 class OwnProducers:
@@ -135,10 +151,11 @@ class TwoPhases:
         is -1.
         """
         groups = tuple(groups)
-        await self.begin(identity, groups)
+        places = [part.place for part in parts]
+        await self.begin(identity, groups, places)
         stored = await self._in_one_request(identity, parts, checkpoints, groups, life_s, timeout_s, acknowledgements)
         if stored is None:
-            await self.begin(identity)
+            await self.begin(identity, places=places)
             try:
                 stored = await self.store(
                     identity, parts, checkpoints, life_s=life_s, timeout_s=timeout_s, acknowledgements=acknowledgements
@@ -199,8 +216,10 @@ class TwoPhases:
                 return None
         raise refused
 
-    async def begin(self, identity: Identity, groups: tuple[int, ...] = ()) -> None:
-        """Initialise the producer, unless that is done. Raises "transaction-fenced".
+    async def begin(
+        self, identity: Identity, groups: tuple[int, ...] = (), places: Sequence[PartitionKey] = ()
+    ) -> None:
+        """Prepare the producer to write to ``places``, and initialise it if necessary. Raises "transaction-fenced".
 
         The request goes to the coordinator of the next transaction, which touches ``groups``, so that it knows the
         producer.
@@ -209,8 +228,16 @@ class TwoPhases:
             raise CorgiError("transaction-fenced")
         if self._is_outdated(identity):
             identity.id, identity.maybe_fenced = -1, None
-        if identity.id >= 0:
-            return
+        if identity.id >= 0 and any(map(identity.may_have_forgotten, places)):
+            identity.maybe_fenced = self._next(identity) if identity.name else None
+            identity.id = -1
+        if identity.id < 0:
+            await self._initialise(identity, groups)
+        for topic, partition in places:
+            if self._shell.core.routing.add_writer(topic, identity):
+                identity.sequences.setdefault((topic, partition), 0)
+
+    async def _initialise(self, identity: Identity, groups: tuple[int, ...]) -> None:
         if identity.maybe_fenced is not None:
             refused = await self._abort(identity.maybe_fenced)
             if refused is not None and refused.code not in _ENDED_CODES:

@@ -102,7 +102,8 @@ class BatchSubmitter:
             return [offset for offset, _ in stored]
 
         try:
-            await self._two_phases.begin(identity)
+            places = [*[part.place for part in parts], (batches.topic, home)]
+            await self._two_phases.begin(identity, places=places)
             offsets = await store(parts) if parts else []
             spans = tuple([(part.partition, first, part.records) for part, first in zip(parts, offsets, strict=True)])
             members = Members(topic, secret, batch_format.pack_partitions(partitions), spans)

@@ -123,7 +123,7 @@ class QueueTransactions(Scenario):
             batch = encode_batch([(key, order, (), int(machine.shell.wall() * 1000))])
             parts.append(Part(route.topic, partition, route.groups[partition], 1, batch))
         identity.maybe_fenced = None  # nobody else uses the name
-        await steps.begin(identity)
+        await steps.begin(identity, places=[part.place for part in parts])
         await steps.store(identity, parts, (), life_s=LIFE_S, timeout_s=2.0)
         await asyncio.sleep(self.chance.random() * 0.2)
         outcome = self.chance.choice(("commit", "commit", "abort", "abort", "abandon"))
