@@ -7,6 +7,8 @@ import pytest
 import corgi
 from corgi.broker.node.memory_use import estimate, no_sizes
 from corgi.broker.queues import led_partitions, resting_groups
+from corgi.broker.queues.dispatch.dispatcher import EMPTY_BYTES
+from corgi.broker.queues.dispatch.scanner import Scanner
 from corgi.broker.queues.resting_groups import REST_MAX_S, REST_MIN_S
 from waiting import eventually
 
@@ -110,17 +112,68 @@ async def test_deleted_group_leaves_nothing_and_can_start_again(virtual_cluster)
     assert len(set(await handle_some(mq, "app", 2 * KEYS))) == 2 * KEYS
 
 
-async def test_returning_group_with_priorities_keeps_its_scan(virtual_cluster):
+async def test_large_groups_are_freed_at_once_unless_they_return_regularly(virtual_cluster, monkeypatch):
+    mq = await connect(virtual_cluster)
+    monkeypatch.setattr(resting_groups, "RESTING_BYTES_MAX", 0)
+    counts = []
+    for pause_s in (10, 10, 10, 30):
+        await handle_some(mq, "app")
+        await leap(virtual_cluster, pause_s - 2)
+        counts.append(ready_counts(virtual_cluster)["app"])
+    assert counts == [0, KEYS, KEYS, 0]
+
+
+@pytest.mark.parametrize("wait_s", [0, 0.1])
+async def test_occasional_poll_outlasts_a_slow_scan(virtual_cluster, monkeypatch, wait_s):
+    """With priorities, nothing is delivered until the scan has caught up."""
     mq = await corgi.connect(virtual_cluster.servers)
     await mq.topics.create("events", queues=True, partitions=1, priorities=3)
     (await mq.publish_many("events", [(f"key-{n}", b"job") for n in range(2 * KEYS)])).raise_first()
-    counts = []
-    for _ in range(2):
-        await handle_some(mq, "app")
-        await leap(virtual_cluster, 2 * REST_MAX_S)
-        counts.append(ready_counts(virtual_cluster)["app"])
-    assert counts[0] == 0
-    assert counts[1] > KEYS
+    scan = Scanner.scan
+
+    def scan_slowly(scanner):
+        has_stepped = scan(scanner)
+        virtual_cluster.leap(0.05 * has_stepped)
+        scanner._backlog.cost += 2**30 * has_stepped  # ends the event loop iteration
+        return has_stepped
+
+    monkeypatch.setattr(Scanner, "scan", scan_slowly)
+    monkeypatch.setattr("corgi.broker.queues.dispatch.scanner.SCAN_STEP", 20)
+    for _ in range(3):
+        [job] = await mq.leases.receive("events", group="app", wait=wait_s)
+        await mq.leases.settle("events", [corgi.Verdict(job.receipt, "ack")])
+        await leap(virtual_cluster, REST_MAX_S)
+        assert ready_counts(virtual_cluster) == {"app": 0}
+
+
+async def fail_each_key(mq, delay):
+    failed = 0
+    while failed < KEYS:
+        jobs = await mq.leases.receive("events", group="app", limit=KEYS, wait=1)
+        firsts = [job for job in jobs if job.message.value == b"first"]
+        await mq.leases.settle("events", [corgi.Verdict(job.receipt, "retry", delay) for job in firsts])
+        failed += len(firsts)
+
+
+@pytest.mark.parametrize("delay", ["1m", "1h"])
+async def test_failed_keys_are_freed_and_keep_their_backoff(virtual_cluster, delay):
+    mq = await connect(virtual_cluster)
+    await fail_each_key(mq, delay)
+    await leap(virtual_cluster, REST_MAX_S / 2)
+    await leap(virtual_cluster, REST_MAX_S / 2)
+    assert dispatcher_bytes(virtual_cluster) == EMPTY_BYTES
+    jobs = await mq.leases.receive("events", group="app")
+    assert [job.message.value for job in jobs] == ([b"first"] if delay == "1m" else [])
+
+
+async def test_removed_dispatcher_keeps_no_failed_key(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    await fail_each_key(mq, "1h")
+    dispatch = works_of(virtual_cluster)["app"].dispatch
+    await mq.groups.delete("app")
+    await leap(virtual_cluster, REST_MIN_S)
+    assert not works_of(virtual_cluster)
+    assert dispatch.memory_bytes == EMPTY_BYTES
 
 
 async def test_group_with_a_timed_lease_keeps_its_queues(virtual_cluster):

@@ -88,12 +88,13 @@ class GroupConsumers:
         awaits_filter: A purge or a cancellation was refused until the filter has been applied.
         reconfigured: Its limits were set under this leader.
         was_scanned: A consumer has looked for messages since ``resting_groups`` last checked.
-        was_freed: ``resting_groups`` has dropped its queues under this leader.
+        freed_after: When it was last used, if ``resting_groups`` has dropped its queues since.
+        grace_s: For how long it keeps its queues without a consumer, however large they are.
     """
 
     __slots__ = (
-        "absent", "awaits_filter", "confirmed", "confirming", "dispatch", "idle", "leaving", "name", "part", "pooled",
-        "reconfigured", "scope", "sessions", "shares", "timed", "was_freed", "was_scanned", "workers",
+        "absent", "awaits_filter", "confirmed", "confirming", "dispatch", "freed_after", "grace_s", "idle", "leaving",
+        "name", "part", "pooled", "reconfigured", "scope", "sessions", "shares", "timed", "was_scanned", "workers",
     )  # fmt: skip
 
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
@@ -112,7 +113,8 @@ class GroupConsumers:
         self.awaits_filter = False
         self.reconfigured = False
         self.was_scanned = False
-        self.was_freed = False
+        self.freed_after: float | None = None
+        self.grace_s = 0.0
         self.shares: dict[str, Any] = {}
         self.idle: OrderedDict[Consumer, None] = OrderedDict()  # a plain dict is slow to pop from the front
         self.timed = TimedLeases(settled.tries, self.elapsed_ms(), self.steady_ms())
@@ -185,7 +187,9 @@ class GroupConsumers:
         """Whether a request or a write in progress depends on this object."""
         dispatch = self.dispatch
         is_withholding = dispatch.delivery.purging or dispatch.withheld.settling
-        return bool(is_withholding or self.confirming or dispatch.expired.offsets or dispatch.scanner.skipped)
+        if is_withholding or self.confirming or dispatch.expired.offsets or dispatch.scanner.skipped:
+            return True
+        return any(group == self.name for group, _ in self.part.retrying)
 
     def wake_consumers(self) -> None:
         """Wake as many consumers as there is work for."""

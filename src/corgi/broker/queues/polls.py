@@ -45,7 +45,7 @@ from corgi.state.settlement_records import SettledKey, Settlement
 from corgi.wire.poll_messages import EndPoll, EndPollReply, Poll, PollReply
 
 REPLY_BYTES = 4 * MIB  # a reply ends with the batch that exceeds this
-CATCH_UP_S = 0.25  # how long a poll without a wait may wait for the dispatcher to find the stored messages
+CATCH_UP_S = 0.25  # how long a poll outlasts its wait for the dispatcher to advance through the stored messages
 
 
 class Polls(Service):
@@ -148,6 +148,9 @@ class Polls(Service):
     def advance(self, now: float) -> None:
         while self._deadlines and (self._deadlines[0][0] <= now or self._deadlines[0][2].ended):
             poll = heappop(self._deadlines)[2]
+            if not poll.ended and poll.follows_scan():
+                self.end_after(poll, CATCH_UP_S)
+                continue
             poll.overdue = True
             if not poll.reading:  # a new leader that is restoring the leases cannot say that the holder has none
                 poll.end(UNSETTLED if poll.at.dispatch.blocked else OK)
@@ -173,8 +176,9 @@ class _Poll:
     """
 
     __slots__ = (
-        "_confirmed", "_correlation", "_heads", "_holder", "_picked", "_polls", "_unread", "_waiting", "at", "client",
-        "ended", "name", "out", "overdue", "queued", "reading", "request", "run_max", "scope",
+        "_confirmed", "_correlation", "_heads", "_holder", "_picked", "_polls", "_scanned_to", "_stored_end", "_unread",
+        "_waiting", "at", "client", "ended", "name", "out", "overdue", "queued", "reading", "request", "run_max",
+        "scope",
     )  # fmt: skip
 
     queue: int | None = None
@@ -199,12 +203,25 @@ class _Poll:
         self._picked: list[Picked] = []
         self._waiting = False  # it has a deadline, or a barrier that leads to one
         self._confirmed = False  # that barrier has passed
+        self._stored_end = at.part.log.end  # when it arrived
+        self._scanned_to = at.dispatch.scanned_to  # at the last ``follows_scan``
 
     def parked(self) -> None: ...
 
     def value_ready(self) -> None:
         self.reading = False
         self.at.part.wake(self)
+
+    def follows_scan(self) -> bool:
+        """Return whether the scan has advanced since the last call, and may yet find it a message that was stored.
+
+        The scan runs only for a consumer. If each poll ended first, an occasional one might never get a message.
+        """
+        dispatch = self.at.dispatch
+        before, self._scanned_to = self._scanned_to, dispatch.scanned_to
+        if before >= min(dispatch.scanned_to, self._stored_end):
+            return False
+        return self.queued or (dispatch.needs_scan and dispatch.scanned_to < self._stored_end)
 
     def end(self, error: int, text: str = "") -> None:
         """Reply without messages."""

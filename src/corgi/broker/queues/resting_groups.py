@@ -1,8 +1,12 @@
 """Freeing the memory of consumer groups that have no consumers.
 
 A consumer group *rests* in a partition while it has no consumer and no message in flight. Its dispatcher still has an
-entry for each queue that the scan has found. These are dropped after a long rest, or sooner if the resting groups
-together are large. The next consumer's scan finds them again, as under a new leader. Rate limits and pauses stay.
+entry for each queue that the scan has found. These are dropped after a long rest, or at once if the resting groups
+together are large: Python keeps the memory of a peak. The next consumer's scan finds them again, as under a new leader.
+Rate limits and pauses stay.
+
+A group that returns soon after it was freed gets a *grace period* of twice that pause, so that a consumer which polls
+regularly does not cause a scan each time.
 
 A consumer group that does not exist in the log loses its whole dispatcher.
 
@@ -18,12 +22,13 @@ from corgi.state.settlement_records import SettledKey
 
 REST_MIN_S = 5.0  # a shorter rest is a pause between two polls
 REST_MAX_S = 600.0
-RESTING_BYTES_MAX = 8 * MIB  # of all dispatchers that have rested for REST_MIN_S
+RETURN_MAX_S = 60.0  # after a longer pause, another scan costs too little for a grace period
+RESTING_BYTES_MAX = 4 * MIB  # of all resting dispatchers without a grace period
 SMALL_BYTES = 32 * KIB  # a smaller dispatcher is not worth another scan
 
 
 class RestingGroups:
-    """Watches each dispatcher from its use until it is small or removed.
+    """Watches each dispatcher from its use until it has rested for REST_MIN_S, and is small or removed.
 
     Attributes:
         unpacked_count: The unpacked queues of the groups that have just left, which count against the node's limit.
@@ -42,47 +47,57 @@ class RestingGroups:
 
     def check(self, now: float) -> None:
         """Free what is due. The groups that were used last keep their queues longest."""
-        self.unpacked_count = 0
         resting = []
-        for work, used_at in self._used_at.items():
+        for work in self._used_at:
             if work.was_scanned or work.is_in_use:
-                work.was_scanned = False
-                self._used_at[work] = now
-            elif now >= used_at + REST_MIN_S:
+                self._note_use(work, now)
+            elif not work.part.ended:
                 resting.append(work)
-                work.part.following.pop(work, None)  # so it no longer counts against the limits of active groups
+        resting.sort(key=self._used_at.__getitem__, reverse=True)
+        self._free_queues(resting, now)
+        self.unpacked_count = 0
+        for work in resting:
+            if now >= self._used_at[work] + REST_MIN_S:
+                self._retire(work)
             elif work not in work.part.following:
                 self.unpacked_count += work.dispatch.unpacked_count
+
+    def _note_use(self, work: GroupConsumers, now: float) -> None:
+        work.was_scanned = False
+        self._used_at[work] = now
+        if work.freed_after is not None:
+            pause_s = now - work.freed_after
+            work.grace_s = max(2 * pause_s, REST_MIN_S) if pause_s < RETURN_MAX_S else 0.0
+            work.freed_after = None
+
+    def _free_queues(self, resting: list[GroupConsumers], now: float) -> None:
         kept_bytes = 0
-        for work in sorted(resting, key=self._used_at.__getitem__, reverse=True):
+        for work in resting:
+            used_at = self._used_at[work]
+            if _has_little_to_free(work) or now < used_at + work.grace_s:
+                continue
             size = work.dispatch.memory_bytes
-            if work.part.ended or work.has_pending_work:
-                continue
-            if not _exists(work):
-                self._remove(work)
-            elif size < SMALL_BYTES:
-                del self._used_at[work]
-            elif _would_starve(work):
-                continue
-            elif kept_bytes + size <= RESTING_BYTES_MAX and now < self._used_at[work] + REST_MAX_S:
+            if kept_bytes + size <= RESTING_BYTES_MAX and now < used_at + REST_MAX_S:
                 kept_bytes += size
-            else:
-                del self._used_at[work]
-                work.was_freed = True
+            elif not work.has_pending_work:
+                work.freed_after = used_at
                 work.dispatch.forget_queues()
 
-    def _remove(self, work: GroupConsumers) -> None:
-        del self._used_at[work]
-        work.dispatch.forget_queues()  # the dispatcher has reference cycles, which a node seldom collects
-        work.part.remove(work)
+    def _retire(self, work: GroupConsumers) -> None:
+        """Stop counting a group against the limits of active groups. Stop watching it if nothing is left to free."""
+        work.part.following.pop(work, None)
+        if work.has_pending_work:
+            return
+        if not _exists(work):
+            del self._used_at[work]
+            work.dispatch.forget_queues()  # the dispatcher has reference cycles, which a node seldom collects
+            work.part.remove(work)
+        elif _has_little_to_free(work):
+            del self._used_at[work]
 
 
-def _would_starve(work: GroupConsumers) -> bool:
-    """Return whether an occasional poll could end before a new scan has found a job, each time.
-
-    With priorities, nothing is delivered until the scan has caught up, so a group that has returned keeps its queues.
-    """
-    return work.dispatch.has_many_backoffs or (work.was_freed and work.part.log.settings.priorities > 1)
+def _has_little_to_free(work: GroupConsumers) -> bool:
+    return work.freed_after is not None or work.dispatch.memory_bytes < SMALL_BYTES
 
 
 def _exists(work: GroupConsumers) -> bool:

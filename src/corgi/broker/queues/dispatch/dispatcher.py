@@ -34,7 +34,7 @@ from corgi.broker.queues.dispatch.queue_state import CAREFUL_MAX, SHARDS
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.broker.queues.dispatch.rechecks import Rechecks
 from corgi.broker.queues.dispatch.returns import Returns
-from corgi.broker.queues.dispatch.scanner import SCAN_STEP, Scanner
+from corgi.broker.queues.dispatch.scanner import Scanner
 from corgi.broker.queues.dispatch.sources import Source
 from corgi.broker.queues.dispatch.throttle import Throttle
 from corgi.broker.queues.dispatch.turns import Turns
@@ -124,9 +124,9 @@ class Dispatcher:
         return EMPTY_BYTES + packed_bytes + unpacked_bytes + len(queues.timers) * TIMER_BYTES
 
     @property
-    def has_many_backoffs(self) -> bool:
-        """Whether a new scan could need more than one step to get past the queues that wait for a time."""
-        return len(self._queues.timers) > SCAN_STEP
+    def needs_scan(self) -> bool:
+        """Whether nothing can be delivered until the scan has advanced."""
+        return bool(self.scanner.scans_owed) or not self.ready_count
 
     @property
     def scanned_to(self) -> Offset:

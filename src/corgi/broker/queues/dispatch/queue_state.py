@@ -94,11 +94,6 @@ class Queue:
         return self.known[0] if self.known else self.next
 
     @property
-    def has_history(self) -> bool:
-        """Whether earlier deliveries still affect when or how its next messages are delivered."""
-        return bool(self.until_ms or self.careful or self.cleared >= self.head)
-
-    @property
     def packable(self) -> bool:
         """Whether a QueueTable would keep ``cleared``. Without it, a released message would wait for its old lock."""
         return self.cleared <= self.known[0] if self.known else self.cleared < self.next

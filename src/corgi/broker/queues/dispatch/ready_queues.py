@@ -302,9 +302,17 @@ class ReadyQueues:
         self._host.schedule()
 
     def forget(self) -> None:
-        """Drop the queues that a scan finds again as they are, and start that scan. Nothing may be in flight."""
-        self.unpacked = {name: queue for name, queue in self.unpacked.items() if queue.has_history}
+        """Drop the queues that a scan finds again, and start that scan. Nothing may be in flight."""
+        self.unpacked = {name: queue for name, queue in self.unpacked.items() if self._is_released_early(queue)}
+        self._parked = {}
         self.rescan(self._backlog.settled.floor)
+
+    def _is_released_early(self, queue: Queue) -> bool:
+        """Return whether a queue is ready, although the retry table still has the time of an ended lock."""
+        if queue.until_ms or queue.cleared < queue.head:
+            return False
+        tried = self._backlog.settled.tries.get(queue.cleared)
+        return tried is not None and tried.not_before_ms > self._host.elapsed_ms()
 
     def review(self) -> None:
         """End every wait and scan again. A message that waits for a retry waits again, by the retry table."""
