@@ -193,6 +193,30 @@ groups:
         annotations:
           summary: "Disk syncs take over 100 ms."
           description: "Give the node a faster disk of its own."
+      - alert: CorgiSyncsSlow
+        expr: corgi_log_sync_lasting_seconds >= 0.1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Every disk sync takes about {{ $value | humanizeDuration }}, which delays all writes."
+          description: "Check the device and its I/O limits, or publish less."
+      - alert: CorgiShortOfCpu
+        expr: corgi_loop_late_ratio >= 0.4
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node's event loop is late for {{ $value | humanizePercentage }} of the time."
+          description: "Raise its CPU limit, use several cores, or add nodes."
+      - alert: CorgiPublishingThrottled
+        expr: avg_over_time((corgi_groups_throttled > bool 0)[5m:1m]) > 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node throttles publishing, because writes are slow."
+          description: "Check the links, disks and processors of the replicas, publish less, or add nodes."
       - alert: CorgiClockSkew
         expr: abs(corgi_peer_clock_offset_seconds) > 2
         for: 5m

@@ -153,7 +153,7 @@ def evaluate(folder: Path, scrapes: Scrapes, expected: dict[str, dict[str, float
 
 def check_alerts(folder: Path, scrapes: Scrapes, *names: str, ignored: str = "") -> None:
     """Check which alerts fire. The speed of this machine's disk and clock is not judged."""
-    unjudged = f"Corgi(SlowDisk|DiskFilling|ClockSkew|{ignored})"
+    unjudged = f"Corgi(SlowDisk|SyncsSlow|ShortOfCpu|DiskFilling|ClockSkew|{ignored})"
     firing = f'group by (alertname) (ALERTS{{alertstate="firing", alertname!~"{unjudged}"}})'
     evaluate(folder, scrapes, {firing: {f'{{alertname="Corgi{name}"}}': 1 for name in names}})
 
@@ -181,6 +181,22 @@ def test_a_disk_raises_an_alert_before_it_is_full(tmp_path: Path, left_s: int, f
     scrape = f"corgi_disk_full_in_seconds {left_s}\ncorgi_log_full {full}\n"
     firing = 'group by (alertname) (ALERTS{alertstate="firing", alertname=~"CorgiDisk.*"})'
     evaluate(tmp_path, {1: scrape}, {firing: {f'{{alertname="Corgi{alert}"}}': 1.0}})
+
+
+@pytest.mark.parametrize(
+    ("metric", "normal", "slow", "alert"),
+    [
+        ("log_sync_lasting_seconds", 0.02, 0.1, "SyncsSlow"),
+        ("loop_late_ratio", 0.05, 0.5, "ShortOfCpu"),
+        ("groups_throttled", 0, 2, "PublishingThrottled"),
+    ],
+)
+def test_slowness_of_most_nodes_raises_alerts(
+    tmp_path: Path, metric: str, normal: float, slow: float, alert: str
+) -> None:
+    scrapes = {node: f"corgi_{metric} {value}\n" for node, value in enumerate([normal, slow, slow], 1)}
+    firing = 'count by (alertname) (ALERTS{alertstate="firing"})'
+    evaluate(tmp_path, scrapes, {firing: {f'{{alertname="Corgi{alert}"}}': 2.0}})
 
 
 def test_failing_jobs_raise_alerts_that_name_their_queues(outage: Outage, tmp_path: Path) -> None:

@@ -122,6 +122,9 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "group_pending_commands": MetricInfo("Commands from this node that await their outcome.", _GROUP),
         "group_leadership_changes": MetricInfo("Leader changes that this node has seen.", _GROUP, True),
         "group_live_bytes": MetricInfo("The Paxos group's live data on this node.", _GROUP),
+        "groups_throttled": MetricInfo(
+            "Paxos groups for which this node throttles publishing, because writes are slow."
+        ),
         "groups_held": MetricInfo("Paxos groups with a replica on this node."),
         "groups_coming": MetricInfo("Paxos groups that are moving to this node."),
         "groups_ordinary": MetricInfo("Paxos groups that store ordinary topics; see corgi cluster groups."),
@@ -143,6 +146,7 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "disk_full_in_seconds": MetricInfo("The time until the disk is full at the present rate, up to 30 days."),
         "log_unsynced_seconds": MetricInfo("The age of the oldest write that is not yet synced."),
         "log_sync_seconds": MetricInfo("The time to write and sync a batch, over the last 1,024.", _QUANTILE),
+        "log_sync_lasting_seconds": MetricInfo("The lowest mean time of a sync in the last five seconds with syncs."),
         "log_release_seconds": MetricInfo("The time from a finished sync until its records are released.", _QUANTILE),
         "log_segments": MetricInfo("Log segments on disk."),
         "log_bytes_held": MetricInfo("Disk space used by the log."),

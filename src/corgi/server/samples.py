@@ -92,6 +92,8 @@ def _progress(driver: Driver) -> Iterator[Sample]:
     yield Sample("rest_seconds", gauges["rest_s"])
     yield Sample("replica_lag_bytes", gauges["replica_lag_bytes"])
     yield Sample("replica_lag_seconds", gauges["replica_lag_s"])
+    yield Sample("groups_throttled", gauges["groups_throttled"])
+    yield Sample("log_sync_lasting_seconds", gauges["lasting_sync_s"])
     yield Sample("link_waiting_bytes", gauges["link_waiting_bytes"])
     yield Sample("output_blocked", gauges.get("output_blocked", 0.0))
     yield Sample("output_lines_dropped", gauges.get("output_lines_dropped", 0.0), counter=True)
