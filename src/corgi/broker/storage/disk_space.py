@@ -91,7 +91,7 @@ class DiskSpace:
 
     def history_limit(self) -> int | None:
         """Return the bytes of settlements that each Paxos group may keep, if the reserve is low. Else return None."""
-        if not self.spent(SpaceUse.RESULT):
+        if not self.restricted or not self.spent(SpaceUse.RESULT):
             return None
         return int(HISTORY_SHARE * self._ctx.wal.segment_bytes / len(self._ctx.groups))
 
