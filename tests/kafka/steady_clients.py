@@ -28,11 +28,11 @@ BEFORE_S, AFTER_S = 1.0, 2.5
 class Steady:
     """One running client. ``seen`` holds the number, offset and monotonic time of each record reported so far."""
 
-    def __init__(self, client: str, what: str, cluster: ProcessCluster, topic: str) -> None:
+    def __init__(self, client: str, what: str, cluster: ProcessCluster, topic: str, *options: str) -> None:
         python = [sys.executable, "-W", "ignore", str(STEADY), client]
         program = python if client in IN_PYTHON else foreign.command(client)
         self.process = subprocess.Popen(
-            [*program, what, cluster.kafka, topic], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+            [*program, what, cluster.kafka, topic, *options], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL, text=True, env=foreign.environment(),
         )  # fmt: skip
         self.seen: list[tuple[int, int, float]] = []

@@ -1,7 +1,8 @@
-"""A program that continuously publishes to or reads one partition: CLIENT publish|read SERVERS TOPIC.
+"""A program that continuously publishes to or reads one partition: CLIENT publish|read SERVERS TOPIC [SIZE].
 
 It publishes "0", "1", … to partition 0 until its standard input closes, or reads until it receives "end". For each
 record that was acknowledged or read, it prints a line "number offset time", with monotonic time. The last line is JSON.
+Values are padded with spaces to SIZE bytes.
 """
 
 from __future__ import annotations
@@ -20,10 +21,14 @@ LIBRDKAFKA = {"retry.backoff.ms": 100, "enable.sparse.connections": False}  # or
 class Told:
     """The outcomes of the published records."""
 
-    def __init__(self) -> None:
+    def __init__(self, size: int) -> None:
+        self.size = size
         self.failed: list[str] = []
         self.sent = 0
         self.over = threading.Event()
+
+    def value(self, number: int) -> bytes:
+        return str(number).encode().ljust(self.size)
 
     def done(self, number: int, offset: int) -> None:
         sys.stdout.write(f"{number} {offset} {time.monotonic()}\n")
@@ -42,7 +47,7 @@ def confluent_publish(servers: str, topic: str, told: Told) -> None:
 
     producer = Producer({"bootstrap.servers": servers, "acks": "all", "enable.idempotence": True, **LIBRDKAFKA})
     while not told.over.is_set():
-        producer.produce(topic, str(told.sent).encode(), partition=0, on_delivery=delivered(told.sent))
+        producer.produce(topic, told.value(told.sent), partition=0, on_delivery=delivered(told.sent))
         told.sent += 1
         producer.poll(PAUSE_S)
     producer.flush(20)
@@ -55,7 +60,7 @@ def kafka_python_publish(servers: str, topic: str, told: Told) -> None:
     while not told.over.is_set():
         number = told.sent
         told.sent += 1
-        future = producer.send(topic, str(number).encode(), partition=0)
+        future = producer.send(topic, told.value(number), partition=0)
         future.add_callback(lambda found, number=number: told.done(number, found.offset))
         future.add_errback(lambda error: told.failed.append(str(error)))
         told.over.wait(PAUSE_S)
@@ -81,7 +86,7 @@ def aiokafka_publish(servers: str, topic: str, told: Told) -> None:
         while not told.over.is_set():
             number = told.sent
             told.sent += 1
-            sent = await producer.send(topic, str(number).encode(), partition=0)
+            sent = await producer.send(topic, told.value(number), partition=0)
             sent.add_done_callback(lambda future, number=number: delivered(number, future))
             await asyncio.sleep(PAUSE_S)
         await producer.stop()
@@ -143,8 +148,8 @@ PROGRAMS = {
 }
 
 
-def main(client: str, what: str, servers: str, topic: str) -> None:
-    told = Told()
+def main(client: str, what: str, servers: str, topic: str, size: str = "0") -> None:
+    told = Told(int(size))
     publish, read = PROGRAMS[client]
     if what == "publish":
         threading.Thread(target=told.watch, daemon=True).start()
@@ -155,4 +160,4 @@ def main(client: str, what: str, servers: str, topic: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:5])
+    main(*sys.argv[1:6])
