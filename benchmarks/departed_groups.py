@@ -35,7 +35,8 @@ KEYS = 20_000
 FEW_GROUPS = 10
 AT_ONCE = 5  # consumer groups with a worker
 SETTLE_S = 12.0  # five seconds until a dispatcher is freed, and five until the estimate by use is renewed
-COLUMNS = ("topic", "few groups, MiB", "many groups, MiB", "growth, MiB", "peak, MiB", "uses that grew, MiB")
+CACHES = ("value_caches", "trace_indexes")  # any traffic fills them, up to their limits
+COLUMNS = ("topic", "few groups, MiB", "many groups", "growth", "without caches", "peak", "uses that grew")
 
 
 @dataclass(frozen=True)
@@ -112,7 +113,9 @@ async def measure(cluster: LocalCluster, name: str, groups: int) -> list[str]:
     [peak] = peak_resident_bytes(cluster)
     growth = {use: (size - uses_before.get(use, 0)) / MIB for use, size in uses.items()}
     grown = ", ".join(f"{use} {size:.1f}" for use, size in growth.items() if size >= 0.5)
-    return [name, *[f"{size / MIB:.1f}" for size in (before, after, after - before, peak)], grown]
+    cached = sum(uses.get(use, 0) - uses_before.get(use, 0) for use in CACHES)
+    sizes = (before, after, after - before, after - before - cached, peak)
+    return [name, *[f"{size / MIB:.1f}" for size in sizes], grown]
 
 
 def main() -> None:

@@ -1,6 +1,7 @@
 """The memory of consumer groups that have lost their consumers, or have been deleted."""
 
 import asyncio
+import sys
 
 import pytest
 
@@ -174,6 +175,7 @@ async def test_removed_dispatcher_keeps_no_failed_key(virtual_cluster):
     await leap(virtual_cluster, REST_MIN_S)
     assert not works_of(virtual_cluster)
     assert dispatch.memory_bytes == EMPTY_BYTES
+    assert sys.getsizeof(dispatch._leases.in_flight) == sys.getsizeof({})
 
 
 async def test_group_with_a_timed_lease_keeps_its_queues(virtual_cluster):

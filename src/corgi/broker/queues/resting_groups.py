@@ -94,6 +94,7 @@ class RestingGroups:
             work.part.remove(work)
         elif _has_little_to_free(work):
             del self._used_at[work]
+            work.dispatch.shrink()
 
 
 def _has_little_to_free(work: GroupConsumers) -> bool:

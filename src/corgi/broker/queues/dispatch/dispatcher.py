@@ -85,6 +85,7 @@ class Dispatcher:
         self.is_gone = backlog.is_gone
         self.scope = host.scope
         self._backlog = backlog
+        self._leases = leases
         self._queues = queues
         self._host = host
 
@@ -180,6 +181,13 @@ class Dispatcher:
         """Free the memory of the queues, until the next scan. There must be no takers."""
         self._queues.forget()
         self.scanner.start_over()
+        self.shrink()
+
+    def shrink(self) -> None:
+        """Free the tables of messages that are empty. Python keeps each at the largest size that it has had."""
+        for table in (self._leases.in_flight, self.withheld.settling, self.withheld.pauses):
+            if not table:
+                table.clear()
 
     def take_cost(self) -> int:
         """Return the cost of the work since the last call, in bytes of the delivery schedule's budget."""
