@@ -2,6 +2,7 @@
 
     python benchmarks/overload.py
     python benchmarks/overload.py --only link-1 disk --seconds 20
+    python benchmarks/overload.py --sizes
 
 Each row starts three nodes and limits one resource on all of them. Four clients first offer 0.9 of its capacity, then
 three times the capacity. They send again what a node refuses or leaves unanswered, and give a message up after 10 s.
@@ -11,6 +12,9 @@ read to find lost and doubled messages.
 Links are TCP proxies, with a limit for each connection and direction. A slow disk delays each write by its size. A slow
 processor runs for 10 ms in every 100 ms, and its capacity is measured first. In `catch-up`, one node has been down
 while the others stored as much as a link carries in 10 s, and returns when the overload begins.
+
+With --sizes, each row has another message size instead, and links of 2 MB/s. The bytes needed are then two copies of
+each stored value, so the framing of records counts as excess.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ import argparse
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import statistics
 import sys
@@ -26,7 +31,7 @@ import tempfile
 import time
 from collections import Counter, deque
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import Path
 
@@ -35,6 +40,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarks.brokers.report import aligned
 
 import corgi
+from corgi.base.limits import KIB, LARGE_BATCH_BYTES_MAX, SUSPICION_S
 from corgi.bench.gaps import wait_for_preferred_leaders
 from corgi.chaos.cluster import ChaosCluster
 from corgi.chaos.lasting_faults import starved_cpu
@@ -50,8 +56,12 @@ BELOW, ABOVE = 0.9, 3.0
 WARM_UP_S = 3.0
 BEHIND_S = 10.0
 RECOVERY_MAX_S = 30.0
+DRAIN_MAX_S = 120
 NORMAL_FACTOR, NORMAL_MARGIN_S = 2.0, 0.05  # of the slowest small message before the load
-FILLER = os.urandom(MESSAGE_BYTES - 8)
+SECONDS, SIZE_SECONDS = 60.0, 25.0
+SIZES = {"100B": 100, "10kB": 10_000, "1MB": MB, "largest": LARGE_BATCH_BYTES_MAX - KIB}
+SIZE_COLUMNS = ("message size", "stored, MB", "carried ÷ needed", "leader changes", "lost", "doubled")
+QUIET_BYTES_PER_S = 50_000  # on all links together
 COLUMNS = (
     "limit", "MB/s below", "MB/s above", "ratio", "carried ÷ needed", "small p50, s", "small max, s", "recovery, s",
     "leader changes", "lost", "doubled", "stored but given up, %", "memory, MB",
@@ -84,12 +94,15 @@ LIMITS = {
     "disk": Limit(disk_bytes_per_s=5 * MB),
     "cpu": Limit(starved=True),
 }
+SIZE_LIMIT = Limit(2 * MB, 0.020, leaders=1)
 
 
 class Load:
     """Numbered messages to the topic `bulk`. ``acknowledged`` has the numbers of those that were."""
 
-    def __init__(self, servers: str, partitions: list[int]) -> None:
+    def __init__(self, servers: str, partitions: list[int], size: int = MESSAGE_BYTES) -> None:
+        self._size = size
+        self._filler = os.urandom(size - 8)
         self._servers = servers
         self._partitions = partitions
         self._number = 0
@@ -108,12 +121,12 @@ class Load:
         began = time.monotonic()
         offered = 0
         while (elapsed_s := time.monotonic() - began) < seconds:
-            due = int(bytes_per_s * elapsed_s / MESSAGE_BYTES)
+            due = math.ceil(bytes_per_s * elapsed_s / self._size)
             with contextlib.suppress(corgi.CorgiError):  # the client's buffer is full, so the rest is dropped
                 for _ in range(due - offered):
                     self._number += 1
                     partition = self._partitions[self._number % len(self._partitions)]
-                    value = self._number.to_bytes(8) + FILLER
+                    value = self._number.to_bytes(8) + self._filler
                     receipts[partition].append((self._number, mq.publish_nowait("bulk", value, partition=partition)))
             offered = due
             await asyncio.sleep(STEP_S)
@@ -257,6 +270,47 @@ async def measure(cluster: ChaosCluster, name: str, seconds: float) -> list[str]
     return [name, *[f"{figure:.2f}" for figure in figures], *[f"{count:.0f}" for count in counts]]
 
 
+async def wait_until_quiet(mq: corgi.Corgi) -> None:
+    """Wait until the links have carried all that was accepted."""
+    before = await totals(mq)
+    for _ in range(DRAIN_MAX_S // 2):
+        await asyncio.sleep(2)
+        after = await totals(mq)
+        is_busy = any(reply.counters.get("produce_bytes_in_flight") for reply in await mq.status())
+        if not is_busy and after["link_sent_bytes"] - before["link_sent_bytes"] < 2 * QUIET_BYTES_PER_S:
+            return
+        before = after
+    raise RuntimeError(f"the links are still busy: {(await mq.health())['problems']}")
+
+
+async def measure_size(cluster: ChaosCluster, name: str, seconds: float) -> list[str]:
+    async with corgi.connect(cluster.direct) as mq:
+        await mq.topics.create("bulk", partitions=GROUPS, max_batch_bytes=LARGE_BATCH_BYTES_MAX)
+        await wait_for_preferred_leaders(mq, "bulk")
+        partitions = (await mq.topics.describe("bulk")).partitions
+        led = [one.partition for one in partitions if one.leader <= SIZE_LIMIT.leaders]
+        load = Load(cluster.direct, led, SIZES[name])
+        with limited(cluster, SIZE_LIMIT):
+            before = await totals(mq)
+            await load.offer(ABOVE * SIZE_LIMIT.capacity, seconds)
+            await wait_until_quiet(mq)
+            await wait_until_caught_up(mq)
+            after = await totals(mq)
+        stored = Counter([int.from_bytes(message.value[:8]) async for message in mq.replay("bulk")])
+    stored_size = len(stored) * SIZES[name]
+    carried = after["link_sent_bytes"] - before["link_sent_bytes"]
+    counts = (
+        after["takeovers"] - before["takeovers"], sum(number not in stored for number in load.acknowledged),
+        sum(count > 1 for count in stored.values()),
+    )  # fmt: skip
+    return [
+        name,
+        f"{stored_size / MB:.0f}",
+        f"{carried / (2 * stored_size):.2f}",
+        *[f"{count:.0f}" for count in counts],
+    ]
+
+
 async def fall_behind(cluster: ChaosCluster, mq: corgi.Corgi, load: Load, capacity: float) -> int:
     """Restart the last node, and return the bytes that it has missed."""
     node = cluster.nodes[-1]
@@ -270,17 +324,27 @@ async def fall_behind(cluster: ChaosCluster, mq: corgi.Corgi, load: Load, capaci
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=LIMITS, default=list(LIMITS))
-    parser.add_argument("--seconds", type=float, default=60.0, help="the length of the overload")
+    rows_by = parser.add_mutually_exclusive_group()
+    rows_by.add_argument("--only", nargs="+", choices=LIMITS, default=list(LIMITS))
+    rows_by.add_argument("--sizes", nargs="*", choices=SIZES, help="compare these message sizes, or all")
+    parser.add_argument("--seconds", type=float, help="the length of the overload: 60, or 25 with --sizes")
+    parser.add_argument("--suspicion-ms", type=int, default=round(SUSPICION_S * 1000), help="of the nodes")
     parser.add_argument("--folder", type=Path, help="keep the nodes' data and logs here")
     arguments = parser.parse_args()
     logging.disable(logging.WARNING)  # the clients report each message that they give up
-    rows: list[list[str]] = [list(COLUMNS)]
-    for name in arguments.only:
+    if arguments.sizes is None:
+        columns, names, run, seconds = list(COLUMNS), arguments.only, measure, SECONDS
+    else:
+        columns, names, run, seconds = list(SIZE_COLUMNS), arguments.sizes or SIZES, measure_size, SIZE_SECONDS
+    rows = [columns]
+    for name in names:
         with tempfile.TemporaryDirectory() as temporary:
             folder = (arguments.folder or Path(temporary)) / name
-            with ChaosCluster(LocalOptions(folder, groups=GROUPS, program=("corgi.chaos.node_process",))) as cluster:
-                rows.append(asyncio.run(measure(cluster, name, arguments.seconds)))
+            options = LocalOptions(folder, groups=GROUPS, suspicion_ms=arguments.suspicion_ms)
+            if run is measure:  # these nodes can have slow disks, but their segments are too small for large values
+                options = replace(options, program=("corgi.chaos.node_process",))
+            with ChaosCluster(options) as cluster:
+                rows.append(asyncio.run(run(cluster, name, arguments.seconds or seconds)))
         print(*rows[-1], file=sys.stderr)
     print(aligned(rows))
 
