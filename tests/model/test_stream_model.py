@@ -6,7 +6,7 @@ from model import known_failures, shrinking
 from model.steps import Fault
 from model.streams.rules import OUTPUTS
 from model.streams.run import StreamRun
-from model.streams.steps import JoinShareMember, Publish, StartWorker, StopWorker
+from model.streams.steps import JoinShareMember, KillWorker, Publish, StartWorker, StopWorker
 
 
 def check_seed(seed, **choices):
@@ -37,3 +37,10 @@ def test_former_leader_forgets_its_chunking_progress():
 def test_share_member_before_beside_and_after_a_worker():
     share = JoinShareMember()
     StreamRun.check(share, StartWorker(1), share, JoinShareMember(OUTPUTS), Publish(2), StopWorker(1), share)
+
+
+@pytest.mark.long
+def test_killed_member_is_removed_by_a_new_coordinator():
+    """The nodes balance their leaders a few seconds after the restart."""
+    steps = StartWorker(1), Fault("snapshot"), KillWorker(1)
+    StreamRun.check(*steps, seed=5, features=["three_nodes"])

@@ -33,6 +33,7 @@ class StreamRun(Run):
 
     async def set_up(self):
         self.members = {}  # by number
+        self.coordinators = {}  # by consumer group
         self.plans = {}  # by message
         self.verdicts = {}  # by consumer group and message
         features, partitions = self.program.features, self.program.partitions
@@ -54,10 +55,19 @@ class StreamRun(Run):
         seen = Observation([message async for message in mq.replay(TOPIC)], {}, await self._values(OUTPUTS), {}, {})
         for group in await mq.groups.list():
             seen.groups[group.name] = await mq.groups.describe(group.name)
+            self._note_coordinator(group)
         for name in GROUPS if thorough else ():
             seen.letters[name] = await self._values(f"{TOPIC}.dead.{name}")
             seen.filters[name] = await mq.groups.get_filter(name, TOPIC)
         return partial(_compare, seen)
+
+    def _note_coordinator(self, group):
+        """A new coordinator restarts the session timeout of a killed member, so the wait for its removal restarts."""
+        has_moved = group.coordinator != self.coordinators.get(group.name, group.coordinator)
+        self.coordinators[group.name] = group.coordinator
+        has_dead_member = all(group.members > len(state.groups[group.name].orders) for state in self.states)
+        if has_moved and has_dead_member:
+            self.report(f"node {group.coordinator} coordinates {group.name}", lambda _: None)
 
     async def _values(self, topic):
         try:
