@@ -268,6 +268,25 @@ async def test_the_broker_may_ask_for_a_pause(port: Port) -> None:
     await other.close()
 
 
+@pytest.mark.parametrize("watches", [False, True])
+async def test_paused_watcher_gets_signs_of_life(port: Port, watches: bool) -> None:
+    probe = await Probe.connect(port.port)
+    port.events.answer = pong
+    await probe.ask(m.Metadata((), watches))
+    session = port.events.requests[0][0]
+    assert isinstance(session, net.ClientPort)
+    session.watch(asyncio.get_running_loop().time())
+    session.pause()
+    if watches:
+        assert (await probe.take()).message == m.LeaderChanged(())
+    else:
+        session.watch(asyncio.get_running_loop().time())
+    session.resume()
+    probe.request(m.Ping())
+    assert (await probe.take()).message == m.Pong()
+    await probe.close()
+
+
 async def test_reading_resumes_when_every_pause_has_ended(port: Port) -> None:
     probe = await Probe.connect(port.port)
     port.events.answer = pong

@@ -245,6 +245,11 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._turn.loop.call_soon(self._continue)
         self._holds |= reason
 
+    @property
+    def has_backpressure(self) -> bool:
+        """Whether reading is paused until the node has finished earlier requests."""
+        return bool(self._holds and self._holds & (Hold.PENDING | Hold.ASKED))
+
     def release(self, reason: Hold) -> None:
         if not self._holds:
             return

@@ -176,7 +176,9 @@ class Listening(ABC):
                 self.check_connection(connection, self._turn.loop.time())
 
         self._warned = 0
-        sweep([one for one in self.connections if one.kernel_full or not one.established], check)
+        sweep(
+            [one for one in self.connections if one.kernel_full or one.has_backpressure or not one.established], check
+        )
         self._sweep = self._turn.loop.call_later(SWEEP_S, self._sweep_connections)
 
 

@@ -37,7 +37,7 @@ from corgi.runtime.turn import Turn
 from corgi.wire.frame import Frame
 from corgi.wire.group_messages import GroupHeartbeat
 from corgi.wire.lookup_messages import LookUpKey
-from corgi.wire.messages import Fetch, Ping, Produce, Subscribe, WireMessage
+from corgi.wire.messages import Fetch, LeaderChanged, Metadata, Ping, Produce, Subscribe, WireMessage
 from corgi.wire.poll_messages import Poll
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import ServerSession, encode_error
@@ -50,6 +50,7 @@ _ABANDONED = frozenset(
     request.TYPE for request in (Fetch, Poll, LookUpKey, ReadEvents, Subscribe, GroupHeartbeat, Ping, Login)
 )
 _BROKEN_PROTOCOL = ("malformed-frame", "frame-too-large")
+_SIGN_OF_LIFE = LeaderChanged(())
 
 logger = logging.getLogger("corgi.net")
 
@@ -101,6 +102,7 @@ class ClientPort:
         "_since",
         "_ticks",
         "_unread",
+        "_watches",
         "closed",
         "session",
     )
@@ -117,6 +119,7 @@ class ClientPort:
         self.session = ServerSession(listener.cluster, listener.node, listener.software, connection.outbox)
         self.session.incarnation = listener.incarnation
         self._known = False  # the broker has received a request from it
+        self._watches = False  # it has asked for pushes about leaders
         self.closed = False
         self._unread = StallTimer()
         self._since: float | None = None  # when it was first found not to have logged in
@@ -230,6 +233,8 @@ class ClientPort:
             self._pending_bytes += size
             if self._pending_bytes > CLIENT_PENDING_BYTES or len(self._pending) >= CLIENT_PENDING_REQUESTS:
                 self._connection.hold(Hold.PENDING)
+        if frame.type == Metadata.TYPE and isinstance(message, Metadata) and message.watch:
+            self._watches = True
         if not self._known:
             self._known = True
             if self._guard is None and type(message) is Login and self._listener.users is not None:
@@ -256,7 +261,12 @@ class ClientPort:
     # Called by the listener
 
     def watch(self, now: float) -> None:
-        """Disconnect a client that has read nothing for STALL_S, or is late to log in."""
+        """Disconnect a client that has read nothing for STALL_S, or is late to log in.
+
+        A paused client gets no answer to its pings. Without a sign of life, it would send its batches again.
+        """
+        if self._watches and self._connection.has_backpressure:
+            self.push(_SIGN_OF_LIFE, ())
         if self._guard is not None and self._guard.stranger and not self.closed:
             self._since = now if self._since is None else self._since
             if now - self._since > HELLO_S and not self._pending:

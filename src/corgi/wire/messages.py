@@ -527,7 +527,10 @@ class SubscriptionEnded(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class LeaderChanged(WireMessage, frozen=True, array_like=True, gc=False):
-    """Pushed to watchers, with (group, leader, term) entries. The highest term wins."""
+    """Pushed to watchers, with (group, leader, term) entries. The highest term wins.
+
+    One without entries is a sign of life from a node that has stopped reading the connection.
+    """
 
     TYPE: ClassVar[int] = 242
     leaders: tuple[tuple[int, NodeId, int], ...]
