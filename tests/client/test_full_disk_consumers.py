@@ -30,7 +30,7 @@ PLACEMENTS = pytest.mark.parametrize("together", [True, False], ids=["together",
 async def connect(cluster, *, queues=True, **settings):
     """Return a client of a cluster with small disks, whose topic "jobs" holds JOBS."""
     for computer in cluster.nodes.computers.values():
-        computer.disk.segments_max = 4
+        computer.disk.segments_max = 2  # without a spare, so that the reserve can be spent
     mq = await corgi.connect(cluster.servers, publish_timeout="2s", request_timeout="6s")
     await mq.topics.create("filler", partitions=1)
     await mq.topics.create("jobs", partitions=1, queues=queues, **settings)
@@ -255,7 +255,7 @@ async def test_redrive_topic_gets_its_letters(virtual_cluster, start, together):
     await holds(mq, target, [b"poison"])
 
 
-@pytest.mark.parametrize("name", ["shop.dead.eu", "jobs.retry.eu"])
+@pytest.mark.parametrize("name", ["jobs.dead.eu", "jobs.retry.eu"])
 async def test_name_of_a_retry_topic_gives_no_access_to_the_reserve(virtual_cluster, name):
     mq = await connect(virtual_cluster)
     await mq.topics.create(name, partitions=1)
@@ -400,7 +400,11 @@ async def test_consumer_logs_that_it_waits_for_space(virtual_cluster, start, cap
     assert caplog.text.count("a consumer waits for disk space") == 1
 
 
-async def test_new_transactional_producers_leave_the_part_for_deletions(virtual_cluster):
+async def test_routine_writes_leave_the_part_for_deletions(virtual_cluster):
     mq = await connect(virtual_cluster)
+    await mq.users.add("shop", password=None)
+    token = await mq.tokens.create("shop")
     await spend_reserve(mq)
+    await mq.tokens.revoke(token.id)
+    assert await code_of(mq.tokens.create("shop")) == "disk-full"
     assert await code_of(TwoPhases(mq._shell).begin(Identity("shop"))) == "disk-full"

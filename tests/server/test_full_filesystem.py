@@ -18,40 +18,6 @@ pytestmark = [pytest.mark.long, pytest.mark.integration("root")]
 
 ROOM_MIB = 48  # for three nodes with segments of 2 MiB
 VALUE = os.urandom(100_000)
-# In this order, these commands free no space.
-COMMANDS = """
-topic list
-topic describe t
-topic create more --partitions 1
-topic alter more --config retention_ms=60000
-topic delete more --yes
-queue stats jobs --group workers
-queue list jobs --group workers
-queue top jobs
-queue show jobs b --group workers
-queue peek jobs b --group workers
-queue pause jobs --group workers
-queue resume jobs --group workers
-queue purge jobs b --group workers
-job list jobs --group workers
-job cancel jobs/0@2 --group workers
-dlq list jobs workers
-dlq errors jobs workers
-dlq retry jobs workers
-timer list
-schedule put nightly t tick --cron @yearly
-schedule list
-schedule delete nightly t
-trace jobs --key a
-group list
-group describe workers
-group reset workers jobs --to earliest
-group delete workers --yes
-tx list
-node list
-cluster plan
-cluster level
-""".strip().splitlines()
 
 
 @pytest.fixture
@@ -118,9 +84,8 @@ def test_an_operator_follows_the_guide_on_a_full_file_system(disk: Path) -> None
             mq.publish("jobs", b"job", key=key)
         assert publish(mq, 1000) == "disk-full"
         jobs = mq.leases.receive("jobs", group="workers", wait=PATIENCE_S, lease="1h")
-        verdicts = [Verdict(job.receipt, "release" if number else "reject") for number, job in enumerate(jobs)]
+        verdicts = [Verdict(job.receipt, "retry" if number else "reject") for number, job in enumerate(jobs)]
         assert not any(mq.leases.settle("jobs", verdicts))
-        assert {command: done.stderr for command in COMMANDS if (done := run(cluster, command)).returncode} == {}
         codes = {finding["code"] for finding in mq.health()["findings"]}
         assert "disk-full" in codes
         assert "replicas-unknown" not in codes

@@ -84,6 +84,6 @@ def _continues_jobs(batch: Buffer) -> bool:
 
 def _may_hold_results(topic: TopicId, meta: Catalog) -> bool:
     found = meta.topics.by_id.get(topic)
-    if found is None or (found.source and ".dead." in found.name):
+    if found is None:
         return True
     return bool(source_of(found.name, found.config)) and found.name.endswith(RESULTS_SUFFIX)

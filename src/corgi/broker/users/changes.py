@@ -320,7 +320,8 @@ class Changes:
             change = replace(change, secret=secret, first_admin=authority.policy.files.first_admin)
         body = encode_change(change, audit_batch(caller, entries, host.wall_ms()))
         # Programs create tokens all day, which would use up the part of a full disk that is kept for deletions.
-        is_routine = any(edit.token for edit in change.edits) and not lacks_reserve_reports(host, META_GROUP)
+        adds_token = any(edit.action == "create-token" for edit in change.edits)
+        is_routine = adds_token and not lacks_reserve_reports(host, META_GROUP)
         return host.driver.start(self._write(body, timeout_s, frees_space=not is_routine))
 
     async def _write(self, body: bytes, timeout_s: float, *, frees_space: bool) -> None:

@@ -20,10 +20,10 @@ def reserve_problems(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
     """Report what full disks refuse besides new messages."""
     if any(reply.counters.get("disk_only_deletes") for reply in replies):
         text = "consumers cannot work, because the full disks accept only deletions"
-        return [("disk-reserve-spent", f"{text}: {FREE_SPACE}")]
+        return [("disk-reserve-spent", f"{text}: purge queues with cleanup=settled, {FREE_SPACE}")]
     if any(reply.counters.get("disk_results_wait") for reply in replies):
-        text = "results and dead letters wait, because they have used their part of the full disks"
-        return [("disk-reserve-low", f"{text}: purge queues, {FREE_SPACE}")]
+        text = "delayed messages, results and dead letters wait, because they have used their part of the full disks"
+        return [("disk-reserve-low", f"{text}: purge queues with cleanup=settled, {FREE_SPACE}")]
     return []
 
 
