@@ -150,18 +150,22 @@ class Finish(Step):
         view = state.view(self.job, self.group)
         if not view or view.holder in (0, POLLER):
             return False
-        kind = state.holder_kind(view)
-        if self.children and kind != "exactly_once":
-            return False
         if self.verdict in ("unencodable", "cyclic") and self.job not in state.callers:
             return False  # only a submitted job has a result
-        return self.verdict in VERDICTS + FURTHER_VERDICTS.get(kind, ())
+        return self._suits(state.holder_kind(view))
 
     async def perform(self, run, state):
+        """A step that runs at the same time can have ended the attempt, and another worker may have the next."""
         attempt = run.attempts.get((self.group, state.job(self.job).id))
-        if attempt and not attempt.order.done():  # a step that runs at the same time can have ended it
+        if attempt and not attempt.order.done() and self._suits(attempt.worker_kind):
             attempt.order.set_result(Order(self.verdict, self.wait_s, self.children))
         await asyncio.sleep(0.05)
+
+    def _suits(self, kind):
+        """Return whether this kind of worker can give the verdict."""
+        if self.children and kind != "exactly_once":
+            return False
+        return self.verdict in VERDICTS + FURTHER_VERDICTS.get(kind, ())
 
 
 class Progress(Step):

@@ -24,6 +24,7 @@ class Order(NamedTuple):
 class Attempt(NamedTuple):
     message: corgi.Delivered
     order: asyncio.Future
+    worker_kind: str
 
 
 class HandlerFailure(Exception):
@@ -188,7 +189,7 @@ class Consumer:
             return order
         text = f"starts {seen.value}, attempt {message.attempt}"
         self._report(text, lambda state: state.start(seen, step.group, step.worker, message.attempt))
-        self._attempts[seen] = self._run.attempts[step.group, seen.id] = Attempt(message, order)
+        self._attempts[seen] = self._run.attempts[step.group, seen.id] = Attempt(message, order, step.kind)
         if plan := self._run.plans.get((step.group, seen.value)):
             order.set_result(Order(plan.pop()))
         return order
