@@ -100,6 +100,7 @@ async def test_deleting_empties_a_sparse_segment_after_other_commands_have_used_
     await mq.publish("orders", JOB)
 
 
+@pytest.mark.long
 async def test_burst_of_commands_blocks_no_deletion(virtual_cluster):
     mq = await connect(virtual_cluster)
     virtual_cluster.nodes.computers[1].disk.segments_max = 1000
@@ -167,3 +168,21 @@ async def test_status_warns_before_the_disk_is_full(virtual_cluster):
     assert health["healthy"]
     assert re.search(r"node 2 will be full in about 2 ?h.* events \(.* jobs \(", texts["disk-filling"])
     assert re.search("the queue jobs keeps .* --config cleanup=settled", texts["finished-jobs-kept"])
+
+
+async def test_refused_messages_are_not_stored_once_there_is_space(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("events", partitions=1)
+    stored = await fill(lambda _: mq.publish("events", JOB))
+    receipts = []
+    for _ in range(5):
+        receipts.append(mq.publish_nowait("events", b"refused"))
+        await asyncio.sleep(0.3)
+    for receipt in receipts:
+        with pytest.raises(corgi.CorgiError, match=r"it was (not stored|never sent)"):
+            await receipt
+    for computer in virtual_cluster.nodes.computers.values():
+        computer.disk.segments_max = 1000
+    await until(lambda: has_space(virtual_cluster))
+    await mq.publish("events", b"accepted")
+    assert [message.value async for message in mq.replay("events")] == [JOB] * stored + [b"accepted"]

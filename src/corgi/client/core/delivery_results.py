@@ -65,7 +65,7 @@ class DeliveryResults:
         doubt_topic: Callable[[str], None],
     ) -> None:
         self.active: dict[PartitionQueue, None] = {}  # queues that hold batches
-        self.full: dict[PartitionQueue, None] = {}  # those whose first batch was refused because their topic is full
+        self.full: dict[PartitionQueue, None] = {}  # those whose first batch was refused by a full topic or disk
         self._routing = routing
         self._counters = counters
         self._removed = removed
@@ -88,7 +88,10 @@ class DeliveryResults:
             batch.succeed(base_offset, timestamp_ms)
 
     def failed(self, batch: OutgoingBatch, node: NodeId, number: int, message: str, *, full: bool = False) -> None:
-        """Handle the latest attempt of a batch, sent to ``node``, being lost or rejected. ``full``: by a full topic."""
+        """Handle the latest attempt of a batch, sent to ``node``, being lost or rejected.
+
+        ``full`` means that it was rejected by a full topic or disk.
+        """
         queue = batch.queue
         if full:
             self.full[queue] = None
@@ -209,7 +212,7 @@ class DeliveryResults:
     def expire(self, queue: PartitionQueue, now: float) -> None:
         """Fail the batches whose deadline has passed. Idempotent ones stay in flight (``sender``, point 4).
 
-        A batch that a full topic has refused each time is dropped, so that it is not stored after it has failed.
+        A batch that a full topic or disk has always refused is dropped, so that it is not stored after it has failed.
 
         While answers are slow, an unsent batch that would not get one in time fails early, if a newer one can use its
         turn. Otherwise each batch would be sent just before its deadline, and be stored after it had failed.

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from math import inf
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import DISK_FULL, CorgiError
 from corgi.base.ids import NodeId, TopicId
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.batch import (
@@ -118,7 +118,7 @@ class Sender:
         self._dirty[queue.group] = None
 
     def full_topics(self) -> dict[str, CorgiError | None]:
-        """Return the topics whose batches wait because the topic is full, each with its latest error."""
+        """Return the topics whose batches wait because the topic or its disks are full, each with its latest error."""
         return {queue.topic_name: queue.last_error for queue in self._results.full}
 
     def unfinished(self) -> list[OutgoingBatch]:
@@ -375,7 +375,7 @@ class Sender:
                 self._results.succeed(batch, base_offset, timestamp_ms)
             elif attempt == batch.attempt:
                 text = _own_message(answer, sending, batch) or message
-                self._results.failed(batch, sending.node, number, text, full=batch in full)
+                self._results.failed(batch, sending.node, number, text, full=batch in full or number == DISK_FULL)
         if type(sending.group) is SpoolQueue:
             draining = isinstance(answer, SpoolReply) and answer.draining
             self._spooling.answered(sending.group, sending, results, now, draining=draining)
