@@ -199,3 +199,9 @@ def test_cancellation_reaches_the_middle_copy():
     rejection = Poll(), Settle(1, verdict="reject")
     steps = Publish(1, submit=True), *rejection, ReplayLetter(1, copy=2), *rejection, ReplayLetter(1, copy=3)
     JobRun.check(*steps, DeleteGroup(), CancelSubmitted(1), features=["results"])
+
+
+def test_polls_find_an_urgent_job_behind_a_burst():
+    burst = PublishMany(first=17, keys="bcdefghijk")
+    steps = Publish(1), Poll(), burst, Publish(29, key="z", priority=2), Poll(), Poll()
+    JobRun.check(*steps, seed=855701694, features=["priorities", "small_limits"])

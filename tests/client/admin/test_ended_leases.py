@@ -37,6 +37,20 @@ async def test_poll_for_one_job_sees_a_new_urgent_job(mq, name):
     assert await next_values(mq, name) == [b"urgent"]
 
 
+@pytest.mark.parametrize("consumer", ["poll", "worker"])
+async def test_returning_consumer_sees_an_urgent_job_behind_a_burst(mq, name, monkeypatch, consumer):
+    monkeypatch.setattr("corgi.broker.queues.dispatch.scanner.SCAN_STEP", 4)
+    await topic_with(mq, name, ("a", b"usual"), priorities=3)
+    assert await next_values(mq, name) == [b"usual"]
+    await asyncio.gather(*[mq.publish(name, b"usual", key=str(number)) for number in range(40)])
+    await mq.publish(name, b"urgent", key="c", priority=2)
+    if consumer == "poll":
+        assert await next_values(mq, name) == [b"urgent"]
+        return
+    async with mq.receiver(name, prefetch=1, **G) as receiver:
+        assert [message.value for message in await receiver.receive(1)] == [b"urgent"]
+
+
 @pytest.mark.parametrize("action", ["ack", "retry", "reject"])
 @pytest.mark.parametrize("removal", ["cancel", "purge", "trim"])
 async def test_ended_lease_of_a_removed_job_is_not_restored(mq, name, virtual_cluster, removal, action):

@@ -225,6 +225,11 @@ class GroupConsumers:
         for expired in self.part.shared.when_expired:
             self.part.shared.host.later(partial(expired, self))
 
+    def resume_scan(self) -> None:
+        """Call this before adding a consumer that takes from all queues."""
+        if not (self.pooled or self.shares):
+            self.dispatch.scanner.resume()
+
     def scan(self) -> None:
         """Keep the scan going while a consumer takes from all queues. Each such consumer calls this before it takes.
 

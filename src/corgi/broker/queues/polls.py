@@ -110,6 +110,7 @@ class Polls(Service):
             earlier.end(OK)
         self._by_client.setdefault(poll.client, {})[poll.request.call] = poll
         if work not in self._by_work:
+            work.resume_scan()
             work.pooled += 1  # all polls count as one taker, so that a short backlog is not spread over them
         self._by_work.setdefault(work, {})[poll] = None
         if not poll.request.wait_ms and work.timed.leases:

@@ -202,7 +202,9 @@ class WorkerSessions(Service):
         if worker is None:
             worker = work.workers[message.worker, queue] = Worker(work, message.worker, queue, attachment)
             work.sessions[attachment.session] += 1
-            work.pooled += queue is None
+            if queue is None:
+                work.resume_scan()
+                work.pooled += 1
             work.dispatch.handover.keep(worker, message.held, message.held_unordered)
             if message.held and not message.withdrawn:
                 self._revocations.inherited(worker)

@@ -51,8 +51,8 @@ class Scanner:
         skipped: Offset ranges that hold nothing to deliver. The caller settles them and empties the list.
         read_committed: Deliver nothing at or after the last stable offset, as a topic with queues always does.
         examined_end: Returns the offset from which the consumer group's filter has yet to be applied.
-        scans_owed: Steps to take before anything is delivered, so that a new leader knows the urgent messages of a
-            topic with priorities. It drops to 0 when the scan catches up or pauses.
+        scans_owed: Steps to take before anything is delivered, so that a scan that starts or resumes finds the urgent
+            messages of a topic with priorities. It drops to 0 when the scan catches up or pauses.
     """
 
     def __init__(self, backlog: Backlog, queues: ReadyQueues, host: DispatcherHost) -> None:
@@ -68,7 +68,14 @@ class Scanner:
     def start_over(self) -> None:
         """Prepare for a scan that knows no queues."""
         self.scans_owed = CATCH_UP_STEPS if self._source.priorities > 1 else 0
+        self._has_resumed = False
         self._tail_scanned_to = self._source.log.end - SCAN_STEP
+
+    def resume(self) -> None:
+        """Catch up with the messages that have arrived while there was no consumer, and so no scan."""
+        if self._source.priorities > 1 and not self.scans_owed:
+            self.scans_owed = CATCH_UP_STEPS
+            self._has_resumed = True
 
     @property
     def readable_end(self) -> Offset:
@@ -108,7 +115,8 @@ class Scanner:
         end = self._end()
         first = queues.scanned_to
         stop = Offset(min(first + SCAN_STEP, end))
-        if self.scans_owed and stop >= self.readable_end:
+        # Only a first scan waits for the index and the filter. Later, they must not hold up the queues that are ready.
+        if self.scans_owed and stop >= (end if self._has_resumed else self.readable_end):
             self.scans_owed = 0
         if first >= stop:  # it waits for the index, the filter or a transaction
             return None

@@ -220,6 +220,7 @@ class Shares(Service):
             return share  # an earlier request has attached it in the meantime
         if share is not None:
             self._detach(share)
+        work.resume_scan()
         share = work.shares[session.member] = Share(self.resume, work, session)
         take_over_locks(self._host, share, share.terms(settings))
         return share
