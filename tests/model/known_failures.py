@@ -4,6 +4,7 @@ The model has no excuse for any of them. With a fix, move the entry's program to
 """
 
 from collections.abc import Callable
+from types import UnionType
 from typing import NamedTuple
 
 from model.jobs.administration import Alter
@@ -15,7 +16,7 @@ from model.steps import Step, Wait
 class KnownFailure(NamedTuple):
     """A step of this ``kind`` can trigger the fault if ``condition(step, state)`` holds. The rest is an example."""
 
-    kind: type
+    kind: type | UnionType
     condition: Callable
     rule: str
     steps: list
@@ -23,10 +24,15 @@ class KnownFailure(NamedTuple):
     partitions: int = 1
 
 
+def _crowds_batches(step, state):
+    """With small limits, a worker has one slot for batches instead of 32, and seven open ones starve the next."""
+    return isinstance(step, SubmitManyBatches) or (state.has("small_limits") and len(state.batches) >= 6)
+
+
 KNOWN = {
     "open-batches-starve-a-finished-one": KnownFailure(
-        SubmitManyBatches,
-        lambda step, state: True,
+        SubmitManyBatches | SubmitBatch,
+        _crowds_batches,
         "a finished batch gets no callback",
         [StartWorker(1, "results"), SubmitManyBatches(2), SubmitBatch(50, plan="ack")],
         ("results", "small_limits"),
