@@ -316,8 +316,9 @@ async def test_filtered_letter_remains_at_an_older_level(virtual_cluster, monkey
         await mq.submit(TOPIC, kind, headers={"type": kind})
     await reject_all(mq)
     await mq.groups.set_filter(GROUP, TOPIC, {"type": "new"})
+    errors = await mq.topics.offsets(f"{TOPIC}.results")
     assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 1)
-    assert not await stored(mq, f"{TOPIC}.results")
+    assert await mq.topics.offsets(f"{TOPIC}.results") == errors
 
 
 async def test_missing_results_topic_is_named(virtual_cluster):
