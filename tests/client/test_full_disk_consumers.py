@@ -368,9 +368,9 @@ async def test_purge_works_on_a_spent_reserve(virtual_cluster, start, consume, k
     if key:
         await mq.queues.purge("jobs", key, group=GROUP)
     else:
-        await mq.queues.purge_all("jobs", group=GROUP, delayed=True)
+        await mq.queues.purge_all("jobs", group=GROUP, delayed=False)
     stats = await mq.queues.stats("jobs", group=GROUP)
-    assert (stats.ready, stats.delayed) == (0, 1 if key else 0)
+    assert (stats.ready, stats.delayed) == (0, 1)
     await mq.topics.trim("jobs", {0: len(JOBS)})
 
 

@@ -7,7 +7,9 @@ import asyncio
 import pytest
 from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_worker, until
 
+from corgi.base import levels
 from corgi.base.limits import KIB
+from corgi.log.writer import Journal
 
 pytestmark = [
     pytest.mark.long,
@@ -25,8 +27,13 @@ def rewritten(cluster):
 
 async def fill_up(mq, topic="events", value=JOB[:KIB]):
     """Publish until the disks stay full. Rewriting may make space for some more messages at first."""
+
+    async def publish(_):
+        await mq.publish(topic, value)
+        await asyncio.sleep(0.002 * len(value) / KIB)  # the small segments would fill faster than they are created
+
     stored = 0
-    while count := await fill(lambda _: mq.publish(topic, value)):
+    while count := await fill(publish):
         stored += count
         await asyncio.sleep(10)
     return stored
@@ -125,3 +132,74 @@ async def test_disk_without_space_for_a_spare_still_drains(virtual_cluster):
     await until(lambda: len(handled) == stored > 5 and has_space(virtual_cluster))
     await asyncio.sleep(5)
     assert await mq.topics.offsets("jobs.dead.workers") == {0: 1}
+
+
+async def test_rewriting_of_large_values_ends_on_a_disk_with_little_space(virtual_cluster):
+    mq = await connect_with_topics(virtual_cluster)
+    await fill_up(mq, value=(4 * JOB)[:13_000])
+    for computer in virtual_cluster.nodes.computers.values():
+        computer.disk.segments_max += 1
+    await asyncio.sleep(10)
+    before = rewritten(virtual_cluster)
+    await asyncio.sleep(20)
+    assert rewritten(virtual_cluster) == before
+    assert has_space(virtual_cluster)
+
+
+async def test_deleting_one_large_value_of_each_segment_frees_it(virtual_cluster):
+    mq = await connect(virtual_cluster, segments=12)
+    await mq.topics.create("events", partitions=1)
+    await mq.topics.create("debug", partitions=1)
+    value = (2 * JOB)[:8000]
+    await fill(lambda number: mq.publish("events" if number % 7 else "debug", value))
+    await fill_up(mq, value=value)
+    await mq.topics.delete("debug")
+    await asyncio.sleep(20)
+    assert await fill_up(mq, value=value) >= 4
+
+
+async def test_disk_that_filled_without_a_spare_stores_dead_letters(virtual_cluster, monkeypatch):
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(Journal, "segments_lacking", lambda journal, _: max(0, 1 - journal.segments_ahead))
+        mq = await connect(virtual_cluster, segments=6)
+        await mq.topics.create("jobs", **{**SETTLED, "keyless": False})
+        stored = await fill(lambda _: mq.publish("jobs", JOB[:KIB], key="one"))
+    for node in (1, 2, 3):
+        virtual_cluster.nodes.kill(node)
+        virtual_cluster.nodes.start(node)
+        await asyncio.sleep(3)
+    handled = set()
+
+    async def handle(job):
+        handled.add(job.offset)
+        if job.offset in (0, 10, 20):
+            raise ValueError("a poison message")
+
+    run_worker(mq.run(handle, "jobs", group="workers", attempts=1))
+    await until(lambda: len(handled) == stored and has_space(virtual_cluster))
+
+
+@pytest.mark.virtual_cluster(nodes=3, groups=2, segment_bytes=256 * KIB, snapshot_segments=1)
+async def test_due_timers_leave_space_for_results(virtual_cluster):
+    mq = await connect_with_topics(virtual_cluster)
+    await mq.topics.create("reports", queues=True, keyless=True, partitions=1, results="1h")
+    job = await mq.submit("reports", b"first")
+    for number in range(40):
+        await mq.publish("jobs", JOB, delay=100 + number / 4)
+        await asyncio.gather(*[mq.publish("events", JOB) for _ in range(4)])
+    await fill_up(mq, value=JOB)
+    await asyncio.sleep(120)
+    assert 0 < (await mq.topics.offsets("jobs"))[0] < 40
+
+    async def handle(_):
+        return b"done"
+
+    run_worker(mq.run(handle, "reports", group="workers", results=True))
+    assert await job.result(timeout="30s") == b"done"
+
+
+async def test_history_is_kept_while_consumers_cannot_use_the_reserve(virtual_cluster, monkeypatch):
+    monkeypatch.setattr(levels, "RESERVE_REPORTS", levels.NEWEST + 1)
+    mq = await connect_with_topics(virtual_cluster)
+    await fill_up(mq)
+    assert all(node.disk_space.restricted and not node.disk_space.history_limits() for node in nodes(virtual_cluster))

@@ -23,7 +23,7 @@ KNOWN_LEAKS = {}
 # The tables that need not shrink, by reason.
 BOUNDED = {
     "indexes of the log and the internal topics, which shrink when a segment is freed or compacted": (
-        "SlotTable._blocks", "Space._bytes", "Space._squares", "Space._values",
+        "SlotTable._blocks", "Space._bytes", "Space._died", "Space._squares", "Space._values",
         "PartitionLog._blocks", "PartitionLog._starts",
         "PartitionLog._tail", "PartitionLog._epochs", "PartitionLog._epoch_starts",
     ),

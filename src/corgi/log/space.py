@@ -15,13 +15,14 @@ from corgi.base.ids import Position
 class Space:
     """Live values and bytes by segment number."""
 
-    __slots__ = ("_bytes", "_gone", "_squares", "_values", "oldest", "segment_bytes")
+    __slots__ = ("_bytes", "_died", "_gone", "_squares", "_values", "oldest", "segment_bytes")
 
     def __init__(self, segment_bytes: int) -> None:
         self.segment_bytes = segment_bytes
         self._values: dict[int, int] = {}
         self._bytes: dict[int, int] = {}
         self._squares: dict[int, int] = {}  # the sum of the squared lengths
+        self._died: dict[int, int] = {}  # bytes since the start, in segments that still have live values
         self.oldest = 0  # the first existing segment
         self._gone: set[int] = set()  # later segments that no longer exist
 
@@ -44,7 +45,7 @@ class Space:
         """Count a live value at ``position``."""
         segment = position // self.segment_bytes
         if segment not in self._values:
-            self._values[segment] = self._bytes[segment] = self._squares[segment] = 0
+            self._values[segment] = self._bytes[segment] = self._squares[segment] = self._died[segment] = 0
         self._values[segment] += 1
         self._bytes[segment] += length
         self._squares[segment] += length * length
@@ -57,10 +58,12 @@ class Space:
             self._values[segment] = left
             self._bytes[segment] -= length
             self._squares[segment] -= length * length
+            self._died[segment] += length
         else:
             del self._values[segment]
             del self._bytes[segment]
             del self._squares[segment]
+            del self._died[segment]
 
     def holds(self, position: Position) -> bool:
         """Return whether the segment that contains ``position`` exists."""
@@ -78,6 +81,9 @@ class Space:
 
     def bytes_in(self, segment: int) -> int:
         return self._bytes.get(segment, 0)
+
+    def died_in(self, segment: int) -> int:
+        return self._died.get(segment, 0)
 
     def typical_length(self, segment: int) -> int:
         """Return the expected length of the value that contains a random live byte of the segment."""

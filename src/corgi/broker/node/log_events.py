@@ -133,8 +133,7 @@ class LogEvents:
 
     def full(self, full: bool) -> None:
         """Record whether the disk is too full for the next segment."""
-        self._disk_space.full = full
-        self._disk_space.refresh()
+        self._disk_space.set_full(full)
         self._heartbeats.soon(0.0)
         self._ctx.note("disk-full" if full else "disk-has-room", GroupId(0))
 

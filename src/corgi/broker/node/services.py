@@ -250,7 +250,7 @@ class Services:
             self.end_notices,
         )
         self.retention = Retention(
-            node, node.timekeeper.deletion_ms, boundaries, self.limits.hold, node.disk_space.history_limit
+            node, node.timekeeper.deletion_ms, boundaries, self.limits.hold, node.disk_space.history_limits
         )
         self.expiry = Expiry(node, self.led_partitions, letters, self.end_notices)
         self.rate_shares = RateShares(node, self.led_partitions, self.queries)

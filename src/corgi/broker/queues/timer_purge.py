@@ -13,7 +13,7 @@ from corgi.base.origin_headers import is_named
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.end_notices import EndNotices
-from corgi.broker.service.host import ServiceHost, lacks_reserve_reports
+from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import stepwise, submit
 from corgi.state.commands import guard_timers_at
 from corgi.state.timers import encode_ended
@@ -75,10 +75,7 @@ async def cancel_timers(host: ServiceHost, part: Partition, timers: list[Pending
     named = [timer for timer in timers if is_named(timer.id)]
     guards = [guard_timers_at(named)] if named else []  # a name may have been used again
     body = encode_data([(DELAY, int(part.group), ended)], guards)
-    frees_space = not lacks_reserve_reports(host, part.group)  # release 0.7.0 refuses it like a message
-    outcome = await submit(
-        host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, frees_space=frees_space, fence=part.ballot
-    )
+    outcome = await submit(host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot)
     error = outcome.appends[0].error if outcome.appends else outcome.error
     if error and error != UNSETTLED:
         raise error_from_number(error, outcome.detail)

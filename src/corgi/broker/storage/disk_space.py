@@ -25,6 +25,7 @@ Invariant: everything that a node accepts while its disk is full fits in its exi
 
 from __future__ import annotations
 
+from corgi.base import levels
 from corgi.base.command import Body, Buffer, CommandKind, command_body, iter_commands, peek_command
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.groups.context import NodeContext
@@ -33,6 +34,7 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.storage.space_use import SpaceUse, use_of
 
 # Each share is the end of the last segment that is closed to something.
+TIMERS_SHARE = 13 / 16  # to due timers, which must leave space for the results of workers that return
 RESULTS_SHARE = 5 / 8  # to new results
 MESSAGES_SHARE = 1 / 2  # to the messages of groups that have a majority elsewhere
 ORDINARY_SHARE = 3 / 8  # to new ordinary commands; the rest lets a deletion empty a sparse segment
@@ -50,15 +52,32 @@ assert RESULTS_SHARE - RESULT_SHARE_MAX > ORDINARY_SHARE > FLIGHT_SHARE > FREEIN
 class DiskSpace:
     """``full``: a segment cannot be created. ``restricted``: groups without a majority that has free space."""
 
-    __slots__ = ("_ctx", "_detector", "full", "moving_bytes", "restricted", "withheld_bytes")
+    __slots__ = ("_ctx", "_detector", "_free_bytes_max", "full", "moving_bytes", "restricted", "withheld_bytes")
 
     def __init__(self, ctx: NodeContext, detector: FailureDetector) -> None:
         self._ctx = ctx
         self._detector = detector
+        self._free_bytes_max = 0  # unused and reclaimable, since the disk became full
         self.full = False
         self.restricted: set[GroupId] = set()
         self.moving_bytes = 0  # set aside for the rest of the segment that is being emptied
         self.withheld_bytes = 0  # unused space that the spare needs, beyond the dead space that can replace it
+
+    def set_full(self, full: bool) -> None:
+        self.full = full
+        self._free_bytes_max = self._ctx.wal.unused_bytes
+        self.set_reclaimable(0)
+        self.refresh()
+
+    def set_reclaimable(self, length: int) -> None:
+        """Record how much space the next rewriting will free. It can replace that much of the spare.
+
+        A disk that became full with less than the whole reserve has only that part of a spare.
+        """
+        wal = self._ctx.wal
+        self._free_bytes_max = max(self._free_bytes_max, wal.unused_bytes + length)
+        spare_bytes = min(wal.segment_bytes, self._free_bytes_max - wal.segment_bytes)
+        self.withheld_bytes = max(0, spare_bytes - length)
 
     def refresh(self) -> None:
         """Recompute ``restricted``. Only full disks restrict a group; disconnected members alone do not."""
@@ -80,7 +99,10 @@ class DiskSpace:
         """The highest use for which this node has space."""
         if not self.full:
             return SpaceUse.MESSAGE
-        if self._leaves(RESULTS_SHARE, max(self.moving_bytes, self.withheld_bytes)):
+        set_aside = max(self.moving_bytes, self.withheld_bytes)
+        if self._leaves(TIMERS_SHARE, set_aside):
+            return SpaceUse.TIMER
+        if self._leaves(RESULTS_SHARE, set_aside):
             return SpaceUse.RESULT
         return SpaceUse.ORDINARY if self._leaves(ORDINARY_SHARE, self.moving_bytes) else SpaceUse.FREEING
 
@@ -89,11 +111,13 @@ class DiskSpace:
         groups = [self._ctx.groups[number] for number in self.restricted]
         return any(group.replica.leading and self.admitted_in(group) < use for group in groups)
 
-    def history_limit(self) -> int | None:
-        """Return the bytes of settlements that each Paxos group may keep, if the reserve is low. Else return None."""
-        if not self.restricted or not self.spent(SpaceUse.RESULT):
-            return None
-        return int(HISTORY_SHARE * self._ctx.wal.segment_bytes / len(self._ctx.groups))
+    def history_limits(self) -> dict[GroupId, int]:
+        """Return the bytes of settlements that each Paxos group may keep, for those whose reserve is low."""
+        if not self.restricted or self._ctx.recorded_level < levels.RESERVE_REPORTS:
+            return {}
+        groups = self._ctx.groups
+        limit = int(HISTORY_SHARE * self._ctx.wal.segment_bytes / len(groups))
+        return {number: limit for number in self.restricted if self.admitted_in(groups[number]) < SpaceUse.TIMER}
 
     def admitted_in(self, group: Group) -> int:
         """Return the highest use for which a majority of a group's replicas has space, including a local leader."""
@@ -106,7 +130,7 @@ class DiskSpace:
         best = sorted(map(self._admitted_by, linked), reverse=True)[: members.majority]
         if group.replica.leading:
             best.append(self.admitted)
-        return min([SpaceUse.RESULT, *best])
+        return min([SpaceUse.TIMER, *best])
 
     def _admitted_by(self, node: NodeId) -> int:
         if node == self._detector.me:
@@ -117,7 +141,7 @@ class DiskSpace:
     def admits(self, group: Group, kind: CommandKind, body: Body, *, frees_space: bool) -> bool:
         """Return whether this node may submit a command to a restricted group."""
         if frees_space:
-            return self.any
+            return self._leaves(FLOOR_SHARE, len(body))
         if kind is CommandKind.RECLAIM:  # it copies batches
             return False
         pending_bytes = sum(self._ctx.groups[number].proposals.pending_bytes for number in self.restricted)
@@ -132,7 +156,7 @@ class DiskSpace:
 
     def _use_of(self, kind: int, body: Buffer) -> SpaceUse:
         use = use_of(kind, body, self._ctx.meta)
-        if use is SpaceUse.RESULT and len(body) > RESULT_SHARE_MAX * self._ctx.wal.segment_bytes:
+        if use >= SpaceUse.RESULT and len(body) > RESULT_SHARE_MAX * self._ctx.wal.segment_bytes:
             return SpaceUse.MESSAGE
         return use
 
@@ -172,7 +196,7 @@ class DiskSpace:
         uses = {self._use_of(command.kind, command.body) for command in iter_commands(value)}
         if SpaceUse.MESSAGE in uses:
             return False
-        if SpaceUse.RESULT in uses:
+        if SpaceUse.RESULT in uses or SpaceUse.TIMER in uses:
             return bool(self.restricted) and self._leaves(FREEING_SHARE, len(value))
         return self._leaves(FLOOR_SHARE, len(value))
 

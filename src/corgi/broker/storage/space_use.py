@@ -34,12 +34,13 @@ class SpaceUse(IntEnum):
 
     FREEING = 0  # deletions, changes of settings and elections; the submitter declares it with ``frees_space``
     ORDINARY = 1  # everything without messages, such as leases, settlements and commits
-    RESULT = 2  # the messages that continue accepted ones: results, dead letters, retries and due timers
-    MESSAGE = 3  # new messages, and copies that use space before they free any
+    RESULT = 2  # the messages that continue accepted ones: results, dead letters and retries
+    TIMER = 3  # delayed messages that have become due
+    MESSAGE = 4  # new messages, and copies that use space before they free any
 
 
 def use_of(kind: int, body: Buffer, meta: Catalog) -> SpaceUse:
-    """Classify a command as ORDINARY, RESULT or MESSAGE. Raises CorgiError if it is malformed."""
+    """Classify a command as any use except FREEING. Raises CorgiError if it is malformed."""
     if kind == CommandKind.DATA:
         return _use_of_data(memoryview(body), meta)
     if kind in _WITH_MESSAGES or (kind in _COPIES and holds_batches(memoryview(body))):
@@ -63,9 +64,11 @@ def _use_of_data(body: memoryview, meta: Catalog) -> SpaceUse:
     # A guarded command that also writes one of these settles an input, or commits a prepared message.
     has_input = any(topic in (CHECKPOINTS, TRANSACTIONS) for topic, _ in batches)
     fires_timers = bool(timers) and not delayed and not data.records  # a client's request has a deduplication entry
-    if data.guards and (has_input or fires_timers):
+    if data.guards and has_input:
         return SpaceUse.RESULT
     has_new = any(not _is_transactional(batch) and is_new(topic, batch, meta) for topic, batch in messages)
+    if data.guards and fires_timers and has_new:
+        return SpaceUse.TIMER
     return SpaceUse.MESSAGE if has_new or not all(map(_continues_jobs, delayed)) else SpaceUse.RESULT
 
 

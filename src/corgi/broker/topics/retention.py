@@ -76,18 +76,18 @@ class Retention(Service):
         deletion_ms: Callable[[], int],
         boundaries: Boundaries,
         hold: Callable[[PaxosGroup, PartitionLog, Offset], Offset] = lambda _group, _log, start: start,
-        history_limit: Callable[[], int | None] = lambda: None,
+        history_limits: Callable[[], dict[GroupId, int]] = dict,
     ) -> None:
         """``deletion_ms`` returns the agreed time against which message age is measured.
 
-        ``history_limit`` returns the bytes that a partition of HISTORIES may keep on a full disk, or None.
+        ``history_limits`` returns the bytes that a partition of HISTORIES may keep, for the groups with full disks.
         """
         self._host = host
         self._deletion_ms = deletion_ms
         self._boundaries = boundaries
         self._hold = hold  # may lower a new log start, until dead letters of the messages before it are stored
-        self._history_limit = history_limit
-        self._history_bytes: int | None = None  # its result in the last round
+        self._history_limits = history_limits
+        self._history_bytes: dict[GroupId, int] = {}  # its result in the last round
         self._rounds: dict[GroupId, Iterator[PartitionLog]] = {}  # partitions not yet checked in this round
         self._busy: set[GroupId] = set()
         self._next_at = 0.0
@@ -122,7 +122,7 @@ class Retention(Service):
 
     def _start_rounds(self) -> None:
         now_ms = self._deletion_ms()
-        history_bytes = self._history_limit()
+        history_bytes = self._history_limits()
         has_gone_back = now_ms < self._round_ms  # some timestamps may be in the future now
         if has_gone_back or history_bytes != self._history_bytes:
             self._quiet.clear()
@@ -194,8 +194,8 @@ class Retention(Service):
     def _due(self, group: PaxosGroup, log: PartitionLog, now_ms: int) -> Offset:
         """Return the log start that the partition's settings require. It may be inside a chunk."""
         start = due(log, now_ms, group.machine.timeline, self._host.options.trace_bytes)
-        if self._history_bytes is not None and log.topic in HISTORIES and log.bytes > self._history_bytes:
-            return max(start, log.excess(self._history_bytes))
+        if group.id in self._history_bytes and log.topic in HISTORIES and log.count:
+            return max(start, log.excess(self._history_bytes[group.id]))
         if log.mirror is not None:
             return start
         start = self._within_chunk(group, log, start, now_ms)
