@@ -239,7 +239,9 @@ class OneNode:
         self.meta: Any = self.groups[0].machine
         self.incarnations: dict[NodeId, bytes] = {}
         self.set_changes: list[tuple[GroupId, tuple[NodeId, ...]]] = []
-        self.disk_space = SimpleNamespace(restricted=set(), spent=lambda _: False, is_full=lambda _: False, full=False)
+        self.disk_space = SimpleNamespace(
+            restricted=set(), spent=lambda _: False, is_full=lambda _: False, full=False, history_limits=dict
+        )
         self.recorded_level = self.options.level
         self.storage = SimpleNamespace(
             snapshots=SimpleNamespace(gauges=dict), repairs=SimpleNamespace(wanted=0, lost=[], lost_ranges=list)
