@@ -186,3 +186,13 @@ async def test_refused_messages_are_not_stored_once_there_is_space(virtual_clust
     await until(lambda: has_space(virtual_cluster))
     await mq.publish("events", b"accepted")
     assert [message.value async for message in mq.replay("events")] == [JOB] * stored + [b"accepted"]
+
+
+async def test_available_topic_spools_while_a_majority_is_full(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    virtual_cluster.nodes.computers[1].disk.segments_max = 1000
+    await mq.topics.create("events", partitions=1)
+    await mq.topics.create("clicks", partitions=1, availability="available")
+    await fill(lambda _: mq.publish("events", JOB))
+    receipt = await mq.publish("clicks", b"click")
+    assert receipt.offset == -1

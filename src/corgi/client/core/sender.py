@@ -141,6 +141,11 @@ class Sender:
         """Have ``advance`` drop a topic's queues. Until the producer has heard of this too, it may still fill them."""
         self._deleted |= {queue: None for queue in self._queues.values() if queue.topic == topic}
 
+    def _is_topic_full(self, queue: PartitionQueue) -> bool:
+        """Return whether the topic refuses the queue's batches. A spool may take them only if disks do."""
+        error = queue.last_error
+        return queue in self._results.full and (error is None or error.kind.number != DISK_FULL)
+
     def _drop_empty_queues(self) -> None:
         for queue in [queue for queue in self._deleted if not queue]:
             del self._deleted[queue], self._queues[queue.topic, queue.partition, queue.acks]
@@ -166,7 +171,7 @@ class Sender:
             for queue in list(self._results.active):
                 self._results.expire(queue, now)
             self._leave_hanging_spools(now)
-            may_stall = [queue for queue in self._results.active if queue.spooling or queue not in self._results.full]
+            may_stall = [queue for queue in self._results.active if queue.spooling or not self._is_topic_full(queue)]
             for queue in self._spooling.switch_stalled(may_stall, self._queues.values(), now):
                 self._results.resolve(queue, now)
 
