@@ -113,11 +113,12 @@ async def test_deleted_group_leaves_nothing_and_can_start_again(virtual_cluster)
     assert len(set(await handle_some(mq, "app", 2 * KEYS))) == 2 * KEYS
 
 
-async def test_large_groups_are_freed_at_once_unless_they_return_regularly(virtual_cluster, monkeypatch):
+@pytest.mark.parametrize("usual_s", [10, 120])
+async def test_large_groups_are_freed_at_once_unless_they_return_regularly(virtual_cluster, monkeypatch, usual_s):
     mq = await connect(virtual_cluster)
     monkeypatch.setattr(resting_groups, "RESTING_BYTES_MAX", 0)
     counts = []
-    for pause_s in (10, 10, 10, 30):
+    for pause_s in (usual_s, usual_s, usual_s, 3 * usual_s):
         await handle_some(mq, "app")
         await leap(virtual_cluster, pause_s - 2)
         counts.append(ready_counts(virtual_cluster)["app"])
@@ -165,6 +166,17 @@ async def test_failed_keys_are_freed_and_keep_their_backoff(virtual_cluster, del
     assert dispatcher_bytes(virtual_cluster) == EMPTY_BYTES
     jobs = await mq.leases.receive("events", group="app")
     assert [job.message.value for job in jobs] == ([b"first"] if delay == "1m" else [])
+
+
+async def test_many_keyless_backoffs_are_kept_for_an_occasional_poll(virtual_cluster):
+    mq = await corgi.connect(virtual_cluster.servers)
+    await mq.topics.create("events", queues=True, keyless=True, partitions=1)
+    (await mq.publish_many("events", [b"old"] * 2100)).raise_first()
+    while jobs := await mq.leases.receive("events", group="app", limit=1000, wait=1):
+        await mq.leases.settle("events", [corgi.Verdict(job.receipt, "retry", "10h") for job in jobs])
+    await leap(virtual_cluster, REST_MAX_S / 2)
+    await leap(virtual_cluster, REST_MAX_S / 2)
+    assert works_of(virtual_cluster)["app"].dispatch.has_many_backoffs
 
 
 async def test_removed_dispatcher_keeps_no_failed_key(virtual_cluster):

@@ -5,8 +5,8 @@ entry for each queue that the scan has found. These are dropped after a long res
 together are large: Python keeps the memory of a peak. The next consumer's scan finds them again, as under a new leader.
 Rate limits and pauses stay.
 
-A group that returns soon after it was freed gets a *grace period* of twice that pause, so that a consumer which polls
-regularly does not cause a scan each time.
+A group that returns after it was freed gets a *grace period* of twice that pause. A consumer that polls regularly would
+otherwise begin a scan each time, and never reach the end of a large backlog.
 
 A consumer group that does not exist in the log loses its whole dispatcher.
 
@@ -22,7 +22,6 @@ from corgi.state.settlement_records import SettledKey
 
 REST_MIN_S = 5.0  # a shorter rest is a pause between two polls
 REST_MAX_S = 600.0
-RETURN_MAX_S = 60.0  # after a longer pause, another scan costs too little for a grace period
 RESTING_BYTES_MAX = 4 * MIB  # of all resting dispatchers without a grace period
 SMALL_BYTES = 32 * KIB  # a smaller dispatcher is not worth another scan
 
@@ -67,14 +66,14 @@ class RestingGroups:
         self._used_at[work] = now
         if work.freed_after is not None:
             pause_s = now - work.freed_after
-            work.grace_s = max(2 * pause_s, REST_MIN_S) if pause_s < RETURN_MAX_S else 0.0
+            work.grace_s = max(2 * pause_s, REST_MIN_S)
             work.freed_after = None
 
     def _free_queues(self, resting: list[GroupConsumers], now: float) -> None:
         kept_bytes = 0
         for work in resting:
             used_at = self._used_at[work]
-            if _has_little_to_free(work) or now < used_at + work.grace_s:
+            if _has_little_to_free(work) or now < used_at + work.grace_s or _has_many_keyless_backoffs(work):
                 continue
             size = work.dispatch.memory_bytes
             if kept_bytes + size <= RESTING_BYTES_MAX and now < used_at + REST_MAX_S:
@@ -99,6 +98,11 @@ class RestingGroups:
 
 def _has_little_to_free(work: GroupConsumers) -> bool:
     return work.freed_after is not None or work.dispatch.memory_bytes < SMALL_BYTES
+
+
+def _has_many_keyless_backoffs(work: GroupConsumers) -> bool:
+    """Return whether a poll could end before it has passed the backoffs. Without keys, the scan does not find them."""
+    return work.part.log.settings.keyless and work.dispatch.has_many_backoffs
 
 
 def _exists(work: GroupConsumers) -> bool:

@@ -34,7 +34,7 @@ from corgi.broker.queues.dispatch.queue_state import CAREFUL_MAX, SHARDS
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.broker.queues.dispatch.rechecks import Rechecks
 from corgi.broker.queues.dispatch.returns import Returns
-from corgi.broker.queues.dispatch.scanner import Scanner
+from corgi.broker.queues.dispatch.scanner import SCAN_STEP, Scanner
 from corgi.broker.queues.dispatch.sources import Source
 from corgi.broker.queues.dispatch.throttle import Throttle
 from corgi.broker.queues.dispatch.turns import Turns
@@ -123,6 +123,11 @@ class Dispatcher:
         packed_bytes = queues.packed.count * PACKED_QUEUE_BYTES + min(queues.packed.count, SHARDS) * SHARD_BYTES
         unpacked_bytes = len(queues.unpacked) * UNPACKED_QUEUE_BYTES
         return EMPTY_BYTES + packed_bytes + unpacked_bytes + len(queues.timers) * TIMER_BYTES
+
+    @property
+    def has_many_backoffs(self) -> bool:
+        """Whether more messages wait for a time than one step of a scan covers."""
+        return len(self._queues.timers) > SCAN_STEP
 
     @property
     def needs_scan(self) -> bool:
