@@ -9,7 +9,7 @@ from model.jobs.records import OTHER
 from model.jobs.run import JobRun
 from model.jobs.steering import Cancel, CancelSubmitted, Purge, Reopen, ReplayLetter, RetryLetter
 from model.jobs.timing import FireTimer, PutSchedule
-from model.steps import LONG_S, During, Fault, Together, Wait
+from model.steps import LONG_S, SHORT_S, During, Fault, Together, Wait
 
 pytestmark = pytest.mark.long
 
@@ -205,3 +205,9 @@ def test_polls_find_an_urgent_job_behind_a_burst():
     burst = PublishMany(first=17, keys="bcdefghijk")
     steps = Publish(1), Poll(), burst, Publish(29, key="z", priority=2), Poll(), Poll()
     JobRun.check(*steps, seed=855701694, features=["priorities", "small_limits"])
+
+
+def test_reader_of_a_queue_in_a_round_is_woken_after_a_backoff():
+    in_round = Publish(1), Poll(), Settle(1, verdict="retry")
+    reading = StartWorker(2, "reader", key="a"), Finish(1, "postpone", SHORT_S), Wait()
+    JobRun.check(*in_round, *reading, seed=359850739, features=["small_limits"])

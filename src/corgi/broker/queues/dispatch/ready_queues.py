@@ -136,7 +136,8 @@ class ReadyQueues:
         elif queue.name in self.due and not queue.until_ms:
             self.make_ready(queue, new=True)
             return
-        if queue.until_ms or (queue.ready and self.packs()):
+        is_in_pool = queue.ready and queue.reader is None  # a reader must be woken, even if a round lists its queue
+        if queue.until_ms or (is_in_pool and self.packs()):
             self.pack(queue)
         elif queue.known or queue.more:
             self.make_ready(queue)
