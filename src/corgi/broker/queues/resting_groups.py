@@ -102,7 +102,7 @@ def _has_little_to_free(work: GroupConsumers) -> bool:
 
 def _has_many_keyless_backoffs(work: GroupConsumers) -> bool:
     """Return whether a poll could end before it has passed the backoffs. Without keys, the scan does not find them."""
-    return work.part.log.settings.keyless and work.dispatch.has_many_backoffs
+    return work.part.log.settings.accepts_keyless and work.dispatch.has_many_backoffs
 
 
 def _exists(work: GroupConsumers) -> bool:
