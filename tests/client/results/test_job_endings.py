@@ -7,6 +7,7 @@ import pytest
 import corgi
 from corgi.base import levels
 from corgi.base.job_results import Ending
+from corgi.broker.queues.lookup import Lookup
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
 
 pytestmark = pytest.mark.long
@@ -251,6 +252,36 @@ async def test_error_is_kept_without_the_history(virtual_cluster, monkeypatch, l
         await asyncio.sleep(1)
     await trim(mq, job)
     assert await job.status() == corgi.JobStatus("dead", "Rejected: no such image")
+
+
+async def test_late_error_of_an_older_worker_leaves_the_job_purged(virtual_cluster, monkeypatch):
+    monkeypatch.setattr(levels, "LETTER_ENDINGS", levels.NEWEST + 1)
+    mq = await connected(virtual_cluster)
+    job = await mq.submit(TOPIC, b"x", key="key")
+    await purge_before_rejection(mq, job)
+    await trim(mq, job)
+    assert (await mq.job(job.id).status()).state == "purged"
+
+
+async def test_leader_stores_no_error_at_an_older_level(virtual_cluster, monkeypatch):
+    monkeypatch.setattr(levels, "LETTER_ENDINGS", levels.NEWEST + 1)
+    mq = await connected(virtual_cluster)
+    await reject(mq, await mq.submit(TOPIC, b"x"))
+    assert not await stored(mq, "jobs.results")
+
+
+async def test_job_whose_message_is_unreadable_is_not_cancelled(virtual_cluster, monkeypatch):
+    mq = await connected(virtual_cluster)
+    job = await mq.submit(TOPIC, b"x")
+    find = Lookup.find
+
+    def find_damaged(lookup, *arguments, **options):
+        damaged = Lookup(lookup._host, lambda *_: corgi.CorgiError("record-damaged"))
+        return find(damaged, *arguments, **options)
+
+    monkeypatch.setattr(Lookup, "find", find_damaged)
+    with pytest.raises(corgi.CorgiError, match="record-damaged"):
+        await job.cancel()
 
 
 async def test_trace_of_a_dead_job_names_only_its_letter(virtual_cluster):

@@ -27,8 +27,10 @@ class Lookup:
         self._host = host
         self._read = read
 
-    async def find(self, group: GroupId, log: PartitionLog, offsets: Iterable[Offset]) -> Found:
-        """Return the records that are stored and readable."""
+    async def find(
+        self, group: GroupId, log: PartitionLog, offsets: Iterable[Offset], *, strict: bool = False
+    ) -> Found:
+        """Return the records that are stored and readable. With ``strict``, raise the error of an unreadable one."""
         left = deque(sorted(offsets))
         records: Found = {}
         while left and (position := log.find(left[0])) < log.count:  # batches may move during a wait
@@ -40,6 +42,8 @@ class Lookup:
             value = self._read(group, entry.slot, arrival.resolve)
             if value is None:
                 value = await arrival
+            if strict and isinstance(value, CorgiError):
+                raise value
             await stepwise(self._host, _take(entry, value, left, records))
         return records
 

@@ -64,5 +64,5 @@ class JobCopies:
         return [Offset(offset) for offset in offsets if offset < part.log.end]
 
     async def _find(self, part: Partition, token: bytes, offsets: Iterable[Offset]) -> Found:
-        found = await self._readers.messages.find(part.group, part.log, offsets)
+        found = await self._readers.messages.find(part.group, part.log, offsets, strict=True)
         return {offset: one for offset, one in found.items() if job_results.token_of(one.headers) == token}

@@ -349,12 +349,15 @@ class Inquiry:
         places = {(job.offset, job.token) for job in jobs.values()}
         endings = await self._readers.history.endings(self._group, self._part.log, self._consumers, places)
         known = {index: endings[job.offset, job.token] for index, job in jobs.items()}
+        certain = {index: ending for index, ending in known.items() if ending.is_certain or index in self._seen_open}
         for index, ending in known.items():
-            if not (ending.is_certain or index in self._seen_open) or self._may_be_foreign(index, ending):
+            if index not in certain or self._may_be_foreign(index, ending):
                 known[index] = ending._replace(state="result_expired", text="")
         stored = await self._stored_endings([index for index, one in known.items() if _is_incomplete(one)])
         for index, ending in stored.items():
-            if known[index].state in ("result_expired", ending.state) or not known[index].is_recorded:
+            if index in certain and index not in self._foreign and _is_late_error(ending, certain[index]):
+                known[index] = certain[index]
+            elif known[index].state in ("result_expired", ending.state) or not known[index].is_recorded:
                 known[index] = ending
         return known
 
@@ -416,6 +419,14 @@ class Inquiry:
 
 def _is_incomplete(ending: Ending) -> bool:
     return not ending.is_recorded or ending.state == "result_expired" or (ending.state == "dead" and not ending.text)
+
+
+def _is_late_error(stored: Ending, recorded: Ending) -> bool:
+    """Return whether a handler that failed after an operator had ended its job has replaced the leader's record.
+
+    Workers write such errors below feature level 8, and those of earlier releases at any level.
+    """
+    return stored.state == "dead" and recorded.state in ("cancelled", "purged")
 
 
 def _may_have_old_letter(ending: Ending, oldest_ms: int) -> bool:

@@ -327,7 +327,8 @@ class DeadLetters:
     def _endings(self, job: _Job, letters: Sequence[_Letter]) -> list[_Append]:
         """Return the errors of submitted jobs, unless the results topic would refuse them and thereby the letters."""
         part = job.part
-        if job.key.group != part.log.settings.results_group:
+        is_results_group = job.key.group == part.log.settings.results_group
+        if not is_results_group or self._host.meta.level < levels.LETTER_ENDINGS:
             return []
         results = results_beside(self._host, part.group, part.log)
         if results is None or results.frozen or results.mirror is not None:

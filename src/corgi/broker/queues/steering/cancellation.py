@@ -166,9 +166,9 @@ class Cancellations(Service):
 
     def _earlier_answer(self, part: Partition, message: CancelJob) -> _Progress | None:
         """Return the recorded answer, if the client repeats its request."""
-        dedup_ids = self._host.groups[part.group].machine.dedup_ids
+        machine = self._host.groups[part.group].machine
         for progress in (_NEW, _TRIED, _RUNNING):
-            if dedup_ids.find(_entry_of(message, progress).id) is not None:
+            if machine.dedup_ids.find(_entry_of(message, progress, machine.level).id) is not None:
                 return progress
         return None
 
@@ -212,7 +212,7 @@ class Cancellations(Service):
         if (
             machine.level >= levels.RESERVED_DEDUP_IDS or len(machine.dedup_ids) < dedup.IDS_MAX - 1
         ):  # and one for a mark
-            records.append(request_entry(_entry_of(message, progress), machine.level))
+            records.append(request_entry(_entry_of(message, progress, machine.level), machine.level))
         body = encode_data([append], [guard_producer_at(0, 0)], records)
         try:
             await write(self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot)
@@ -258,11 +258,12 @@ def _progress_of(consumers: GroupConsumers, offset: Offset) -> _Progress:
     raise CorgiError("unsettled", "the job's lease is being written")
 
 
-def _entry_of(message: CancelJob, progress: _Progress) -> DedupEntry:
+def _entry_of(message: CancelJob, progress: _Progress, level: int) -> DedupEntry:
+    may_have_copies = message.job and level >= levels.CONTINUED_JOBS
     call = b"cancel job/%d/%d/%d/%d/%b" % (
         message.topic,
         message.partition,
-        -1 if message.job else message.offset,  # a repeated request may name another of the job's messages
+        -1 if may_have_copies else message.offset,  # a repeated request may name another of the job's messages
         sum(progress),
         message.token,
     )
