@@ -4,7 +4,15 @@ import pytest
 
 from model.jobs.administration import Alter, Configure, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter
 from model.jobs.consuming import Finish, KillWorker, Poll, SetPrefetch, Settle, StartWorker, StopWorker
-from model.jobs.publishing import FollowUp, FreeDedupId, Publish, PublishMany, Request, SubmitBatch
+from model.jobs.publishing import (
+    FollowUp,
+    FreeDedupId,
+    Publish,
+    PublishMany,
+    PublishToLimitedTopic,
+    Request,
+    SubmitBatch,
+)
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
 from model.jobs.steering import Cancel, CancelSubmitted, Purge, Reopen, ReplayLetter, RetryLetter
@@ -211,3 +219,9 @@ def test_reader_of_a_queue_in_a_round_is_woken_after_a_backoff():
     in_round = Publish(1), Poll(), Settle(1, verdict="retry")
     reading = StartWorker(2, "reader", key="a"), Finish(1, "postpone", SHORT_S), Wait()
     JobRun.check(*in_round, *reading, seed=359850739, features=["small_limits"])
+
+
+def test_full_topic_accepts_a_job_once_its_backlog_has_expired():
+    limits = Alter("max_bytes", 1), Alter("queue_age_ms", 16_000)
+    backlog = StartWorker(1), PublishToLimitedTopic(2), KillWorker(1)
+    JobRun.check(*limits, *backlog, Wait(), PublishToLimitedTopic(3))

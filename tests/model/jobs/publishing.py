@@ -158,10 +158,14 @@ class PublishToLimitedTopic(Step):
         return "max_bytes" in state.settings and not state.has_open_transaction
 
     def apply(self, state):
-        backlogs = [bool(state.unsettled(name)) for name, group in state.groups.items() if group.is_in_all_partitions]
-        is_certain = len(backlogs) == len(state.groups)
-        if any(backlogs) or state.timers or (not is_certain and either()):
+        groups = [name for name, group in state.groups.items() if group.is_in_all_partitions]
+        backlog = [(job, name, view.may_end) for name in groups for job, view in state.unsettled(name)]
+        if state.timers or not all(ending for _, _, ending in backlog):
             return Refusal("overloaded")
+        if (backlog or len(groups) < len(state.groups)) and either():
+            return Refusal("overloaded")
+        for job, name, ending in backlog:  # they were overdue, and must have ended
+            state.settle(job, name, ending)
         state.add(Job(self.job, self.job, "a"))
         return None
 
