@@ -141,10 +141,10 @@ async def test_occasional_poll_outlasts_a_slow_scan(virtual_cluster, monkeypatch
 
     monkeypatch.setattr(Scanner, "scan", scan_slowly)
     monkeypatch.setattr("corgi.broker.queues.dispatch.scanner.SCAN_STEP", 20)
-    for _ in range(3):
+    for pause_s in (REST_MAX_S, 3 * REST_MAX_S, 9 * REST_MAX_S):  # each outlasts the grace period of the one before
         [job] = await mq.leases.receive("events", group="app", wait=wait_s)
         await mq.leases.settle("events", [corgi.Verdict(job.receipt, "ack")])
-        await leap(virtual_cluster, REST_MAX_S)
+        await leap(virtual_cluster, pause_s)
         assert ready_counts(virtual_cluster) == {"app": 0}
 
 
