@@ -92,3 +92,11 @@ def test_load_below_the_capacity_refuses_nothing():
     group = Group()
     group.run(30, offered=3e6, drained=3.1e6)
     assert group.refused == 0
+
+
+def test_batches_that_are_never_submitted_refuse_nothing_later(overloaded):
+    """A later check may refuse an admitted batch. Nothing is pending then, so ``check`` is not called."""
+    overloaded.proposals.pending_bytes = 0
+    while overloaded.backlog.admits(HEAVY, 300_000, overloaded.time):
+        pass
+    assert overloaded.backlog.admits(HEAVY, 300_000, overloaded.time + 2)

@@ -103,5 +103,6 @@ class Backlog:
             self._offered = Counter()
             self._offered_at = now
             self._exempt_bytes = 0
+            self._admitted = (0, 0)  # a later check may have refused those batches
         self._offered[topic] += size
         return self._offered[topic] + self._offered_before[topic]
