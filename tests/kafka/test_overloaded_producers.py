@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.long, pytest.mark.extended]
 SUSPICION_MS = 2_000
 LINK_BYTES_PER_S = 1_000_000
 VALUE_BYTES = 1_000
-IMPORT = [bytes(100_000)] * 100
+IMPORTED = bytes(100_000)
+IMPORTS_IN_FLIGHT = 100
 REFUSALS = 12
 
 
@@ -42,11 +43,18 @@ def test_producers_store_each_record_once_and_in_order(tmp_path):
         eventually_sync(lambda: leader() == first)
         for source, target in permutations((1, 2, 3), 2):
             cluster.network.throttle(source, target, LINK_BYTES_PER_S)
-        for client in IN_PYTHON:  # without sequence numbers, so only the Kafka producers are refused
-            importer = stack.enter_context(connect_sync(cluster.direct))
-            for value in IMPORT:
-                importer.publish_nowait(client, value, partition=1, acks="leader")
-        eventually_sync(lambda: refusals() >= REFUSALS)
+        importers = {client: stack.enter_context(connect_sync(cluster.direct)) for client in IN_PYTHON}
+        unfinished = {client: [] for client in IN_PYTHON}
+
+        def overload_until_refused():
+            """Top up the imports. They have no sequence numbers, so only the Kafka producers are refused."""
+            for client, importer in importers.items():
+                receipts = unfinished[client] = [receipt for receipt in unfinished[client] if not receipt.done]
+                while len(receipts) < IMPORTS_IN_FLIGHT:
+                    receipts.append(importer.publish_nowait(client, IMPORTED, partition=1, acks="leader"))
+            return refusals() >= REFUSALS
+
+        eventually_sync(overload_until_refused)
         cluster.pause(first)  # its connections stay open, with their refusals
         eventually_sync(lambda: leader() not in (0, first))
         cluster.network.heal()
