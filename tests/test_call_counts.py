@@ -235,7 +235,7 @@ def idle_calls(cluster: Cluster, seconds: float) -> float:
 
 def test_calls_per_idle_second() -> None:
     """Count the calls of three idle nodes: heartbeats and routine checks."""
-    assert idle_calls(three_nodes()[0], 2.0) < 3_775
+    assert idle_calls(three_nodes()[0], 2.0) < 3_750
 
 
 def test_idle_groups_cost_next_to_nothing() -> None:

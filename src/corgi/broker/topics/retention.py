@@ -131,7 +131,9 @@ class Retention(Service):
         self._history_bytes = history_bytes
         for group in self._watch.take():
             self._due_ms[group.id] = -inf
-        for number in sorted([number for number, due_ms in self._due_ms.items() if due_ms < now_ms]):
+        for number, due_ms in sorted(self._due_ms.items()):
+            if due_ms >= now_ms:
+                continue
             group = self._host.groups[number]
             if not group.replica.leading:
                 del self._due_ms[number]
