@@ -56,9 +56,9 @@ IGNORED = {
     "Machine.apply",  # the simulator's checks replace this method
     "Timeline._slots",  # a century needs 700 marks, so their limit cannot be lowered
     "Timeline._times",
-    "Node.counters",  # a rare event adds its name on any day, so the names are checked instead
     "Snapshotter._copied",  # the votes of two segments, which some days have none of
 }
+RARE_COUNTERS = ("hedged_slots", "votes_copied")  # they would otherwise first appear on any day
 CONTAINERS = (dict, list, set, frozenset, tuple, deque, array, bytearray)
 
 
@@ -170,6 +170,9 @@ def test_state_stays_the_same_size(monkeypatch: pytest.MonkeyPatch) -> None:
     world.run(1.0)
     run("operator", set_up)
     days, nodes = [], [cluster.process_of(node).node for node in cluster.members]
+    for node in nodes:
+        for name in RARE_COUNTERS:
+            node.counters.setdefault(name, 0)
     for day in range(30):
         run(f"client-{day}", partial(work_for_a_day, day))
         if day in MEASURED_DAYS:
@@ -187,7 +190,6 @@ def test_state_stays_the_same_size(monkeypatch: pytest.MonkeyPatch) -> None:
     largest_before = {path: max(day[path] for day in days[:EARLY]) for path in days[-1]}
     smallest_after = {path: min(day[path] for day in days[EARLY:]) for path in days[-1]}
     assert {path for path, size in smallest_after.items() if size >= largest_before[path] + 3} <= IGNORED
-    assert not [name for node in nodes for name in node.counters if any(map(str.isdigit, name))]
     groups = [name for group in nodes[0].groups for name in group.machine.consumer_groups.by_name]
     assert "stopped" in groups, "a group with offsets does not expire"
     assert min(int(name.rpartition("-")[2]) for name in groups if name != "stopped") >= 27
