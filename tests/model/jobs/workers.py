@@ -14,7 +14,7 @@ PADDING_BYTES = 1_500  # of a job that a handler returns, so that several need m
 
 
 class Order(NamedTuple):
-    """What a step tells a handler to do."""
+    """The instruction that a step gives to a handler."""
 
     verdict: str
     wait_s: float = 0.0

@@ -2,7 +2,7 @@
 
 Producers give each order to two queues at once: in atomic blocks, or step by step, and then they commit, abort or
 abandon it. Others publish to the same keys without a transaction. Exactly-once workers, which are killed at random,
-turn each order into a receipt in a third queue. Cleanup may delete what is settled, and a mirror copies everything to
+turn each order into a receipt in a third queue. Cleanup may delete settled messages, and a mirror copies everything to
 a standby, which is promoted at the end.
 """
 
@@ -122,7 +122,7 @@ class QueueTransactions(Scenario):
             partition = route.keyed[key]
             batch = encode_batch([(key, order, (), int(machine.shell.wall() * 1000))])
             parts.append(Part(route.topic, partition, route.groups[partition], 1, batch))
-        identity.maybe_fenced = None  # nobody else uses the name
+        identity.maybe_fenced = None  # no other producer uses the name
         await steps.begin(identity, places=[part.place for part in parts])
         await steps.store(identity, parts, (), life_s=LIFE_S, timeout_s=2.0)
         await asyncio.sleep(self.chance.random() * 0.2)
