@@ -56,12 +56,13 @@ if [ $# -eq 4 ]; then
     "$python" "$checks/$program" "$@" > "$log" 2>&1
     status=$?
     printf '%s\n%s\n' "$program" "$(cat "$log")"
+    causes=$({ grep -a '^DIFF' "$log" || tail -n 1 "$log"; } | head -n 3 | cut -c 1-500 | tr '\n' ' ')
     rm "$log"
     case $status in
         0) exit 0 ;;
         "$TIMED_OUT") echo "FAILED: $program did not end within $limit_s s" >&2 ;;
         "$KILLED") echo "FAILED: $program was killed; its time limit is $limit_s s" >&2 ;;
-        *) echo "FAILED: $program" >&2 ;;
+        *) printf 'FAILED: %s\n' "$program${causes:+: $causes}" >&2 ;;
     esac
     exit 1
 fi

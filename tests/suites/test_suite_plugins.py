@@ -160,12 +160,13 @@ def test_missing_release_checks_are_reported(tmp_path: Path) -> None:
 @pytest.mark.integration
 def test_release_checks_are_found_and_all_run(tmp_path: Path) -> None:
     listens = "import socket, sys; socket.create_server(('127.0.0.1', 0)).close(); print('ran with', sys.argv[1])"
-    for release, code in {"first": listens, "broken": "raise SystemExit(255)", "added": listens}.items():
+    differs = "print('DIFF status'); print('ok'); raise SystemExit(255)"
+    for release, code in {"first": listens, "broken": differs, "added": listens}.items():
         (tmp_path / release).mkdir()
         (tmp_path / release / "check.py").write_text(code)
     command = ["sh", TESTS.parent / "tools/check-releases.sh", Path(sys.executable).parent, tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (1, "FAILED: broken/check.py\n")
+    assert (done.returncode, done.stderr) == (1, "FAILED: broken/check.py: DIFF status \n")
     assert done.stdout.count("ran with --corgi") == 2
 
 
