@@ -17,7 +17,7 @@ from corgi.cli.main import main
 from corgi.client.admin.health import check_health
 from corgi.server.local_node import LocalNode
 from process_cluster import ProcessCluster
-from waiting import eventually
+from waiting import PATIENCE_S, eventually
 
 
 class FixedCommandCluster(ProcessCluster):
@@ -42,6 +42,13 @@ class FixedCommandCluster(ProcessCluster):
 
     def down(self, *numbers: int) -> None:
         self.kill_at_once(*numbers)  # nodes with empty disks or different histories never catch up
+
+    def shut_down(self, *numbers: int) -> None:
+        """Stop these nodes with all acknowledged writes in their logs. A kill can lose a spare follower's latest."""
+        self.wait_for_replication()
+        for node in map(self.node, numbers):
+            node.process.terminate()
+            node.process.communicate(timeout=PATIENCE_S)
 
     def wipe(self, *numbers: int) -> None:
         for number in numbers:

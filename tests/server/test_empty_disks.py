@@ -160,12 +160,14 @@ async def test_a_recovery_from_two_of_five_keeps_every_kind_of_state(tmp_path: P
             await cluster.publish(OLD, "few")
             await cluster.publish(large)
             report = await cluster.health(lambda report: not any(node["lag"] for node in report["nodes"]))
-        cluster.down(1, 2, 3, 4, 5)
         sets = [set(group["replicas"]) for group in report["groups"]]
         first, second = next(pair for pair in combinations(range(1, 6), 2) if all(one & {*pair} for one in sets))
-        cluster.node(second).folder.rename(tmp_path / "copy")
         others = [number for number in range(1, 6) if number != first]
-        cluster.wipe(*(number for number in others if number != second))
+        lost = [number for number in others if number != second]
+        cluster.shut_down(first, second)
+        cluster.down(*lost)
+        cluster.node(second).folder.rename(tmp_path / "copy")
+        cluster.wipe(*lost)
         code, _, messages = await cluster.recover(first, "--from", tmp_path / "copy", "--accept-loss")
         assert code == 0, messages
         await cluster.up(first, *others)

@@ -159,7 +159,8 @@ def test_restored_cluster_keeps_added_groups(tmp_path: Path, before: int, after:
 async def test_recovered_cluster_keeps_added_groups(tmp_path: Path) -> None:
     async with FixedCommandCluster(tmp_path) as cluster:
         placed = await grow_and_fill(cluster)
-        cluster.kill(1, 2, 3)
+        cluster.shut_down(3)
+        cluster.down(1, 2)
         cluster.wipe(1, 2)
         code, _, messages = await cluster.recover(3, "--accept-loss")
         assert code == 0, messages
