@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from model.jobs.administration import Alter
 from model.jobs.consuming import Finish, StartWorker, StopWorker
-from model.jobs.publishing import KillSubmitter, Publish, PublishMany, SubmitBatch, SubmitManyBatches
-from model.steps import Step, Wait
+from model.jobs.publishing import KillSubmitter, Publish, SubmitBatch, SubmitManyBatches
+from model.steps import Wait
 
 
 class KnownFailure(NamedTuple):
@@ -36,13 +36,6 @@ KNOWN = {
         "a finished batch gets no callback",
         [StartWorker(1, "results"), SubmitManyBatches(2), SubmitBatch(50, plan="ack")],
         ("results", "small_limits"),
-    ),
-    "postponed-jobs-starve-new-ones": KnownFailure(
-        Step,
-        lambda step, state: getattr(step, "plan", "") == "keep postponing",
-        "a postponed job starves another",
-        [StartWorker(1, "receiver", slots=2), PublishMany(2, "------", plan="keep postponing")],
-        ("keyless",),
     ),
     "killed-submitter-stops-every-key": KnownFailure(
         KillSubmitter,

@@ -225,3 +225,9 @@ def test_full_topic_accepts_a_job_once_its_backlog_has_expired():
     limits = Alter("max_bytes", 1), Alter("queue_age_ms", 16_000)
     backlog = StartWorker(1), PublishToLimitedTopic(2), KillWorker(1)
     JobRun.check(*limits, *backlog, Wait(), PublishToLimitedTopic(3))
+
+
+def test_postponed_jobs_let_new_ones_start():
+    JobRun.check(
+        StartWorker(1, "receiver", slots=2), PublishMany(2, "------", plan="keep postponing"), features=["keyless"]
+    )

@@ -10,6 +10,7 @@ from corgi.broker.node.memory_use import estimate, no_sizes
 from corgi.broker.queues import led_partitions, resting_groups
 from corgi.broker.queues.dispatch.dispatcher import EMPTY_BYTES
 from corgi.broker.queues.dispatch.scanner import Scanner
+from corgi.broker.queues.dispatch.turns import Turns
 from corgi.broker.queues.resting_groups import REST_MAX_S, REST_MIN_S
 from waiting import eventually
 
@@ -168,7 +169,7 @@ async def test_failed_keys_are_freed_and_keep_their_backoff(virtual_cluster, del
     assert [job.message.value for job in jobs] == ([b"first"] if delay == "1m" else [])
 
 
-async def test_many_keyless_backoffs_are_kept_for_an_occasional_poll(virtual_cluster):
+async def test_poll_outlasts_its_wait_to_pass_keyless_backoffs(virtual_cluster, monkeypatch):
     mq = await corgi.connect(virtual_cluster.servers)
     await mq.topics.create("events", queues=True, keyless=True, partitions=1)
     (await mq.publish_many("events", [b"old"] * 2100)).raise_first()
@@ -176,7 +177,18 @@ async def test_many_keyless_backoffs_are_kept_for_an_occasional_poll(virtual_clu
         await mq.leases.settle("events", [corgi.Verdict(job.receipt, "retry", "10h") for job in jobs])
     await leap(virtual_cluster, REST_MAX_S / 2)
     await leap(virtual_cluster, REST_MAX_S / 2)
-    assert works_of(virtual_cluster)["app"].dispatch.has_many_backoffs
+    assert dispatcher_bytes(virtual_cluster) == EMPTY_BYTES
+    await mq.publish("events", b"new")
+    take = Turns.take
+
+    def take_slowly(turns, *arguments):
+        virtual_cluster.leap(0.05)
+        turns._backlog.cost += 2**30  # ends the event loop iteration
+        return take(turns, *arguments)
+
+    monkeypatch.setattr(Turns, "take", take_slowly)
+    jobs = await mq.leases.receive("events", group="app", wait=0.1)
+    assert [job.message.value for job in jobs] == [b"new"]
 
 
 async def test_removed_dispatcher_keeps_no_failed_key(virtual_cluster):

@@ -177,9 +177,9 @@ class _Poll:
     """
 
     __slots__ = (
-        "_confirmed", "_correlation", "_heads", "_holder", "_picked", "_polls", "_scanned_to", "_stored_end", "_unread",
-        "_waiting", "at", "client", "ended", "name", "out", "overdue", "queued", "reading", "request", "run_max",
-        "scope",
+        "_confirmed", "_correlation", "_heads", "_holder", "_picked", "_polls", "_retries_found", "_scanned_to",
+        "_stored_end", "_unread", "_waiting", "at", "client", "ended", "name", "out", "overdue", "queued", "reading",
+        "request", "run_max", "scope",
     )  # fmt: skip
 
     queue: int | None = None
@@ -206,6 +206,7 @@ class _Poll:
         self._confirmed = False  # that barrier has passed
         self._stored_end = at.part.log.end  # when it arrived
         self._scanned_to = at.dispatch.scanned_to  # at the last ``follows_scan``
+        self._retries_found = at.dispatch.retries_found  # likewise
 
     def parked(self) -> None: ...
 
@@ -217,8 +218,12 @@ class _Poll:
         """Return whether the scan has advanced since the last call, and may yet find it a message that was stored.
 
         The scan runs only for a consumer. If each poll ended first, an occasional one might never get a message.
+        The same holds for the turns in which an unordered queue passes over its backoffs.
         """
         dispatch = self.at.dispatch
+        retries_before, self._retries_found = self._retries_found, dispatch.retries_found
+        if retries_before < dispatch.retries_found and dispatch.ready_count:
+            return True
         before, self._scanned_to = self._scanned_to, dispatch.scanned_to
         if before >= min(dispatch.scanned_to, self._stored_end):
             return False

@@ -73,7 +73,7 @@ class RestingGroups:
         kept_bytes = 0
         for work in resting:
             used_at = self._used_at[work]
-            if _has_little_to_free(work) or now < used_at + work.grace_s or _has_many_keyless_backoffs(work):
+            if _has_little_to_free(work) or now < used_at + work.grace_s:
                 continue
             size = work.dispatch.memory_bytes
             if kept_bytes + size <= RESTING_BYTES_MAX and now < used_at + REST_MAX_S:
@@ -98,11 +98,6 @@ class RestingGroups:
 
 def _has_little_to_free(work: GroupConsumers) -> bool:
     return work.freed_after is not None or work.dispatch.memory_bytes < SMALL_BYTES
-
-
-def _has_many_keyless_backoffs(work: GroupConsumers) -> bool:
-    """Return whether a poll could end before it has passed the backoffs. Without keys, the scan does not find them."""
-    return work.part.log.settings.accepts_keyless and work.dispatch.has_many_backoffs
 
 
 def _exists(work: GroupConsumers) -> bool:

@@ -34,7 +34,7 @@ from corgi.broker.queues.dispatch.queue_state import CAREFUL_MAX, SHARDS
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.broker.queues.dispatch.rechecks import Rechecks
 from corgi.broker.queues.dispatch.returns import Returns
-from corgi.broker.queues.dispatch.scanner import SCAN_STEP, Scanner
+from corgi.broker.queues.dispatch.scanner import Scanner
 from corgi.broker.queues.dispatch.sources import Source
 from corgi.broker.queues.dispatch.throttle import Throttle
 from corgi.broker.queues.dispatch.turns import Turns
@@ -87,6 +87,7 @@ class Dispatcher:
         self._backlog = backlog
         self._leases = leases
         self._queues = queues
+        self._turns = turns
         self._host = host
 
     @property
@@ -125,9 +126,9 @@ class Dispatcher:
         return EMPTY_BYTES + packed_bytes + unpacked_bytes + len(queues.timers) * TIMER_BYTES
 
     @property
-    def has_many_backoffs(self) -> bool:
-        """Whether more messages wait for a time than one step of a scan covers."""
-        return len(self._queues.timers) > SCAN_STEP
+    def retries_found(self) -> int:
+        """How many messages of earlier attempts the turns have found. They may precede a new message without a key."""
+        return self._turns.retries_found
 
     @property
     def needs_scan(self) -> bool:

@@ -10,7 +10,7 @@ Invariant: a single that is ready is listed in ``due`` under its parent, and nev
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
 
@@ -30,7 +30,7 @@ from corgi.broker.queues.dispatch.queue_state import (
     offset_of_single,
     single_name,
 )
-from corgi.broker.queues.dispatch.rounds import NEW, Rounds
+from corgi.broker.queues.dispatch.rounds import NEW, DueSingles, Rounds
 
 QUEUE_COST = 2_048  # an operation on a queue takes as long as sending this many bytes
 STEP_QUEUES = 250  # queues that one call wakes, checks or passes over
@@ -47,7 +47,8 @@ class ReadyQueues:
         packed: The others.
         rounds: The ready queues, in the order of their turns.
         unplaced: Ready queues whose next message has yet to be looked up.
-        due: For each unordered queue, a heap of the offsets of its singles that are ready. Entries may be stale.
+        due: For each unordered queue, its singles that are ready. Entries may be stale.
+        new_first: The unordered queues whose last turn has favoured their singles, while new messages waited.
         timers: A heap of the waiting queues, as time << _NAME_BITS | name + _NAME_BIAS. Entries may be stale.
     """
 
@@ -67,7 +68,8 @@ class ReadyQueues:
         self.packed = QueueTable()
         self.rounds = PriorityRounds(priorities) if priorities > 1 else Rounds()
         self.unplaced: deque[int] = deque()
-        self.due: dict[int, list[int]] = {}
+        self.due: defaultdict[int, DueSingles] = defaultdict(DueSingles)
+        self.new_first: set[int] = set()
         self.timers: list[int] = []
 
     @property
@@ -197,7 +199,7 @@ class ReadyQueues:
             del self.unpacked[single.name]
         elif not single.ready:
             single.ready = True
-            heappush(self.due.setdefault(parent, []), offset)
+            self.due[parent].add(offset)
             self._stir(parent)
             if self.packs():
                 self.pack(single)

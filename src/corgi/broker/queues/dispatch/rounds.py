@@ -10,6 +10,7 @@ from array import array
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
+from heapq import heappop, heappush
 
 from corgi.broker.queues.dispatch.queue_state import Queue
 
@@ -79,3 +80,26 @@ class Rounds:
         self._at += 1
         self.count -= 1
         return self._current[self._at - 1]
+
+
+class DueSingles:
+    """The offsets of an unordered queue's singles that are ready. They too get one turn per round, in log order."""
+
+    __slots__ = ("_current", "_next")
+
+    def __init__(self) -> None:
+        self._current: list[int] = []  # both are heaps
+        self._next: list[int] = []
+
+    def __len__(self) -> int:
+        return len(self._current) + len(self._next)
+
+    def add(self, offset: int) -> None:
+        """Add a single to the next round."""
+        heappush(self._next, offset)
+
+    def pop(self) -> int:
+        """Return the offset whose turn it is. There must be one."""
+        if not self._current:
+            self._current, self._next = self._next, []
+        return heappop(self._current)

@@ -2,7 +2,8 @@
 
 An unordered queue takes turns like any other, and costs the same however long it is. In its turn it splits off its next
 messages as singles. A single is leased, fails and waits for its retry alone. New keyless messages are leased as one
-run instead, and become singles only if they are not simply settled.
+run instead, and become singles only if they are not simply settled. The singles that are due and the new messages
+each get half of a turn, and the odd message alternately, so that neither starves the other.
 
 A round is *wide* if its many queues with a backlog can fill a taker's limit with one message each. Its last queues
 then get no more than the first. Otherwise they would run ahead, which scatters reads and acknowledgements.
@@ -16,7 +17,6 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Collection
-from heapq import heappop
 from itertools import islice
 from math import inf
 from operator import invert
@@ -41,7 +41,12 @@ READ_MAX = 500  # messages that the reader of a queue receives at once
 
 
 class Turns:
-    """``spare`` is how many messages the latest ``take`` left for other workers, who may take them at once."""
+    """Serves the turns of the ready queues.
+
+    Attributes:
+        spare: How many messages the latest ``take`` left for other workers, who may take them at once.
+        retries_found: How many messages ``_file_retries`` has made singles.
+    """
 
     def __init__(
         self,
@@ -54,6 +59,7 @@ class Turns:
         host: DispatcherHost,
     ) -> None:
         self.spare = 0
+        self.retries_found = 0
         self._backlog = backlog
         self._leases = leases
         self._queues = queues
@@ -223,9 +229,7 @@ class Turns:
             if may_block and (until_ms := withheld.until_ms(queue, offset)):
                 queue.known.insert(0, offset)
                 if not given and not queue.out:
-                    self._queues.wait(queue, until_ms)
-                    if offset not in withheld:
-                        queue.cleared = offset  # from here on the steady clock measures its backoff
+                    self._wait(queue, offset, until_ms)
                 break
             given.append(offset)
             if queue.careful or failed_before:
@@ -236,6 +240,11 @@ class Turns:
         else:
             self._queues.rest(queue)
         return given
+
+    def _wait(self, queue: Queue, head: Offset, until_ms: int) -> None:
+        self._queues.wait(queue, until_ms)
+        if head not in self._withheld:
+            queue.cleared = head  # from here on the steady clock measures its backoff
 
     def _may_continue(self, queue: Queue, taker: Taker) -> bool:
         """Return whether a taker may receive more while it has messages in flight."""
@@ -253,17 +262,49 @@ class Turns:
     def _give_unordered(self, queue: Queue, taker: Taker, limit: int) -> list[Offset]:
         if queue.until_ms or queue.out:
             return []
-        due = self._queues.due.get(queue.name, ())
-        if len(due) + len(queue.known) < limit and queue.more:
+        if queue.head < self._backlog.settled.tries.end:
+            self._file_retries(queue)
+        if len(queue.known) < limit and queue.more:
             self._scanner.look_up(queue, max(limit, KNOWN_MAX))
+        due = self._queues.due.get(queue.name, ())
         available = len(due) + len(queue.known)
         if not queue.more and queue.reader is None:  # leave the other workers their share of a short backlog
             limit = min(limit, -(-available // max(self._host.takers, 1)))
-        given = self._give_due(queue.name, taker, limit) if due else []
-        given += self._split_off(queue, taker, limit - len(given))
+        is_new_first = queue.name in self._queues.new_first
+        self._queues.new_first.discard(queue.name)
+        given = self._share_turn(queue, taker, limit, is_new_first) if due else self._split_off(queue, taker, limit)
         self.spare = max(self.spare, available - len(given))
         self._queues.rest(queue)
         return given
+
+    def _file_retries(self, queue: Queue) -> None:
+        """Make singles of a queue's next messages that were delivered before, as a new leader finds them.
+
+        They then wait for their time or their turn, and do not hold up the new messages after them.
+        """
+        queues, tries = self._queues, self._backlog.settled.tries
+        for _ in range(STEP_QUEUES):
+            if not queue.known and queue.more:
+                self._scanner.look_up(queue, KNOWN_MAX)
+            if not queue.known or queue.head not in tries:
+                return
+            offset = queue.known.pop(0)
+            self.retries_found += 1
+            single = queues.load(single_name(offset))
+            if single is None:
+                single = self._new_single(queue, offset)
+                if until_ms := self._withheld.until_ms(single, offset):
+                    self._wait(single, offset, until_ms)
+            queues.rest(single)
+
+    def _share_turn(self, queue: Queue, taker: Taker, limit: int, is_new_first: bool) -> list[Offset]:
+        """Divide a turn between the singles that are due and the new messages. Each may use what the other leaves."""
+        new_share = (limit + is_new_first) // 2
+        retries = self._give_due(queue.name, taker, limit - min(new_share, len(queue.known)))
+        new = self._split_off(queue, taker, limit - len(retries))
+        if queue.known and len(retries) > len(new):
+            self._queues.new_first.add(queue.name)
+        return retries + new
 
     def _give_due(self, parent: int, taker: Taker, limit: int) -> list[Offset]:
         due = self._queues.due[parent]
@@ -271,7 +312,7 @@ class Turns:
         for _ in range(min(len(due), limit + STEP_QUEUES)):
             if len(given) >= limit:
                 break
-            if single := self._queues.whose_turn(single_name(heappop(due))):
+            if single := self._queues.whose_turn(single_name(due.pop())):
                 single.parent = parent
                 given += self._give(single, taker, 1)
         if not due:
@@ -298,12 +339,15 @@ class Turns:
             return offsets
         given: list[Offset] = []
         for offset in offsets:
-            name = single_name(offset)
-            single = self._queues.load(name)
+            single = self._queues.load(single_name(offset))
             if single is None:
-                single = self._queues.unpacked[name] = Queue(name, offset + 1, more=False)
-                single.known, single.parent = [offset], queue.name
-                given += self._give(single, taker, 1)
+                given += self._give(self._new_single(queue, offset), taker, 1)
             else:  # the queue has looked this message up twice
                 self._queues.rest(single)
         return given
+
+    def _new_single(self, parent: Queue, offset: Offset) -> Queue:
+        name = single_name(offset)
+        single = self._queues.unpacked[name] = Queue(name, offset + 1, more=False)
+        single.known, single.parent = [offset], parent.name
+        return single
