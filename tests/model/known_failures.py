@@ -7,10 +7,8 @@ from collections.abc import Callable
 from types import UnionType
 from typing import NamedTuple
 
-from model.jobs.administration import Alter
-from model.jobs.consuming import Finish, StartWorker, StopWorker
+from model.jobs.consuming import StartWorker, StopWorker
 from model.jobs.publishing import KillSubmitter, Publish, SubmitBatch, SubmitManyBatches
-from model.steps import Wait
 
 
 class KnownFailure(NamedTuple):
@@ -44,20 +42,6 @@ KNOWN = {
         [StartWorker(1), KillSubmitter(2, "abc", after_ms=5), Publish(5, "a"), Publish(6, "d")],
         ("results",),
         partitions=2,
-    ),
-    "full-queue-refuses-its-own-results": KnownFailure(
-        Finish,
-        lambda step, state: len(step.children) > 1 and "max_bytes" in state.settings and state.has("small_batches"),
-        "a job is running instead of unlisted",
-        [
-            StartWorker(1, "exactly_once"),
-            Publish(2, expires=True),
-            Alter("max_bytes", 1),
-            Wait(),
-            Finish(2, children=((3, "b"), (4, "b"), (5, "b"), (6, "b"))),
-        ],
-        ("small_batches",),
-        partitions=3,
     ),
     "stopped-thread-is-not-told": KnownFailure(
         StopWorker,

@@ -231,3 +231,9 @@ def test_postponed_jobs_let_new_ones_start():
     JobRun.check(
         StartWorker(1, "receiver", slots=2), PublishMany(2, "------", plan="keep postponing"), features=["keyless"]
     )
+
+
+def test_full_queue_accepts_its_own_results_in_several_batches():
+    full = StartWorker(1, "exactly_once"), Publish(2, expires=True), Alter("max_bytes", 1), Wait()
+    splitting = Finish(2, children=((3, "b"), (4, "b"), (5, "b"), (6, "b")))
+    JobRun.check(*full, splitting, features=["small_batches"], partitions=3)

@@ -86,6 +86,9 @@ class Produce(WireRequest, frozen=True, array_like=True, gc=False):
         acks: 0 for no response, 1 for the leader's disk, 2 for a quorum.
         batches: (topic id, partition, length) of each batch in the payload.
         placed: The client partitioned keyed records with murmur2, so the node need not verify that.
+        admitted: ``max_bytes`` does not apply to transactional batches, because their transaction has already written
+            to the topic or consumes from it.
+        results: The memory limit does not apply to transactional batches, because their transaction drains a backlog.
     """
 
     TYPE: ClassVar[int] = 2
@@ -93,6 +96,8 @@ class Produce(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int
     batches: tuple[tuple[TopicId, int, int], ...]
     placed: bool = False
+    admitted: bool = False
+    results: bool = False
 
     def check(self) -> None:
         if not 0 <= self.acks <= ACKS_MAX:

@@ -9,6 +9,7 @@ from corgi import CorgiError
 from corgi.base import levels
 from corgi.base.records import encode_batch, restamped
 from corgi.broker.access.appends import _with_refusals
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.topic_sizes import QUERY_IDLE_S
 from corgi.client.transport.requests import ask, route_of
 from corgi.contrib.jobs.lifecycle import retry_headers
@@ -309,6 +310,82 @@ async def test_full_queue_accepts_the_results_of_its_own_jobs(virtual_cluster):
     await asyncio.sleep(5)
     worker.cancel()
     assert (await values(mq))[1:] == [b"follow-up"]
+
+
+def large_results(topic):
+    """Return results that need several batches in one partition."""
+    return [corgi.Message(topic=topic, value=bytes(400_000), key=b"key")] * 6
+
+
+@pytest.mark.parametrize("queues", [False, True])
+async def test_full_topic_accepts_large_results_of_its_own_messages(virtual_cluster, queues):
+    mq = await limited(virtual_cluster, queues=queues)
+    other = await create_apart(mq, "other")
+    await mq.publish("full", bytes(LIMIT), key="key")
+
+    async def split(message):
+        return [*large_results("full"), corgi.Message(topic=other, value=b"")] if len(message.value) == LIMIT else None
+
+    worker = asyncio.create_task(mq.run(split, "full", group="workers", start="earliest", semantics="exactly_once"))
+    await asyncio.sleep(5)
+    worker.cancel()
+    assert len(await values(mq)) == 7
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_large_results_for_another_topic_are_admitted_or_refused_whole(virtual_cluster, is_full):
+    mq = await limited(virtual_cluster, queues=True)
+    source = await create_apart(mq, "source", queues=True)
+    await fill(mq, 10 * is_full, key="key")
+    await mq.publish(source, b"input", key="key")
+
+    async def split(_):
+        return large_results("full")
+
+    worker = asyncio.create_task(mq.run(split, source, group="workers", semantics="exactly_once"))
+    await asyncio.sleep(5)
+    worker.cancel()
+    assert len(await values(mq)) == (0 if is_full else 6)
+
+
+async def test_large_results_pass_a_node_near_its_memory_limit(virtual_cluster, monkeypatch):
+    mq = await limited(virtual_cluster)
+    source = await create_apart(mq, "source", queues=True)
+    await mq.publish(source, b"input", key="key")
+
+    def refuse(*_):
+        raise CorgiError("overloaded", "near its memory limit")
+
+    async def split(_):
+        return large_results("full")
+
+    monkeypatch.setattr(PartitionRouter, "to_publish", refuse)
+    for node in virtual_cluster.nodes.members:
+        memory = virtual_cluster.nodes.process_of(node).node.services.router.memory
+        monkeypatch.setattr(memory, "full_nodes", {0})
+    worker = asyncio.create_task(mq.run(split, source, group="workers", semantics="exactly_once"))
+    await asyncio.sleep(0.5)
+    worker.cancel()
+    assert len(await values(mq)) == 6
+
+
+async def test_batch_is_not_refused_for_the_size_of_its_own_jobs(virtual_cluster):
+    mq = await limited(virtual_cluster, partitions=2, kind="jobs", results="1d")
+    batch = await mq.submit_batch("full", [bytes(400_000)] * 6)
+    assert len(batch.jobs) == 6
+    await asyncio.sleep(0.5)
+    await refused(mq.submit_batch("full", [b"job"] * 6))
+    assert len(await values(mq)) == 6
+
+
+async def test_batch_outside_a_transaction_cannot_claim_to_be_admitted(virtual_cluster):
+    mq = await limited(virtual_cluster)
+    await fill(mq)
+    route = await route_of(mq._shell, "full")
+    batch = encode_batch([(None, b"late", [], 0)])
+    request = Produce(2, 1_000, ((route.topic, 0, len(batch)),), admitted=True)
+    reply, _ = await ask(mq._shell, request, group=route.groups[0], payload=[batch], judge=lambda _: None)
+    assert reply.full == (0,)
 
 
 @pytest.mark.parametrize("start", [5, 19])

@@ -20,7 +20,7 @@ from math import inf
 import msgspec
 
 from corgi.base import levels
-from corgi.base.batch import HEADER_BYTES, BatchHeader, check_batch, parse_header
+from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, BatchHeader, check_batch, parse_header
 from corgi.base.command import Body, CommandKind, encode_data, split_appends
 from corgi.base.errors import BY_NUMBER, OK, OVERLOADED, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
@@ -380,14 +380,17 @@ class Produces(Service):
         """Return the group for a valid batch. For an invalid one, record the error and return None."""
         try:
             header = request.headers[i] = check_batch(batch)
-            router = self._router  # the condition below only saves a call per batch
-            route = (router.to_publish if router.memory.full_nodes else router.to_write)(topic, partition)
+            router = self._router
+            if router.memory.full_nodes and not (request.message.results and _is_transactional(header)):
+                route = router.to_publish(topic, partition)
+            else:
+                route = router.to_write(topic, partition)
             records = check_writable(route, batch, placed=request.message.placed, later=True)
             group = self._host.groups[route.group]
             if self.breaks.lowest or self._refused.by_producer:
                 self._forget_filled_breaks(request.client, group, topic, partition, header)
             if route.check_size is not None and not is_resend(group, topic, partition, batch):
-                self._check_capacity(request.client, route, topic, header, batch)
+                self._check_capacity(request, route, topic, header, batch)
             if group.backlog.limited_until or self._refused.by_producer:
                 self._check_backlog(request, group, topic, partition, header, batch)
             if route.delays is not None:
@@ -457,14 +460,16 @@ class Produces(Service):
             self._pauses.add(request.client)
 
     def _check_capacity(
-        self, client: ClientSession, route: PartitionRoute, topic: TopicId, header: BatchHeader, batch: memoryview
+        self, request: _Request, route: PartitionRoute, topic: TopicId, header: BatchHeader, batch: memoryview
     ) -> None:
         """Raise TopicFullError. A batch behind a refused one has no exemption: it would be written, then rejected."""
         assert route.check_size is not None
+        if request.message.admitted and _is_transactional(header):
+            return
         log = log_in(self._host.groups[route.group], topic, route.partition)
         producer = None if log is None else log.producers.get(header.producer_id)
         is_next = producer is not None and producer.next_sequence == header.base_sequence
-        lowest = self.breaks.lowest.get((client, topic, route.partition, header.producer_id), inf)
+        lowest = self.breaks.lowest.get((request.client, topic, route.partition, header.producer_id), inf)
         if lowest < header.base_sequence and not is_next:
             route.check_size()
         else:
@@ -548,3 +553,7 @@ def _check(message: Produce, payload: memoryview) -> float:
         raise CorgiError("invalid-argument", f"a Produce names {size} bytes of batches, but carries {len(payload)}")
     timeout_ms = message.timeout_ms
     return timeout_ms / 1000 if 0 < timeout_ms <= TIMEOUT_S_MAX * 1000 else timeout_s(timeout_ms)
+
+
+def _is_transactional(header: BatchHeader) -> bool:
+    return bool(header.attributes & ATTRIBUTE_TRANSACTIONAL)

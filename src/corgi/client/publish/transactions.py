@@ -12,7 +12,7 @@ It forgets those of a deleted topic, and begins a new epoch before it writes whe
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Coroutine, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
 from corgi.auth.tokens import generated_name_prefix
@@ -288,7 +288,8 @@ class TwoPhases:
             )
             await self._request_from_home(identity.name, opening, t.OpenTransactionReply, timeout_s)
             is_open = True
-            return await self._append(identity, parts, timeout_s)
+            inputs = {one.topic for one in checkpoints} | {one.topic for one in acknowledgements}
+            return await self._append(identity, parts, inputs, timeout_s)
         except BaseException as error:
             is_denied = isinstance(error, CorgiError) and error.code == "permission-denied"
             if self._is_outdated(identity) or (is_denied and not is_open):
@@ -314,32 +315,39 @@ class TwoPhases:
     def _next(self, identity: Identity) -> _TransactionId:
         return identity.name, identity.id, identity.epoch, identity.number + 1
 
-    async def _append(self, identity: Identity, parts: Sequence[Part], timeout_s: float) -> list[Stored]:
-        """Append the batches, concurrently for different partitions."""
-        stored: list[Stored] = [(-1, -1)] * len(parts)
-        by_place: dict[PartitionKey, list[int]] = {}
-        for number, part in enumerate(parts):
-            by_place.setdefault(part.place, []).append(number)
+    async def _append(
+        self, identity: Identity, parts: Sequence[Part], inputs: Collection[TopicId], timeout_s: float
+    ) -> list[Stored]:
+        """Append the batches, concurrently for different partitions. The transaction consumes from ``inputs``.
 
-        async def store(numbers: list[int]) -> None:
+        A topic's ``max_bytes`` applies only to its first batch, and not at all to an input. Otherwise the transaction
+        could wait for space that its own batches or its own input take.
+        """
+        stored: list[Stored] = [(-1, -1)] * len(parts)
+        firsts: dict[TopicId, int] = {}
+        others: dict[PartitionKey, list[int]] = {}
+        for number, part in enumerate(parts):
+            if part.topic in inputs or part.topic in firsts:
+                others.setdefault(part.place, []).append(number)
+            else:
+                firsts[part.topic] = number
+
+        async def store(numbers: list[int], *, admitted: bool) -> None:
             for number in numbers:
                 part = parts[number]
                 body = identity.stamp(part, transactional=True)
-                message = m.Produce(ACKS_QUORUM, int(timeout_s * 1000), ((*part.place, len(body)),))
+                batches = ((*part.place, len(body)),)
+                message = m.Produce(
+                    ACKS_QUORUM, int(timeout_s * 1000), batches, admitted=admitted, results=bool(inputs)
+                )
                 reply = await ask_for(
                     self._shell, message, m.ProduceReply, group=part.group, payload=[body], timeout_s=timeout_s
                 )
                 identity.sent(part)
                 stored[number] = reply.results[0][1], reply.results[0][2]
 
-        try:
-            async with asyncio.TaskGroup() as group:
-                for numbers in by_place.values():
-                    group.create_task(store(numbers))
-        except ExceptionGroup as failed:
-            # Some Python 3.11 releases wrap an exception raised inside ``except*`` in a new group, so it is not used.
-            faults = [one for one in failed.exceptions if not isinstance(one, CorgiError)]
-            raise (faults or failed.exceptions)[0] from None
+        await _run_all([store([number], admitted=False) for number in firsts.values()])
+        await _run_all([store(numbers, admitted=True) for numbers in others.values()])
         return stored
 
     def _ended(self, identity: Identity, transaction: _TransactionId, refused: CorgiError | None) -> CorgiError:
@@ -357,3 +365,15 @@ class TwoPhases:
         except CorgiError as error:
             return error
         return None
+
+
+async def _run_all(coroutines: Iterable[Coroutine[None, None, None]]) -> None:
+    """Run these concurrently. The first error cancels the others, and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for coroutine in coroutines:
+                group.create_task(coroutine)
+    except ExceptionGroup as failed:
+        # Some Python 3.11 releases wrap an exception raised inside ``except*`` in a new group, so it is not used.
+        faults = [one for one in failed.exceptions if not isinstance(one, CorgiError)]
+        raise (faults or failed.exceptions)[0] from None
