@@ -11,6 +11,7 @@ from corgi.broker.queues import led_partitions, resting_groups
 from corgi.broker.queues.dispatch.dispatcher import EMPTY_BYTES
 from corgi.broker.queues.dispatch.scanner import Scanner
 from corgi.broker.queues.dispatch.turns import Turns
+from corgi.broker.queues.polls import CATCH_UP_S
 from corgi.broker.queues.resting_groups import REST_MAX_S, REST_MIN_S
 from waiting import eventually
 
@@ -182,7 +183,7 @@ async def test_poll_outlasts_its_wait_to_pass_keyless_backoffs(virtual_cluster, 
     take = Turns.take
 
     def take_slowly(turns, *arguments):
-        virtual_cluster.leap(0.05)
+        virtual_cluster.leap(CATCH_UP_S / 2)
         turns._backlog.cost += 2**30  # ends the event loop iteration
         return take(turns, *arguments)
 
