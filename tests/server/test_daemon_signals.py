@@ -35,7 +35,7 @@ as_process_1 = pytest.mark.integration("user-namespaces")
 IN_TERMINAL = (
     "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY, 0); os.execvp(sys.argv[1], sys.argv[1:])"
 )
-INIT = "import os, signal, sys; from corgi.cli.init_process import fork_command; fork_command()\n"
+INIT = "import os, signal, sys; from corgi.client.worker.init_process import fork_command; fork_command()\n"
 LEAVES_AN_ORPHAN = """
 reading, writing = os.pipe()
 if not os.fork():

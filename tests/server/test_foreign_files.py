@@ -2,9 +2,9 @@
 
 import pytest
 
+from corgi.base.address import Address
 from corgi.base.errors import CorgiError
 from corgi.server import joining
-from corgi.server.address import Address
 from corgi.server.cluster_folder import ClusterFolder
 from corgi.server.layout import CONFIG_FILE, NODE_KEY
 from corgi.server.machine_files import Site, write_files

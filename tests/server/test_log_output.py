@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from corgi.client.log_format import TextFormatter
 from corgi.server import log_output
 from corgi.server.log_output import BackgroundHandler
-from corgi.server.logs import TextFormatter
 from waiting import eventually_sync
 
 LINES = 3000

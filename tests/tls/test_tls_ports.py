@@ -15,11 +15,11 @@ from confluent_kafka import KafkaException, Producer
 from tls_world import HOST, first_error, make_authority, tls_cluster
 
 import corgi
+from corgi.base.address import parse_address
 from corgi.base.limits import KIB, MIB
 from corgi.client.admin.health import check_health
 from corgi.runtime import listening, net, tls
 from corgi.runtime.platform import raise_file_limit
-from corgi.server.address import parse_address
 from corgi.server.metrics import MetricsServer
 from corgi.server.samples import samples
 from corgi.tls.contexts import dialling_context

@@ -14,10 +14,10 @@ import sys
 from collections.abc import Sequence
 from urllib.parse import quote, urlencode
 
+from corgi.base.address import Address
 from corgi.chaos.cluster import ChaosCluster
 from corgi.chaos.node_process import UNIT_COMMAND
 from corgi.client.transport.endpoint import TLS_SCHEME
-from corgi.server.address import Address
 from corgi.server.cluster_folder import ADMIN, CLIENT_CERT, CLIENT_KEY
 from corgi.server.layout import CA_FILE, CONFIG_FILE, CONFIG_FOLDER, UNIT_FILE
 from corgi.server.local_node import LocalNode

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import App, Parameter
 
 from corgi.base import levels
+from corgi.base.address import KAFKA_PORT
 from corgi.base.errors import CorgiError
 from corgi.cli import cluster_gateway_keys, cluster_tls
 from corgi.cli.cluster_recover import recover
@@ -23,7 +24,6 @@ from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import format_bytes, format_duration, plural, say
 from corgi.client.admin.health import linked_nodes, survey_level
 from corgi.server import systemd
-from corgi.server.address import KAFKA_PORT
 from corgi.server.layout import CONFIG_FOLDER, METRICS_PORT
 
 if TYPE_CHECKING:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import signal
 from collections.abc import AsyncIterator, Coroutine
@@ -14,7 +13,7 @@ from cyclopts import Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.connection_options import GIVEN
 from corgi.cli.exit_codes import TerminatedError
-from corgi.server.address import NATIVE_PORT, parse_address
+from corgi.client.transport.command_options import selected_settings
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
@@ -43,53 +42,8 @@ def endpoint_of(cluster: str | None, default_profile: str | None = None) -> Endp
 
 
 def settings_of(cluster: str | None, default_profile: str | None = None) -> Settings:
-    """Merge ``--cluster``, the other connection options and the environment.
-
-    Options override variables, which override the profile. Raises CorgiError "invalid-argument" for an unknown name; it
-    never falls back to the default cluster.
-    """
-    from corgi.client.transport import endpoint
-    from corgi.client.transport.profiles import load_profile
-
-    options = dict(GIVEN.get())
-    profile = options.pop("profile", None)
-    if profile is None and cluster is None:
-        profile = os.environ.get(endpoint.PROFILE_VARIABLE)
-        cluster = os.environ.get(endpoint.CLUSTER_VARIABLE) if profile is None else None
-    profile = default_profile if profile is None else profile
-    layers = [] if profile is None else [load_profile(profile)]
-    layers.append(endpoint.environment_settings())
-    if cluster is not None and "://" in cluster:
-        layers.append(endpoint.parse_servers(cluster))
-    elif cluster is not None:
-        layers.insert(-1, _selected(cluster))
-    return endpoint.merge([*layers, options])
-
-
-def _selected(cluster: str) -> Settings:
-    """Resolve addresses or a name. A name in clusters.toml takes precedence over a host name."""
-    from corgi.client.transport.profiles import find_cluster, known_names_hint
-
-    parts = [part.strip() for part in cluster.split(",") if part.strip()]
-    if not parts:
-        raise CorgiError("invalid-argument", "the cluster address is empty", hint="use --cluster HOST:PORT")
-    if "@" in cluster:
-        raise CorgiError("invalid-argument", "credentials in --cluster need a URL: corgis://USER:PASSWORD@HOST:PORT")
-    if len(parts) == 1 and ":" not in cluster:
-        return find_cluster(parts[0]) or {"servers": _host(parts[0], known_names_hint())}
-    return {"servers": ",".join(str(parse_address(p, what="--cluster")) if ":" in p else _host(p) for p in parts)}
-
-
-def _host(name: str, hint: str = "") -> str:
-    """Return ``name:port`` with the default port, after checking that the host name resolves."""
-    import socket
-
-    try:
-        socket.getaddrinfo(name, NATIVE_PORT, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
-        message = f"there is no cluster named {name!r}, and it does not resolve as a host name"
-        raise CorgiError("invalid-argument", message, hint=f"use HOST:PORT{hint and ', or '}{hint}") from None
-    return f"{name}:{NATIVE_PORT}"
+    """Merge ``--cluster``, the other connection options of this command and the environment."""
+    return selected_settings(cluster, GIVEN.get(), default_profile)
 
 
 @contextlib.asynccontextmanager

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
+from corgi.base.address import KAFKA_PORT, LOOPBACK, NATIVE_PORT
 from corgi.base.errors import CorgiError
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, stderr_console
 from corgi.cli.schema_registry import RegistryOption, decoder_for
 from corgi.cli.terminal import say
-from corgi.server.address import KAFKA_PORT, LOOPBACK, NATIVE_PORT
 
 if TYPE_CHECKING:
     from corgi.server.local import LocalCluster, LocalOptions

@@ -12,10 +12,10 @@ import socket
 import threading
 from collections.abc import Iterator
 
+from corgi.base.address import LOOPBACK, Address
 from corgi.base.errors import CorgiError
 from corgi.cli.terminal import say
 from corgi.gateway.options import GATEWAY_PORT, GatewayOptions
-from corgi.server.address import LOOPBACK, Address
 from corgi.server.exposure import Exposure
 
 STOP_S = 3.0

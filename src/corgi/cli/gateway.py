@@ -8,9 +8,9 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
+from corgi.base.address import LOOPBACK, parse_address
 from corgi.cli.connection import ClusterOption, endpoint_of, run
 from corgi.cli.schema_registry import RegistryOption
-from corgi.server.address import LOOPBACK, parse_address
 
 Switch = Annotated[bool, Parameter(negative=())]
 Names = Annotated[tuple[str, ...], Parameter(negative=(), show_default=False)]

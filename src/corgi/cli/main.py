@@ -27,6 +27,7 @@ COMMANDS = {
     "dev": ("corgi.cli.dev:dev", "Run a local cluster in the foreground."),
     "server": ("corgi.cli.server:server", "Run one node."),
     "gateway": ("corgi.cli.gateway:gateway", "Serve the HTTP API and the web console."),
+    "worker": ("corgi.cli.worker:app", "Run a function that handles jobs, in supervised processes."),
     "topic": ("corgi.cli.topic:app", "Create, list, describe, alter, trim and delete topics."),
     "pub": ("corgi.cli.pub:pub", "Publish lines from stdin or a file."),
     "sub": ("corgi.cli.sub:sub", "Print messages as they arrive."),
@@ -178,6 +179,10 @@ def _run(words: list[str], early: list[str]) -> int:
         raise CorgiError("invalid-argument", "a command is required", hint="see: corgi --help")
     if words[0] not in COMMANDS:
         raise _unknown_command(words[0])
+    if words[0] == "worker":
+        from corgi.client.worker.command import main as run_worker
+
+        return run_worker([*early, *words[1:]])
     words = _stdin_named(words)
     from cyclopts import CycloptsError
 

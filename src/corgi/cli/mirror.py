@@ -491,8 +491,8 @@ def _progress_bars() -> Iterator[Watcher]:
 
 @contextlib.contextmanager
 def _metrics(totals: Totals, address: str) -> Iterator[Watcher]:
+    from corgi.base.address import parse_address
     from corgi.mirror.metrics import MirrorMetrics
-    from corgi.server.address import parse_address
 
     metrics, listen = MirrorMetrics(totals), parse_address(address, what="--metrics")
     with metrics.served(listen.host, listen.port):

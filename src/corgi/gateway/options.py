@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 
 from corgi import TLS
 from corgi._internal import check_url
+from corgi.base.address import LOOPBACK, is_loopback
 from corgi.base.errors import CorgiError
 from corgi.gateway.root_path import check_root_path
-from corgi.server.address import LOOPBACK, is_loopback
 
 GATEWAY_PORT = 7480
 CALLBACK_PATH = "/login/callback"  # to which an identity provider sends the browser back

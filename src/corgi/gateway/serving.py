@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import uvicorn
 
+from corgi.base.address import Address
 from corgi.base.errors import CorgiError
 from corgi.gateway.app import create_app
 from corgi.gateway.console.rendering import compile_templates
@@ -22,7 +23,6 @@ from corgi.gateway.limits import BODY_BYTES_MAX, HEAD_TIMEOUT_S
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.protocol import LimitedProtocol
 from corgi.gateway.root_path import check_unambiguous
-from corgi.server.address import Address
 
 BACKLOG = 4_096
 KEEP_ALIVE_S = 25  # of an idle connection

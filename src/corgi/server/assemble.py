@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Literal
 
 from corgi.backup.stores import open_node_store
+from corgi.base.address import Address, is_wildcard
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.incarnation import FoundingState, Start
@@ -22,7 +23,6 @@ from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver, FolderWriter
 from corgi.runtime.folder import Folder, holds_node, read_identity
 from corgi.runtime.tls import NodeTls
-from corgi.server.address import Address, is_wildcard
 from corgi.server.config import Member, ServerConfig
 from corgi.server.example import new_cluster_id
 from corgi.tls.verification import check_hosts

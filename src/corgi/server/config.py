@@ -19,6 +19,7 @@ from msgspec import Meta
 from corgi.auth.providers import PROVIDERS_MAX, Provider
 from corgi.auth.security import Mode as Enforcement
 from corgi.auth.security import Security
+from corgi.base.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
 from corgi.base.limits import (
     GROUPS_MAX,
@@ -37,7 +38,6 @@ from corgi.base.limits import (
 from corgi.base.node_names import NAME_MAX
 from corgi.base.objects import LOCATION_PATTERN
 from corgi.client.decoding import DECODER_LOCK
-from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is_wildcard, parse_address
 from corgi.server.config_keys import CLUSTER_ID_PATTERN, describe_keys
 from corgi.server.config_sources import SECRET_KEYS, from_environment, from_flags, refuse_if_empty
 from corgi.server.kafka_listeners import advertised, parse_listeners

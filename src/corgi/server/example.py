@@ -6,8 +6,8 @@ import json
 import secrets
 import textwrap
 
+from corgi.base.address import LOOPBACK, NATIVE_PORT
 from corgi.base.limits import GROUPS_DEFAULT, MEMORY_GROUPS_DEFAULT
-from corgi.server.address import LOOPBACK, NATIVE_PORT
 from corgi.server.config import UNSAFE_PHRASE, Member, ServerConfig
 from corgi.server.config_keys import describe_keys
 from corgi.server.config_sources import MAY_BE_EMPTY

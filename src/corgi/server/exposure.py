@@ -11,8 +11,8 @@ import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from corgi.base.address import LOOPBACK, Address, is_loopback, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
-from corgi.server.address import LOOPBACK, Address, is_loopback, is_wildcard, parse_address
 from corgi.server.local_node import LocalNode
 
 PUBLISHED = "published"  # the name of the host's Kafka listener

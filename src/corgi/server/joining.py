@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from corgi.base.address import LOOPBACK, NATIVE_PORT, Address, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.runtime.durable import make_folder, replace_file
 from corgi.runtime.folder import ASKING, Folder, Known, holds_node, joined
-from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_wildcard, parse_address
 from corgi.server.config import ServerConfig, check, gather
 from corgi.server.join_request import send_join
 from corgi.server.kafka_listeners import NONE, parse_listeners

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from corgi.base.address import Address, is_wildcard, parse_address
 from corgi.base.errors import CorgiError
-from corgi.server.address import Address, is_wildcard, parse_address
 
 DEFAULT = "default"  # the name of an unnamed listener
 NONE = "none"  # marks a member without Kafka listeners

@@ -22,13 +22,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+from corgi.base.address import Address, is_loopback
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, GROUPS_MAX, SUSPICION_S
 from corgi.client.corgi import Corgi, connect
 from corgi.runtime import platform
 from corgi.runtime.durable import replace_file
 from corgi.runtime.folder import lock_folder
-from corgi.server.address import Address, is_loopback
 from corgi.server.config import UNSAFE_PHRASE
 from corgi.server.example import new_cluster_id
 from corgi.server.exposure import Exposure

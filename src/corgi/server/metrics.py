@@ -22,11 +22,11 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
 from corgi.auth.sasl import TOKEN_BYTES_MAX
+from corgi.base.address import Address
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import Code, CorgiError
 from corgi.runtime.certificate_times import certificate_times
 from corgi.runtime.tls import NodeTls
-from corgi.server.address import Address
 from corgi.server.metric_catalog import METRICS
 
 REQUEST_BYTES_MAX = 8192 + TOKEN_BYTES_MAX

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Self
 
+from corgi.base.address import LOOPBACK
 from corgi.base.errors import CorgiError
 from corgi.runtime import platform
-from corgi.server.address import LOOPBACK
 
 PORT_MAX = 65_535
 

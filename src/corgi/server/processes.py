@@ -21,12 +21,12 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from corgi.base.address import LOOPBACK, NATIVE_PORT, Address, parse_address
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import connect
 from corgi.client.transport.endpoint import TLS
 from corgi.runtime.folder import holds_node, joined
 from corgi.server import logs
-from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, parse_address
 from corgi.server.assemble import Loss, Mode
 from corgi.server.child import ChildSpec, Report
 from corgi.server.config import ServerConfig, check

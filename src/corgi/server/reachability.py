@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 from collections.abc import Iterable
 
+from corgi.base.address import Address
 from corgi.base.errors import CorgiError
-from corgi.server.address import Address
 from corgi.server.config import ServerConfig
 
 REACH_S = 0.7

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from corgi.base.address import is_wildcard, parse_address
 from corgi.runtime.durable import replace_file
-from corgi.server.address import is_wildcard, parse_address
 from corgi.server.joining import own_member, remembered
 
 ADDRESS_FILE = "address"

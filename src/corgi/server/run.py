@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from corgi.base import levels
+from corgi.base.address import Address
 from corgi.base.errors import CorgiError
 from corgi.base.incarnation import Incarnation
 from corgi.broker.node.node import Node
@@ -28,7 +29,6 @@ from corgi.runtime.drive import Driver
 from corgi.runtime.folder import Folder, joined
 from corgi.runtime.memory import MemoryFiles
 from corgi.server import logs
-from corgi.server.address import Address
 from corgi.server.assemble import Loss, Mode, assemble, open_folder, peer_addresses
 from corgi.server.config import ServerConfig
 from corgi.server.kafka_listeners import parse_listeners
@@ -333,7 +333,7 @@ def _event_log(driver: Driver) -> Iterator[None]:
 
 @contextlib.asynccontextmanager
 async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
-    from corgi.server.address import parse_address
+    from corgi.base.address import parse_address
     from corgi.server.job_samples import job_samples
     from corgi.server.metrics import MetricsServer
     from corgi.server.samples import samples

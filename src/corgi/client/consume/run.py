@@ -17,6 +17,7 @@ from corgi.client.consume.handler_run import HandlerRun, required_routes
 from corgi.client.consume.handlers.batches import BatchLimits
 from corgi.client.consume.handlers.database_source import DatabaseSource
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, RunStatistics
+from corgi.client.consume.handlers.supervision import SupervisedRun
 from corgi.client.consume.idle_runs import IdleRun, IdleRuns
 from corgi.client.consume.options import (
     DEFAULT_START,
@@ -84,11 +85,12 @@ async def run_handler(
     )
     concurrency = between(concurrency, "concurrency", 1, CONCURRENCY_MAX)
     run_options = _run_options(options, concurrency, handler_timeout, threads=threads)
+    supervised = SupervisedRun(shell.loop, options.member.group, names, stop)
     run = HandlerRun(
         shell,
         handler,
         options,
-        replace(run_options, retry_missing_outputs=retry_missing_outputs),
+        replace(run_options, retry_missing_outputs=retry_missing_outputs, supervised=supervised),
         RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance),
         order=order,
         decode=decode,
@@ -96,11 +98,12 @@ async def run_handler(
         results=results,
     )
     execute = run.on_patterns if has_patterns else partial(run.on_topics, start=start, waits=wait_for_topic)
-    if idle_runs is None:
-        return await execute(stop)
-    watched = IdleRun(run)
-    async with idle_runs.watching(watched, stop):
-        return await execute(watched.stop)
+    with supervised:
+        if idle_runs is None:
+            return await execute(supervised.stop)
+        watched = IdleRun(run)
+        async with idle_runs.watching(watched, supervised.stop):
+            return await execute(watched.stop)
 
 
 def batch_limits(batch: int, batch_wait: Duration, several_per_key: object, options: BatchOptions) -> BatchLimits:
@@ -136,11 +139,12 @@ async def run_in_store(
     batch_max = between(batch, "batch", 1, BATCH_MAX)
     run_options = _run_options(options, store.concurrency, handler_timeout)
     policy = RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance)
-    await required_routes(shell, options)
-    failures = FailureHandler(shell, options.member.group, policy)
-    runner = HandlerRunner(shell, run_options, failures)
-    source = DatabaseSource(shell, store, options, batch_max, failures, runner)
-    totals = await runner.run(source, source.transact, stop)
+    with SupervisedRun(shell.loop, options.member.group, options.required, stop) as supervised:
+        await required_routes(shell, options)
+        failures = FailureHandler(shell, options.member.group, policy)
+        runner = HandlerRunner(shell, replace(run_options, supervised=supervised), failures)
+        source = DatabaseSource(shell, store, options, batch_max, failures, runner)
+        totals = await runner.run(source, source.transact, supervised.stop)
     failed = totals.failed + source.withdrawn
     return LocalStatistics(
         source.handled, source.transactions, failed, totals.dead, totals.handovers, totals.lost_units

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 
+from corgi.base.address import NATIVE_PORT
 from corgi.base.errors import CorgiError
 from corgi.base.node_names import default_name
-from corgi.server.address import NATIVE_PORT
 from corgi.server.cluster_folder import ADMIN, ClusterFolder
 from corgi.server.example import new_cluster_id
 from corgi.server.kubernetes.pods import Pods

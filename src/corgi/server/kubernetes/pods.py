@@ -14,10 +14,10 @@ from typing import Any
 
 import msgspec
 
+from corgi.base.address import NATIVE_PORT
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX
 from corgi.runtime.folder import IDENTITY, read_identity
-from corgi.server.address import NATIVE_PORT
 from corgi.server.config import ServerConfig, check
 from corgi.server.joining import remembered
 from corgi.server.relocation import relocated

@@ -82,6 +82,12 @@ class Attempt:
         return self.batch if self.message is None else (self.message,)
 
     @property
+    def handed(self) -> Sequence[Delivered[Any]]:
+        """The copies that a running handler has. Any thread may read this."""
+        copy = self.copy
+        return self.copies if copy is None else (copy,)
+
+    @property
     def is_running(self) -> bool:
         """Whether it has messages, other than a suspect that waits for the leader's consent to start."""
         if self.message is None:

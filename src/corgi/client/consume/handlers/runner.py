@@ -27,6 +27,7 @@ from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt
 from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate, observed
 from corgi.client.consume.handlers.placement import Placement
 from corgi.client.consume.handlers.results import Results, is_invalid_result, placed
+from corgi.client.consume.handlers.supervision import JobReport, SupervisedRun
 from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads, ends_run
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
@@ -53,6 +54,7 @@ class RunOptions:
     shutdown_s: float
     threads: bool = False
     retry_missing_outputs: bool = False
+    supervised: SupervisedRun | None = None  # None for the SDK's own handlers
 
 
 class RunStatistics(NamedTuple):
@@ -100,6 +102,7 @@ class HandlerRunner:
         self._passes_results = False
         self._plain_await = False  # the common case: a coroutine function of one argument, without a timeout
         self._threads: HandlerThreads | None = None
+        self._report = options.supervised.job_reporter if options.supervised else None
         self._clock = shell.precise_time
         self._gate = StartGate(shell.loop, self._clock)
         self._monitor = BlockingMonitor(options.session_s, self._clock)
@@ -122,7 +125,7 @@ class HandlerRunner:
             if self._fault is None and source.error is None:
                 source.drain()
                 self.notify(len(self._idle))
-                await asyncio.wait(self._workers.values(), timeout=self._options.shutdown_s)
+                await asyncio.wait(self._workers.values(), timeout=self._grace_s())
         finally:
             error = self._fault or source.error
             watcher.cancel()
@@ -186,7 +189,7 @@ class HandlerRunner:
         self._stop = stop or self._stop
         self._passes_results = self._exactly_once and takes_results(handler)
         self._plain_await = inspect.iscoroutinefunction(handler) and not (
-            self._passes_results or options.handler_timeout_s
+            self._passes_results or options.handler_timeout_s or self._report
         )
         count = min(options.concurrency, THREADS_MAX) if options.threads else options.concurrency
         if options.threads:
@@ -200,6 +203,15 @@ class HandlerRunner:
                 at_most_once=self._at_most_once,
             )
             self._workers[attempt] = self._loop.create_task(self._worker(attempt))
+        if options.supervised is not None:
+            options.supervised.attempts.extend(self._workers)
+
+    def _grace_s(self) -> float:
+        """Return how long the running handlers may continue. A stop of the whole process has its own limit."""
+        supervised = self._options.supervised
+        if supervised is None or supervised.grace_s is None:
+            return self._options.shutdown_s
+        return supervised.grace_s
 
     async def _watch_stop(self) -> None:
         await self._stop.wait()
@@ -397,9 +409,15 @@ class HandlerRunner:
         more = (results,) if self._passes_results else ()
         if self._threads is not None:
             await self._threads.wait_for_thread()
+        if self._report is not None:
+            with JobReport(self._report, attempt, self._clock):
+                return await self._invoke_in_time(attempt, copy, more)
         if not self._options.handler_timeout_s:
             return await self._invoke(copy, more)
-        timeout = attempt.timeout = asyncio.timeout(self._options.handler_timeout_s)
+        return await self._invoke_in_time(attempt, copy, more)
+
+    async def _invoke_in_time(self, attempt: Attempt, copy: object, more: tuple[object, ...]) -> object:
+        timeout = attempt.timeout = asyncio.timeout(self._options.handler_timeout_s or None)
         try:
             async with timeout:
                 return await self._invoke(copy, more)

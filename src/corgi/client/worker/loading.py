@@ -1,0 +1,55 @@
+"""Finding the application's function, with errors that say what to correct."""
+
+from __future__ import annotations
+
+import difflib
+import importlib
+import inspect
+import logging
+import os
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from corgi.base.errors import CorgiError
+from corgi.client.worker import logs
+
+Function = Callable[[Any], Any]
+
+
+def load(path: str) -> Function:
+    """Import ``MODULE:FUNCTION``. Raises CorgiError "invalid-argument"."""
+    module, _, names = path.partition(":")
+    found: Any = _import(module)
+    for name in names.split("."):
+        if not hasattr(found, name):
+            near = difflib.get_close_matches(name, dir(found), n=1)
+            hint = f"did you mean {near[0]!r}?" if near else "name the function that calls mq.run"
+            raise CorgiError("invalid-argument", f"{found!r} has no attribute {name!r}", hint=hint)
+        found = getattr(found, name)
+    try:
+        inspect.signature(found, follow_wrapped=False).bind("mq")
+    except (TypeError, ValueError):
+        text = f"{path} is not a function of one argument"
+        raise CorgiError("invalid-argument", text, hint="it receives the client: async def serve(mq): ...") from None
+    function: Function = found
+    return function
+
+
+def is_async(function: Function) -> bool:
+    """Return whether it is a coroutine function, an object with one as ``__call__``, or a decorator around one."""
+    return any(map(inspect.iscoroutinefunction, (function, type(function).__call__, inspect.unwrap(function))))
+
+
+def _import(module: str) -> object:
+    if os.getcwd() not in sys.path:
+        sys.path.insert(0, os.getcwd())
+    try:
+        return importlib.import_module(module)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - whatever the application's code raises
+        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+            text = f"there is no module {module!r} in {os.getcwd()} or the installed packages"
+            raise CorgiError("invalid-argument", text, hint="run the command in your application's folder") from None
+        logs.event(logging.ERROR, "import-failed", error, module=module)
+        text = f"cannot import {module!r}: {type(error).__name__}: {error}"
+        raise CorgiError("invalid-argument", text, hint="see the traceback above") from None

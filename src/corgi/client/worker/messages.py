@@ -1,0 +1,46 @@
+"""What the supervisor and its processes send each other, as lines of JSON through two pipes."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from corgi.base.errors import Code
+
+REPORT_S = 0.25  # between the reports of a process
+CLOSE_S = 15.0  # after the grace period, for returning jobs, the application's cleanup and closing the client
+
+
+class Plan(Struct, frozen=True, kw_only=True):
+    """The validated options. They may contain credentials, so they are not passed as arguments."""
+
+    function: str
+    connection: dict[str, str]
+    processes: int
+    grace_s: float
+    memory_bytes_max: int | None
+    stuck_s: float
+    slow_s: float
+    log_jobs: bool
+    log_format: str
+    log_level: str
+    reload: bool
+
+
+class Report(Struct, frozen=True, kw_only=True):
+    """The state of a process.
+
+    Attributes:
+        has_connected: Whether it has loaded the function and connected, at any time.
+        unready: Why it cannot take jobs, or "" if it can.
+        blocked_s: How long an event loop has not responded.
+        memory_bytes: The peak of its resident memory.
+        is_stopping: Whether it was asked to stop, by any process.
+        mistake: The code, message and hint of the error that kept it from calling the function.
+    """
+
+    has_connected: bool = False
+    unready: str = "starting"
+    blocked_s: float = 0.0
+    memory_bytes: int = 0
+    is_stopping: bool = False
+    mistake: tuple[Code, str, str] | None = None
