@@ -123,6 +123,7 @@ DELETION_FENCES = Level(8)  # `__groups` records the deletion of a consumer grou
 SCHEDULE_MOVES = Level(8)  # the nodes move a schedule between Paxos groups, with its times
 LETTER_ENDINGS = Level(8)  # the leader stores a submitted job's error with its dead letter, so workers do not
 UNWRITTEN_BARRIERS = Level(8)  # a majority confirms a read, which writes nothing to the log
+RENEWED_TRANSACTIONS = Level(8)  # a producer can ask for a short life of its transaction, and extend it
 RESERVE_REPORTS = Level(8)  # full nodes report what their reserves admit, so that more than deletions can pass
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.

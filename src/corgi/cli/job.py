@@ -263,6 +263,7 @@ def _document(job: Job) -> dict[str, Any]:
         "postponed",
         "task_id",
         "task_name",
+        "held_by",
     )
     return {name: getattr(job, name) for name in fields} | {"message": json.loads(as_json(job.message))}
 
@@ -276,6 +277,7 @@ def _row(job: Job) -> tuple[str, str, int, str, str, str]:
             datetime.fromtimestamp(job.due_ms / 1000).astimezone().isoformat(" ", "seconds") if job.due_ms else "now"
         )
         timing += ", postponed" if job.postponed else ""
+        timing = f"after the transaction {one_line(job.held_by)}" if job.held_by else timing
     return job.id, _shown(job.message.key), job.attempts, timing, one_line(job.worker), _content(job)
 
 

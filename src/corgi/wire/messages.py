@@ -468,6 +468,15 @@ class DiskUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     finished_bytes: int  # of settled jobs, in a queue without cleanup=settled
 
 
+class HeldJobs(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The jobs of one partition that wait for an open transaction, and the age of that transaction."""
+
+    topic: str
+    producer_id: int
+    age_ms: int
+    count: int
+
+
 class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 141
     cluster: str
@@ -483,6 +492,8 @@ class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     set_aside: tuple[SetAside, ...] = ()  # after unexpected exceptions
     topic_sizes: tuple[TopicSize, ...] = ()  # of the topics that are full or nearly full
     disk_usage: tuple[DiskUsage, ...] = ()  # if the disk is full, or soon will be
+    held_jobs: tuple[HeldJobs, ...] = ()  # in the partitions that this node leads
+    transaction_names: dict[int, str] = {}  # of the oldest unfinished transactions, by producer ID
 
 
 class RaiseLevel(WireRequest, frozen=True, array_like=True, gc=False):

@@ -45,6 +45,7 @@ class JobInfo(WireMessage, frozen=True, array_like=True, gc=False):
         running_ms: How long it has run, or -1 if that is unknown.
         settled: It was cancelled or purged, and its consumer still holds it.
         postponed: Its handler has postponed it since its last failure.
+        held_by: The producer ID of the open transaction that it waits for, or -1.
     """
 
     offset: Offset
@@ -54,6 +55,7 @@ class JobInfo(WireMessage, frozen=True, array_like=True, gc=False):
     running_ms: int = -1
     settled: bool = False
     postponed: bool = False
+    held_by: int = -1
 
 
 class ListJobsReply(WireMessage, frozen=True, array_like=True, gc=False):

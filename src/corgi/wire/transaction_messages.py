@@ -96,7 +96,8 @@ class OpenTransaction(WireRequest, frozen=True, array_like=True, gc=False):
     """Begins transaction ``number``, or adds partitions and checkpoints to it.
 
     After the response, these partitions accept its batches and these checkpoints are locked. The transaction is aborted
-    if it is still open ``life_ms`` after it began.
+    if it is still open ``life_ms`` after it began. From feature level 8, a ``lease_ms`` above 0 shortens that time, and
+    a later request with a larger one extends it again.
     """
 
     TYPE: ClassVar[int] = 24
@@ -109,10 +110,12 @@ class OpenTransaction(WireRequest, frozen=True, array_like=True, gc=False):
     life_ms: int = 60_000
     timeout_ms: int = 10_000
     acknowledgements: tuple[Acknowledgement, ...] = ()
+    lease_ms: int = 0
 
     def check(self) -> None:
         _check_producer(self)
         check_range("life_ms", self.life_ms, 1, LIFE_MS_MAX)
+        check_range("lease_ms", self.lease_ms, 0, self.life_ms)
         _check_count("partitions", len(self.partitions), PARTITIONS_MAX)
         for topic, partition in self.partitions:
             check_partition(topic, partition)

@@ -93,6 +93,8 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
         tuple(set_aside(node.scopes, node.groups, node.recovery.stopped_groups.causes)[:LISTED_MAX]),
         topic_sizes=node.services.topic_sizes.nearly_full(),
         disk_usage=disk_usage(node.groups, node.meta, node.wall_ms()) if is_filling else (),
+        held_jobs=node.services.transactions.held_jobs(),
+        transaction_names=node.services.transactions.oldest_names(),
     )
 
 

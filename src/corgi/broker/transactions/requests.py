@@ -22,11 +22,13 @@ from corgi.broker.transactions import rules
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.epochs import Epochs
 from corgi.broker.transactions.fencing import Fencing
+from corgi.broker.transactions.held_jobs import held_jobs, oldest_names
 from corgi.broker.transactions.prepared import Prepared
 from corgi.broker.transactions.queries import UNFINISHED, Unfinished
 from corgi.broker.transactions.staged import StagedTransactions
 from corgi.broker.transactions.transactions import Transactions
 from corgi.wire import transaction_messages as t
+from corgi.wire.messages import HeldJobs
 
 LISTED_MAX = 10_000
 
@@ -55,6 +57,12 @@ class TransactionRequests(Service):
     def has_pending(self, group: GroupId) -> bool:
         """Return whether a Paxos group stores an unfinished transaction or a prepared message."""
         return bool(self.decisions.live[group]) or self.prepared.has_waiting(group)
+
+    def held_jobs(self) -> tuple[HeldJobs, ...]:
+        return held_jobs(self._host)
+
+    def oldest_names(self) -> dict[int, str]:
+        return oldest_names(self._host, self.decisions)
 
     def handler_parts(self) -> Sequence[object]:
         return self.transactions, self.staged, self.prepared

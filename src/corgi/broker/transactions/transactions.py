@@ -193,7 +193,7 @@ class Transactions:
                 await attempts.refuse_or_refresh(ended)
                 continue
             if record.number == number:
-                opened = record
+                opened = _replace(record, life_ms=max(record.life_ms, self._lease_ms(message)))
             elif record.state == Phase.OPEN:
                 raise CorgiError("transaction-in-progress", f"transaction {record.number} has not ended")
             elif record.state == Phase.DONE or decisions.markers_applied(name, record):
@@ -207,10 +207,14 @@ class Transactions:
 
     def _next_transaction(self, record: TransactionState, number: int, message: t.OpenTransaction) -> TransactionState:
         now_ms = self._decisions.records.now_ms(message.name)
-        life_ms = message.life_ms or record.life_ms or LIFE_MS
+        life_ms = self._lease_ms(message) or message.life_ms or record.life_ms or LIFE_MS
         return TransactionState(
             record.producer_id, record.epoch, number, Phase.OPEN, life_ms=life_ms, started_ms=now_ms
         )
+
+    def _lease_ms(self, message: t.OpenTransaction) -> int:
+        """Return the request's lease, or 0 while a node of an older release could ignore its renewals."""
+        return message.lease_ms if self._home_level(message.name) >= levels.RENEWED_TRANSACTIONS else 0
 
     def _open_in_groups(self, message: t.OpenTransaction, remaining_s: float) -> Future[None]:
         """Open the transaction in its Paxos groups. The record must already list them."""

@@ -22,7 +22,7 @@ from corgi.client.admin.internal_error_findings import internal_error_problems, 
 from corgi.client.admin.memory_findings import memory_problems, memory_report, memory_warnings
 from corgi.client.admin.object_findings import object_problems, object_report, object_warnings
 from corgi.client.admin.progress_findings import nodes_out_of_files, progress_problems, progress_warnings
-from corgi.client.admin.topic_findings import topic_warnings
+from corgi.client.admin.topic_findings import held_job_warnings, topic_warnings
 
 if TYPE_CHECKING:
     from corgi.base.ids import NodeId
@@ -111,7 +111,7 @@ def survey(
     problems += map(Finding._make, reserve_problems(replies))
     problems += map(Finding._make, progress_problems(replies))
     warnings += map(Finding._make, progress_warnings(replies))
-    warnings += map(Finding._make, topic_warnings(replies) + disk_warnings(replies))
+    warnings += map(Finding._make, topic_warnings(replies) + held_job_warnings(replies) + disk_warnings(replies))
     problems += map(Finding._make, internal_error_problems(replies))
     warnings += map(Finding._make, internal_error_warnings(replies))
     return {

@@ -36,6 +36,7 @@ from corgi.client.transport.shell import Shell
 from corgi.wire import steering_messages as s
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.queue_bounds import FOUND_MAX
+from corgi.wire.transaction_messages import ListTransactions, ListTransactionsReply
 
 T = TypeVar("T")
 JobState = Literal["ready", "running", "retrying", "delayed"]
@@ -46,6 +47,7 @@ FETCH_BYTES = 65_536
 TIMERS_AT_ONCE = 8  # whose messages are read
 CHASES_MAX = 5  # searches for a task whose job ends or is published before it can be steered
 REPORTED_S = 0.3  # within which a leader hears of a job that runs after its acknowledgement
+NAMES_S = 2.0  # to look up the names of the transactions that hold jobs back
 STEER_S = 30.0  # a new leader first waits for the workers, and so does each handshake
 
 _STORED_JOB = re.compile(r"([^/]+)/([0-9]{1,9})@([0-9]{1,18})")
@@ -66,6 +68,8 @@ class Job(msgspec.Struct, frozen=True):
         error: The error of its last failed attempt, or "" if it has none or the history no longer has it.
         traceback: The traceback of that attempt, or "". It is stored from feature level 6 on.
         postponed: Its handler has postponed it, and it has not failed since.
+        held_by: The name of the open transaction that it waits for, or "". If the caller may not see that name, it is
+            "producer" and the producer's ID.
     """
 
     id: str
@@ -79,6 +83,7 @@ class Job(msgspec.Struct, frozen=True):
     error: str = ""
     traceback: str = ""
     postponed: bool = False
+    held_by: str = ""
 
     @property
     def task_id(self) -> str:
@@ -351,6 +356,7 @@ class Jobs:
             wait_ms=0,
             committed=False,
         )
+        holders = await self._transaction_names({info.held_by for _, info in found if info.held_by >= 0})
         jobs = []
         for partition, info in found:
             message = messages[partition, info.offset]
@@ -359,9 +365,18 @@ class Jobs:
                     f"{route.name}/{partition}@{info.offset}", state,
                     message or Message(route.name, partition, info.offset), info.attempts, info.due_ms, info.worker,
                     None if info.running_ms < 0 else info.running_ms, info.settled, postponed=info.postponed,
+                    held_by=holders.get(info.held_by, ""),
                 )  # fmt: skip
                 jobs.append(job)
         return jobs
+
+    async def _transaction_names(self, producers: set[int]) -> dict[int, str]:
+        names = {producer: f"producer {producer}" for producer in producers}
+        if producers:
+            with suppress(CorgiError):  # the listing does not depend on the other Paxos groups
+                reply = await ask_for(self._shell, ListTransactions(), ListTransactionsReply, timeout_s=NAMES_S)
+                names |= {one.producer_id: one.name for one in reply.transactions if one.producer_id in producers}
+        return names
 
     async def _with_failures(self, route: TopicRoute, group: str, jobs: Sequence[Job]) -> builtins.list[Job]:
         failed = [(job.message.partition, job.message.offset) for job in jobs if job.attempts]

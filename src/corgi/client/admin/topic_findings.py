@@ -1,14 +1,14 @@
-"""The findings about topics that are near their ``max_bytes``, or have reached it. Findings are (code, text)."""
+"""The findings about topics that are full or nearly full, or whose jobs are held back. Findings are (code, text)."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from corgi.base.formatting import format_bytes
+from corgi.base.formatting import format_bytes, format_duration, plural
 
 if TYPE_CHECKING:
-    from corgi.wire.messages import StatusReply, TopicSize
+    from corgi.wire.messages import HeldJobs, StatusReply, TopicSize
 
 _REMEDY = "consume or delete messages, or raise its max_bytes"
 
@@ -25,3 +25,19 @@ def _finding(size: TopicSize) -> tuple[str, str]:
     if size.bytes >= size.max_bytes:
         return "topic-full", f"the topic {size.topic} is full ({usage}): {_REMEDY}"
     return "topic-nearly-full", f"the topic {size.topic} is nearly full ({usage}): {_REMEDY}"
+
+
+def held_job_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
+    """Report each open transaction that holds jobs back, once for each topic."""
+    names = {producer_id: name for reply in replies for producer_id, name in reply.transaction_names.items()}
+    by_cause: dict[tuple[str, int], list[HeldJobs]] = {}
+    for held in [held for reply in replies for held in reply.held_jobs]:
+        by_cause.setdefault((held.topic, held.producer_id), []).append(held)
+    findings = []
+    for (topic, producer_id), partitions in sorted(by_cause.items()):
+        name = names.get(producer_id, f"of producer {producer_id}")
+        age = format_duration(max([held.age_ms for held in partitions]) / 1000)
+        jobs = plural(sum([held.count for held in partitions]), "job")
+        text = f"the transaction {name} has been open for {age}, and holds back {jobs} of the topic {topic}"
+        findings.append(("jobs-held-back", f"{text} until it ends or times out"))
+    return findings

@@ -273,8 +273,11 @@ class TwoPhases:
         life_s: float,
         timeout_s: float,
         acknowledgements: tuple[t.Acknowledgement, ...] = (),
+        lease_s: float = 0.0,
     ) -> list[Stored]:
         """Open the transaction, append its batches uncommitted, and return where each was stored.
+
+        With ``lease_s``, the cluster may abort the transaction at that age already, unless it is renewed.
 
         If this raises, the transaction has not committed. The cluster fences a producer whose transaction timed out,
         and only the transaction record distinguishes that from a takeover of the name.
@@ -283,9 +286,9 @@ class TwoPhases:
         places = tuple(dict.fromkeys([part.place for part in parts]))
         is_open = False
         try:
-            opening = t.OpenTransaction(
-                *transaction, places, tuple(checkpoints), int(life_s * 1000), int(timeout_s * 1000), acknowledgements
-            )
+            times_ms = int(life_s * 1000), int(timeout_s * 1000)
+            lease_ms = int(min(lease_s, life_s) * 1000)
+            opening = t.OpenTransaction(*transaction, places, tuple(checkpoints), *times_ms, acknowledgements, lease_ms)
             await self._request_from_home(identity.name, opening, t.OpenTransactionReply, timeout_s)
             is_open = True
             inputs = {one.topic for one in checkpoints} | {one.topic for one in acknowledgements}
@@ -298,6 +301,13 @@ class TwoPhases:
             if isinstance(error, CorgiError) and error.code == "transaction-fenced":
                 raise self._ended(identity, transaction, refused) from None
             raise
+
+    async def renew(self, identity: Identity, *, life_s: float, lease_s: float, timeout_s: float) -> None:
+        """Extend the open transaction's lease to the age ``lease_s``."""
+        times_ms = int(life_s * 1000), int(timeout_s * 1000)
+        lease_ms = int(min(lease_s, life_s) * 1000)
+        renewal = t.OpenTransaction(*self._next(identity), (), (), *times_ms, lease_ms=lease_ms)
+        await self._request_from_home(identity.name, renewal, t.OpenTransactionReply, timeout_s)
 
     async def commit(self, identity: Identity, *, timeout_s: float) -> None:
         """Commit the open transaction. If this raises, it may have committed, except after "transaction-aborted"."""

@@ -46,6 +46,7 @@ class Job(msgspec.Struct):
         postponed: Its handler has postponed it, and it has not failed since.
         task_id: The ID that a task framework has given it, or "".
         task_name: The name of that task, or "".
+        held_by: The open transaction that it waits for, or "".
     """
 
     id: str
@@ -61,6 +62,7 @@ class Job(msgspec.Struct):
     postponed: bool
     task_id: str
     task_name: str
+    held_by: str
 
 
 class Expedited(msgspec.Struct):
@@ -95,6 +97,7 @@ async def list_jobs(
         Job(
             one.id, one.state, one.attempts, one.due_ms, one.worker, one.running_ms, one.cancelled,
             to_json(one.message, StoredMessage), one.error, one.traceback, one.postponed, one.task_id, one.task_name,
+            one.held_by,
         )
         for one in page.items
     ]  # fmt: skip

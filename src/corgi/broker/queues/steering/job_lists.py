@@ -24,6 +24,7 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
+from corgi.broker.transactions.held_jobs import holding_producer
 from corgi.state.settled import Settled, Try
 from corgi.state.settlement_records import NO_WAIT
 from corgi.state.timer_keys import current_key
@@ -93,9 +94,9 @@ class JobLists(Service):
         due_ms = self._host.wall_ms() + wait_ms if wait_ms > 0 else 0
         running_ms = -1 if started_ms is None else consumers.steady_ms() - started_ms
         postponed = tried is not _UNTRIED and tried.postponed
-        return JobInfo(
-            offset, attempts, due_ms, consumers.holder_of(offset), running_ms, settled.has(offset), postponed
-        )
+        worker = consumers.holder_of(offset)
+        held_by = holding_producer(consumers.part.log, offset)
+        return JobInfo(offset, attempts, due_ms, worker, running_ms, settled.has(offset), postponed, held_by)
 
 
 def _timer_state(timers: Timers, topic: TopicId, id_: bytes) -> str:
