@@ -8,7 +8,7 @@ from types import UnionType
 from typing import NamedTuple
 
 from model.jobs.consuming import StartWorker, StopWorker
-from model.jobs.publishing import KillSubmitter, Publish, SubmitBatch, SubmitManyBatches
+from model.jobs.publishing import Publish, SubmitBatch, SubmitManyBatches
 
 
 class KnownFailure(NamedTuple):
@@ -34,14 +34,6 @@ KNOWN = {
         "a finished batch gets no callback",
         [StartWorker(1, "results"), SubmitManyBatches(2), SubmitBatch(50, plan="ack")],
         ("results", "small_limits"),
-    ),
-    "killed-submitter-stops-every-key": KnownFailure(
-        KillSubmitter,
-        lambda step, state: True,
-        "a job does not start",
-        [StartWorker(1), KillSubmitter(2, "abc", after_ms=5), Publish(5, "a"), Publish(6, "d")],
-        ("results",),
-        partitions=2,
     ),
     "stopped-thread-is-not-told": KnownFailure(
         StopWorker,

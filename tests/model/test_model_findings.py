@@ -7,6 +7,7 @@ from model.jobs.consuming import Finish, KillWorker, Poll, SetPrefetch, Settle, 
 from model.jobs.publishing import (
     FollowUp,
     FreeDedupId,
+    KillSubmitter,
     Publish,
     PublishMany,
     PublishToLimitedTopic,
@@ -237,3 +238,8 @@ def test_full_queue_accepts_its_own_results_in_several_batches():
     full = StartWorker(1, "exactly_once"), Publish(2, expires=True), Alter("max_bytes", 1), Wait()
     splitting = Finish(2, children=((3, "b"), (4, "b"), (5, "b"), (6, "b")))
     JobRun.check(*full, splitting, features=["small_batches"], partitions=3)
+
+
+def test_killed_submitter_does_not_stop_other_keys():
+    steps = StartWorker(1), KillSubmitter(2, "abc", after_ms=5), Publish(5, "a"), Publish(6, "d")
+    JobRun.check(*steps, features=["results"], partitions=2)

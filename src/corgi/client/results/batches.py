@@ -22,7 +22,8 @@ from corgi.client.core.routing import TopicRoute, choose_partition
 from corgi.client.messages import Message
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Item, check_items, pair_of
-from corgi.client.publish.transactions import Identity, OwnProducers, Part, TwoPhases
+from corgi.client.publish.renewals import RenewedTransaction, Store
+from corgi.client.publish.transactions import Identity, OwnProducers, Part, Stored, TwoPhases
 from corgi.client.results import batch_format
 from corgi.client.results.batch_format import (
     BATCH_JOBS_MAX,
@@ -93,25 +94,20 @@ class BatchSubmitter:
         home = int(shell.chance() * batches.partitions)
         token = new_token(shell)
         identity = self._producers.take({int(batches.groups[home]), *[part.group for part in parts]})
-        timeout_s = shell.options.publish_timeout_s
 
-        async def store(some: list[Part]) -> list[int]:
-            stored = await self._two_phases.store(identity, some, (), life_s=timeout_s, timeout_s=timeout_s)
-            if any(offset < 0 for offset, _ in stored):
-                raise CorgiError("unsettled", "the offsets of the jobs were not reported, so the batch was not stored")
-            return [offset for offset, _ in stored]
-
-        try:
-            places = [*[part.place for part in parts], (batches.topic, home)]
-            await self._two_phases.begin(identity, places=places)
-            offsets = await store(parts) if parts else []
+        async def write(store: Store) -> tuple[Members, int]:
+            offsets = _offsets(await store(parts)) if parts else []
             spans = tuple([(part.partition, first, part.records) for part, first in zip(parts, offsets, strict=True)])
             members = Members(topic, secret, batch_format.pack_partitions(partitions), spans)
             value = msgspec.msgpack.encode(BatchJob(members, callback))
             named: list[Header] = [] if callback is None else [(job_results.CALLBACK_TOPIC, callback.topic.encode())]
             record = None, value, with_token(with_current_trace(named) or [], token), int(shell.wall() * 1000)
-            [offset] = await store([_part(batches, home, [record])])
-            await self._two_phases.commit(identity, timeout_s=timeout_s)
+            [offset] = _offsets(await store([_part(batches, home, [record])]))
+            return members, offset
+
+        try:
+            transaction = RenewedTransaction(shell, identity, shell.options.publish_timeout_s)
+            members, offset = await transaction.run([*[part.place for part in parts], (batches.topic, home)], write)
         except BaseException:
             self._watch.finish_later(self._abandon(identity))
             raise
@@ -173,6 +169,12 @@ class BatchSubmitter:
             if position % YIELD_ITEMS == YIELD_ITEMS - 1:
                 await asyncio.sleep(0)
         return partitions, parts + [_part(route, partition, records) for partition, (records, _) in filling.items()]
+
+
+def _offsets(stored: list[Stored]) -> list[int]:
+    if any(offset < 0 for offset, _ in stored):
+        raise CorgiError("unsettled", "the offsets of the jobs were not reported, so the batch was not stored")
+    return [offset for offset, _ in stored]
 
 
 def _record(item: Item, token: bytes, now_ms: int, shared: list[Header]) -> RecordFields:
