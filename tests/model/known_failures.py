@@ -8,7 +8,7 @@ from types import UnionType
 from typing import NamedTuple
 
 from model.jobs.consuming import StartWorker, StopWorker
-from model.jobs.publishing import Publish, SubmitBatch, SubmitManyBatches
+from model.jobs.publishing import Publish
 
 
 class KnownFailure(NamedTuple):
@@ -22,19 +22,7 @@ class KnownFailure(NamedTuple):
     partitions: int = 1
 
 
-def _crowds_batches(step, state):
-    """With small limits, a worker has one slot for batches instead of 32, and seven open ones starve the next."""
-    return isinstance(step, SubmitManyBatches) or (state.has("small_limits") and len(state.batches) >= 6)
-
-
 KNOWN = {
-    "open-batches-starve-a-finished-one": KnownFailure(
-        SubmitManyBatches | SubmitBatch,
-        _crowds_batches,
-        "a finished batch gets no callback",
-        [StartWorker(1, "results"), SubmitManyBatches(2), SubmitBatch(50, plan="ack")],
-        ("results", "small_limits"),
-    ),
     "stopped-thread-is-not-told": KnownFailure(
         StopWorker,
         lambda step, state: state.workers[step.worker].kind == "threads",

@@ -13,6 +13,7 @@ from model.jobs.publishing import (
     PublishToLimitedTopic,
     Request,
     SubmitBatch,
+    SubmitManyBatches,
 )
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
@@ -220,6 +221,11 @@ def test_reader_of_a_queue_in_a_round_is_woken_after_a_backoff():
     in_round = Publish(1), Poll(), Settle(1, verdict="retry")
     reading = StartWorker(2, "reader", key="a"), Finish(1, "postpone", SHORT_S), Wait()
     JobRun.check(*in_round, *reading, seed=359850739, features=["small_limits"])
+
+
+def test_open_batches_let_a_finished_one_through():
+    steps = StartWorker(1, "results"), SubmitManyBatches(2), SubmitBatch(50, plan="ack")
+    JobRun.check(*steps, features=["results", "small_limits"])
 
 
 def test_full_topic_accepts_a_job_once_its_backlog_has_expired():

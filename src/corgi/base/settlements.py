@@ -34,6 +34,7 @@ class Cause(IntEnum):
     RESET = 7
     NOTHING_TO_DELIVER = 8  # control records, aborted messages and deleted messages
     TIMED_LEASE = 9  # it only locks messages; like the deliveries of other leases, traces omit it
+    WAKE_UP = 10  # it ends the postponements of batches, which then no longer count as postponed (level 8)
 
 
 class Mode(IntEnum):
@@ -52,6 +53,7 @@ BROKER_NAMES: dict[int, str] = {
     Cause.RESET: "reset",
     Cause.NOTHING_TO_DELIVER: "skipped",
     Cause.TIMED_LEASE: "timed lease",
+    Cause.WAKE_UP: "the end of a job of the batch",
 }
 _EVENT_KINDS: dict[int, str] = {
     Cause.PURGE: "purged",
@@ -80,6 +82,6 @@ def retry_kind(cause: int, verdict: int) -> str:
         return "postponed"
     if verdict != Verdict.RELEASE:
         return "failed"
-    if cause == Cause.RUN_NOW:
+    if cause in (Cause.RUN_NOW, Cause.WAKE_UP):
         return "expedited"
     return ""

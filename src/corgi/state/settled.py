@@ -26,7 +26,7 @@ from corgi.base.ids import Offset
 from corgi.base.levels import Level
 from corgi.base.offset_ranges import Range, difference, ranges_of, union
 from corgi.base.queue_controls import NO_CONTROLS, Controls
-from corgi.base.settlements import Verdict
+from corgi.base.settlements import Cause, Verdict
 from corgi.state.index import PartitionLog
 from corgi.state.retry_table import NO_RETRIES, RetryTable, RunFields, Try, is_member
 from corgi.state.session_table import updated_sessions
@@ -94,6 +94,11 @@ class Settled(NamedTuple):
         bits = self.pieces.get(number, 0) | self.pieces.get(number + 1, 0) << PIECE
         bits = bits >> (first & _IN_PIECE) & (2 << last - first) - 1
         return bool(bits) and "1" in map(f"{bits:0{last - first + 1}b}".__getitem__, map(sub, repeat(last), offsets))
+
+    def bits(self, first: int, count: int) -> int:
+        """Return a bit for each settled one of ``count`` offsets from ``first`` on, which must be in one piece."""
+        below_floor = (1 << min(max(self.floor - first, 0), count)) - 1
+        return below_floor | self.pieces.get(first >> PIECE_BITS, 0) >> (first & _IN_PIECE) & (1 << count) - 1
 
     def open_from(self) -> int:
         """Return the offset from which nothing is settled. Comparing with it is much cheaper than ``has``."""
@@ -316,7 +321,8 @@ def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level:
     holder = settlement.holder if level >= levels.FENCED_WRITES else 0
     limit = tries_max(level) * (LOCKS_FACTOR if holder else 1)  # so that failing messages do not prevent deliveries
     runs = _open_runs(settled, [(at, at + 1, when, count) for at, when, count in settlement.tries], 0, end)
-    if (settlement.verdicts or table.postponed) and level >= levels.SETTLEMENT_FIELDS:
+    is_wake_up = settlement.cause == Cause.WAKE_UP and level >= levels.SLEEPING_BATCHES
+    if (settlement.verdicts or table.postponed) and level >= levels.SETTLEMENT_FIELDS and not is_wake_up:
         runs = _with_postponements(runs, table, settlement)
     runs += _open_runs(settled, lease_runs(settlement), holder, end, dict(settlement.lease_flags))
     unused = [

@@ -166,16 +166,6 @@ async def test_malformed_batch_does_not_stop_the_worker(virtual_cluster, token, 
     assert (len(await stored(mq, "jobs.batches.dead.workers")), await stored(mq, "exports")) == (1, [])
 
 
-async def test_waiting_batches_let_a_finished_one_through(virtual_cluster, monkeypatch):
-    monkeypatch.setattr(batch_callbacks, "CONCURRENCY", 2)
-    mq = await with_exports(virtual_cluster)
-    await mq.queues.pause(TOPIC, group=GROUP, key="paused")
-    for _ in range(4):
-        await mq.submit_batch(TOPIC, [("paused", b"x")])
-    async with working(mq, upper):
-        assert (await (await mq.submit_batch(TOPIC, [b"x"])).result("2s")).failed == {}
-
-
 @pytest.mark.virtual_cluster(nodes=3)
 async def test_callback_is_published_once_despite_crashes(virtual_cluster):
     async def handle(message):

@@ -64,6 +64,7 @@ from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.outcomes.notes import EndingNotes
 from corgi.broker.queues.outcomes.reports import Readers
 from corgi.broker.queues.outcomes.service import JobOutcomes
+from corgi.broker.queues.outcomes.wake_ups import ENDED_BLOCKS, BatchWakeUps
 from corgi.broker.queues.polls import Polls
 from corgi.broker.queues.rate_shares import BACKLOGS, RateShares
 from corgi.broker.queues.revocations import Revocations
@@ -141,6 +142,7 @@ KINDS: tuple[QueryKind[Any, Any], ...] = (
     SCHEDULE_COPIES,
     OPENED,
     BACKLOGS,
+    ENDED_BLOCKS,
     SIZES,
 )
 
@@ -387,6 +389,7 @@ class Services:
                 self.revocations,
             ),
             EndingNotes(node, self.led_partitions),
+            BatchWakeUps(node, self.led_partitions, self.sleeps, self.queries, readers.results),
             BulkCancellations(node, self.led_partitions, self.revocations, self.end_notices, node.values.read),
             NoticeChecks(node, lambda: node.disk_space.restricted),
             Backoffs(node, self.led_partitions),

@@ -8,7 +8,7 @@ Invariant: nothing remains of a partition once this node has learned that it no 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -76,6 +76,7 @@ class LedPartitions(Service):
     ) -> None:
         self.partitions: dict[tuple[TopicId, int], Partition] = {}
         self.when_ended: list[Ended] = []
+        self.when_settled: list[Callable[[PaxosGroup, Collection[SettledKey]], None]] = []  # also on followers
         self.when_reset: list[Callable[[GroupConsumers], None]] = []
         self.when_reopened: list[Callable[[GroupConsumers], None]] = []
         self.when_unlocked: list[Callable[[GroupConsumers, Settlement], None]] = []
@@ -346,6 +347,8 @@ class LedPartitions(Service):
     def applied(self, group: PaxosGroup) -> None:
         changed = group.machine.settled.changed
         if changed.sets or changed.reset:
+            for settled in self.when_settled:
+                settled(group, changed.sets)
             self._update_dispatchers(changed)
         while changed.restarted:
             if (part := self.partitions.get(changed.restarted.popitem()[0])) is not None:

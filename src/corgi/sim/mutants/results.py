@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from corgi.broker.queues.outcomes.reports import Inquiry
-from corgi.client.consume.handlers.batch_callbacks import BatchCallbacks
 from corgi.client.results.batch_format import SUCCEEDED
+from corgi.client.results.batch_states import BatchStates
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.run import Options
 
@@ -15,16 +15,14 @@ FOCUS = Options(focus="results")
 
 
 def end_batch_with_first_outcome() -> Patch:
-    follow = BatchCallbacks._follow
+    ask = BatchStates._ask
 
-    async def follow_first(
-        self: BatchCallbacks, message: Any, members: Any, partition: int, jobs: Any, states: bytearray, until: float
-    ) -> None:
-        while len(jobs) > 1:
-            states[jobs.pop()[0]] = SUCCEEDED
-        await follow(self, message, members, partition, jobs, states, until)
+    async def ask_about_first(self: BatchStates, partition: int, jobs: list[Any]) -> list[int]:
+        for job in jobs[1:]:
+            self.states[job.position] = SUCCEEDED
+        return await ask(self, partition, jobs[:1])
 
-    return BatchCallbacks, "_follow", follow_first
+    return BatchStates, "_ask", ask_about_first
 
 
 def miss_fired_timers() -> Patch:

@@ -56,7 +56,10 @@ class Rechecks:
         queues = self._queues
         if len(queues.timers) > 2 * queues.packed.waiting + len(queues.unpacked) + STEP_QUEUES:
             queues.rescan(self._backlog.settled.floor)  # most timers are stale
-        for name in [name for name, queue in queues.unpacked.items() if queue.until_ms]:
+        waiting = [name for name, queue in queues.unpacked.items() if queue.until_ms]
+        if not (waiting or queues.packed.waiting):
+            queues.timers.clear()
+        for name in waiting:
             queues.resume_if_settled(name)
         self._unchecked_shards = SHARDS
         self.check_shards()

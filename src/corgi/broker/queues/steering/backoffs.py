@@ -6,6 +6,7 @@ later, so no attempt and no lease is overwritten.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from itertools import islice
 
 from corgi.base import levels
@@ -23,6 +24,7 @@ from corgi.broker.queues.steering.cancellation import job_over
 from corgi.broker.queues.workers import continuing_worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
+from corgi.state.retry_table import Try
 from corgi.state.settlement_records import NO_WAIT, Settlement
 from corgi.wire.steering_messages import ExpediteJobs, ExpediteJobsReply
 
@@ -57,19 +59,32 @@ class Backoffs(Service):
             attempts, resume = _waiting(consumers, max(message.first, part.log.start), end)
             if not attempts:
                 return ExpediteJobsReply(OK, "", 0, resume)
-            settlement = Settlement(
-                tries=tuple([(offset, NO_WAIT, count) for offset, count in attempts.items()]),
-                by=message.by,
-                cause=Cause.RUN_NOW,
-                verdicts=tuple([(offset, Verdict.RELEASE) for offset in attempts]),
-                resets=dispatch.settled.resets,
-            )
-            await self._led.write(part, message.group, settlement)
-            dispatch.rechecks.end_backoffs(attempts)
+            await end_backoffs(self._led, consumers, attempts, Cause.RUN_NOW, message.by)
             if message.onward and resume < 0:
                 dispatch.rechecks.resume_waiting()  # it drops the timers of the ended backoffs
-            consumers.schedule()
             return ExpediteJobsReply(OK, "", len(attempts), resume)
+
+
+async def end_backoffs(
+    led: LedPartitions, consumers: GroupConsumers, attempts: Mapping[Offset, int], cause: Cause, by: str = ""
+) -> None:
+    """Make jobs that are not in flight ready, with their numbers of attempts."""
+    settlement = Settlement(
+        tries=tuple([(offset, NO_WAIT, count) for offset, count in attempts.items()]),
+        by=by,
+        cause=cause,
+        verdicts=tuple([(offset, Verdict.RELEASE) for offset in attempts]),
+        resets=consumers.dispatch.settled.resets,
+    )
+    await led.write(consumers.part, consumers.name, settlement)
+    consumers.dispatch.rechecks.end_backoffs(attempts)
+    consumers.schedule()
+
+
+def is_in_flight(consumers: GroupConsumers, offset: Offset, tried: Try) -> bool:
+    """Return whether a job in the retry table is leased, or its next entry is being written."""
+    is_leased = tried.holder or offset in consumers.dispatch.in_flight.leased
+    return bool(is_leased) or (consumers.name, offset) in consumers.part.retrying
 
 
 def _waiting(consumers: GroupConsumers, first: int, end: int) -> tuple[dict[Offset, int], Offset]:
@@ -77,10 +92,8 @@ def _waiting(consumers: GroupConsumers, first: int, end: int) -> tuple[dict[Offs
     runs = consumers.dispatch.settled.tries.runs_in(first, end)
     entries = ((Offset(offset), tried) for low, high, tried in runs for offset in range(low, high))
     now_ms = consumers.elapsed_ms()
-    leased = consumers.dispatch.in_flight.leased
     attempts = {}
     for offset, tried in islice(entries, EXPEDITED_MAX):
-        in_flight = tried.holder or offset in leased or (consumers.name, offset) in consumers.part.retrying
-        if tried.not_before_ms > now_ms and not in_flight:
+        if tried.not_before_ms > now_ms and not is_in_flight(consumers, offset, tried):
             attempts[offset] = tried.attempts
     return attempts, next((offset for offset, _ in entries), Offset(-1))

@@ -1,24 +1,29 @@
 """The worker of ``TOPIC.batches``, which runs beside every handler with ``results=True``.
 
-A batch counts nothing, because a counter goes wrong with every repeated or cancelled job. Its own job waits for the
-outcomes of the others, and then publishes the callback atomically with its acknowledgement. After a while it saves the
-outcomes that it has seen and postpones itself. So other batches get a turn, and it can outlast its first results.
+A batch counts nothing, because a counter goes wrong with every repeated or cancelled job. Its own job asks for the
+outcomes of the others, and once all have ended, publishes the callback atomically with its acknowledgement.
+
+Until then, it saves the outcomes that it has seen, names the unfinished jobs, and postpones itself. Its leader wakes it
+when one of those ends (``broker/queues/outcomes/wake_ups``). So an open batch has no slot and no memory in a worker.
 """
 
 from __future__ import annotations
 
 import asyncio
 import zlib
-from collections import deque
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from corgi.base import job_results
+from corgi.base import job_results, levels
+from corgi.base.awaited_jobs import awaited_key, encode_awaited
 from corgi.base.errors import CorgiError
+from corgi.base.setting_values import UNLIMITED
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.handlers.legacy_batch_polls import BatchPolls
 from corgi.client.consume.handlers.result_runner import ResultRunner
 from corgi.client.consume.handlers.results import Results, placed
 from corgi.client.consume.handlers.runner import RunOptions
@@ -28,25 +33,20 @@ from corgi.client.consume.retry_policy import Rejected, RetryPolicy
 from corgi.client.core.routing import TopicRoute
 from corgi.client.publish.publishing import Publisher
 from corgi.client.results import batch_format
-from corgi.client.results.batch_format import STATES, UNFINISHED, BatchJob, BatchOutcome, Members
+from corgi.client.results.batch_format import UNFINISHED, BatchJob, BatchOutcome
+from corgi.client.results.batch_states import BatchStates
 from corgi.client.results.snapshots import submitted_id
 from corgi.client.results.submitting import route_with_results
-from corgi.client.results.watch import POLL_S, ask_about, is_outage
+from corgi.client.results.watch import is_outage
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.lookup_messages import KeyRecord
-from corgi.wire.outcome_messages import JOBS_MAX, JobQuery
 
 CONCURRENCY = 32
-TURN_S = 10.0  # how long a batch waits for its jobs before it postpones itself
-CROWDED_TURN_S = 0.05  # the same while this worker cannot start another batch
-PAUSE_S = 0.5  # after such a turn
-GATHER_S = 0.1  # between two requests, so that each reports several jobs
-REQUESTS_MAX = 4  # of one batch at a time, but at least one for each partition
-YIELD_JOBS = 10_000
-RESAVE_S = 10.0  # unchanged outcomes are saved again, because retention deletes them like results
+PAUSE_S = 0.5  # during an outage
+SLEEP_S = (1.0, 3600.0)  # the limits for half of the results' retention, after which a batch saves its outcomes again
+RESAVE_S = 10.0  # sooner than that, unchanged outcomes are saved again only if their retention requires it
 ATTEMPTS = 100  # for a callback that cannot be published: about 45 minutes
-_DEAD = STATES.index("dead")
 _STATES_SUFFIX = b"/states"  # of the key of the saved outcomes
 
 
@@ -68,6 +68,7 @@ class BatchCallbacks(ResultRunner):
         self._group = group
         self._session_ms = session_ms
         self._publisher = Publisher(shell)
+        self._polls = BatchPolls()
 
     async def serve(self) -> None:
         """Run until cancelled."""
@@ -94,7 +95,7 @@ class BatchCallbacks(ResultRunner):
                 )  # the node checks that
             if (earlier := await self._look_up(message, b"")) is not None:  # its consumer group was deleted or reset
                 return _Ended(BatchJob(job.members, None), batch_format.states_in(earlier.value or b""))
-            states = await self._take_turn(message, job)
+            return await self._take_turn(message, job)
         except CorgiError as error:
             if error.code == "codec":
                 raise Rejected(error.message) from error
@@ -102,88 +103,51 @@ class BatchCallbacks(ResultRunner):
                 raise
             message.postpone(PAUSE_S)
             return None
-        if UNFINISHED not in states:
-            return _Ended(job, bytes(states))
-        message.postpone(0 if self.idle else PAUSE_S)
-        return None
 
     async def _look_up(self, message: Delivered[bytes], suffix: bytes) -> KeyRecord | None:
         results = self._targets[message.topic].name
         return await look_up_in(self._shell, results, message.partition, _key(message, suffix))
 
-    async def _take_turn(self, message: Delivered[bytes], job: BatchJob) -> bytearray:
-        """Return the state of each job, once all have ended or the turn is over."""
+    async def _take_turn(self, message: Delivered[bytes], job: BatchJob) -> _Ended | None:
+        """Return the outcome if all jobs have ended, and otherwise put the batch to sleep."""
         saved = await self._look_up(message, _STATES_SUFFIX)
         before = b"" if saved is None else batch_format.decompress(saved.value or b"", batch_format.BATCH_JOBS_MAX)
-        states = bytearray()
-        unfinished: dict[int, deque[tuple[int, int]]] = {}
-        for position, (partition, offset) in enumerate(job.members.places()):
-            states.append(before[position] if position < len(before) else UNFINISHED)
-            if states[position] == UNFINISHED:
-                unfinished.setdefault(partition, deque()).append((position, offset))
-            if position % YIELD_JOBS == YIELD_JOBS - 1:
-                await asyncio.sleep(0)
-        until = self._loop.time() + (TURN_S if self.idle else CROWDED_TURN_S)
-        follow = [
-            self._follow(message, job.members, partition, jobs, states, until)
-            for partition, jobs in unfinished.items()
-            for _ in range(max(REQUESTS_MAX // len(unfinished), 1))
-        ]
-        for error in filter(None, await asyncio.gather(*follow, return_exceptions=True)):
-            raise error
-        if UNFINISHED not in states and _DEAD in states:
-            await self._check_dead_jobs(job.members, states)
-        is_stale = saved is None or states != before or self._shell.wall() - saved.timestamp / 1000 >= RESAVE_S
-        if UNFINISHED in states and is_stale:
-            results, key = self._targets[message.topic].name, _key(message, _STATES_SUFFIX)
-            await self._publisher.publish(results, zlib.compress(states), key=key, partition=message.partition)
-        return states
+        sleep_s = await self._sleep_s(message)
+        age_s = self._shell.wall() - (saved or message).timestamp / 1000
+        is_stale = age_s >= min(RESAVE_S, sleep_s / 2)
+        jobs = BatchStates(self._shell, job.members, before)
+        await jobs.update(thorough=is_stale)
+        states = bytes(jobs.states)
+        ended = len(states) - states.count(UNFINISHED)
+        if ended != len(before) - before.count(UNFINISHED):
+            message.progress({"ended": ended, "total": len(states)})
+        if not jobs.unfinished:
+            return _Ended(job, states)
+        records = {_key(message, _STATES_SUFFIX): zlib.compress(states)}
+        if self._shell.core.routing.level >= levels.SLEEPING_BATCHES:
+            records[awaited_key(message.offset)] = encode_awaited(jobs.unfinished)
+        else:
+            sleep_s = min(sleep_s, self._polls.pause_s(self._loop.time(), len(states)))
+        if is_stale or states != before or jobs.has_copies:
+            await self._save(message, records)
+        message.postpone(sleep_s)
+        return None
 
-    async def _check_dead_jobs(self, members: Members, states: bytearray) -> None:
-        """Update the states of dead jobs, whose letters may have been retried since."""
-        dead: dict[int, list[tuple[int, int]]] = {}
-        for position, (partition, offset) in enumerate(members.places()):
-            if states[position] == _DEAD:
-                dead.setdefault(partition, []).append((position, offset))
-        for partition, jobs in dead.items():
-            for first in range(0, len(jobs), JOBS_MAX):
-                queries = [members.query(*job) for job in jobs[first : first + JOBS_MAX]]
-                reply = await ask_about(self._shell, members.topic, partition, queries, 0, values=False)
-                for report in reply.reports:
-                    position, _ = jobs[first + report.index]
-                    if report.state in job_results.UNFINISHED:
-                        states[position] = UNFINISHED
-                    elif report.state != "result_expired":
-                        states[position] = STATES.index(cast("job_results.State", report.state))
+    async def _sleep_s(self, message: Delivered[bytes]) -> float:
+        """Return how long a batch may sleep. It varies, so that batches of the same age do not wake together."""
+        results = await route_of(self._shell, self._targets[message.topic].name)
+        retention_ms = results.info.settings.retention_ms
+        shortest_s, longest_s = SLEEP_S
+        half_s = longest_s if retention_ms == UNLIMITED else retention_ms / 2000
+        return min(max(half_s, shortest_s), longest_s) * (1 - self._shell.chance() / 4)
 
-    async def _follow(
-        self,
-        message: Delivered[bytes],
-        members: Members,
-        partition: int,
-        jobs: deque[tuple[int, int]],
-        states: bytearray,
-        until: float,
-    ) -> None:
-        """Take positions and offsets from ``jobs``, and record their outcomes. The oldest are likely to end first."""
-        window: list[tuple[int, JobQuery]] = []
-        while jobs or window:
-            while jobs and len(window) < JOBS_MAX:
-                position, offset = jobs.popleft()
-                window.append((position, members.query(position, offset)))
-            wait_s = max(min(until - self._loop.time(), POLL_S), 0.001)
-            queries = [query for _, query in window]
-            reply = await ask_about(self._shell, members.topic, partition, queries, wait_s, values=False)
-            for report in reply.reports:
-                if report.state not in job_results.UNFINISHED:
-                    states[window[report.index][0]] = STATES.index(cast("job_results.State", report.state))
-            asked, window = len(window), [one for one in window if states[one[0]] == UNFINISHED]
-            if len(window) < asked:
-                message.progress({"ended": len(states) - states.count(UNFINISHED), "total": len(states)})
-            if len(window) > asked // 2:
-                if self._loop.time() >= until:
-                    return
-                await asyncio.sleep(GATHER_S)
+    async def _save(self, message: Delivered[bytes], records: Mapping[bytes, bytes]) -> None:
+        results = self._targets[message.topic].name
+        publish = partial(self._publisher.publish, results, partition=message.partition)
+        saving = [publish(value, key=key) for key, value in records.items()]
+        for outcome in await asyncio.gather(*saving, return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
 
     async def _commit(self, message: Delivered[Any], results: Results, returned: object) -> None:
         job, states = cast("_Ended", returned)

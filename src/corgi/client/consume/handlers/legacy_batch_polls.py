@@ -1,0 +1,19 @@
+"""The pauses of open batches below feature level 8, where no leader wakes them."""
+
+from __future__ import annotations
+
+PAUSE_MIN_S = 0.25
+TURN_PAUSE_S = 0.005  # between the turns of two batches
+JOB_PAUSE_S = 0.000_01  # in addition, for each job of a batch
+
+
+class BatchPolls:
+    """Spaces the turns of one worker's batches, so that any number of them leaves time for new ones."""
+
+    def __init__(self) -> None:
+        self._last_at = 0.0
+
+    def pause_s(self, now: float, jobs: int) -> float:
+        """Return how long to postpone a batch with this many jobs."""
+        self._last_at = max(self._last_at, now + PAUSE_MIN_S) + TURN_PAUSE_S + jobs * JOB_PAUSE_S
+        return self._last_at - now
