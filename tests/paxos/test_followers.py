@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from typing import Any
 
 import pytest
@@ -266,3 +267,12 @@ def test_lost_accepts_do_not_stay_in_the_window(wide: FollowersFixture, event: s
     else:
         wide.followers.hold([FAST])
     assert wide.window(SLOW).in_flight == 0
+
+
+def test_ended_tenure_releases_its_values() -> None:
+    leader = FollowersFixture()
+    leader.propose(3)
+    tenure = weakref.ref(leader.tenure)
+    del leader.tenure
+    leader.followers.end()
+    assert tenure() is None

@@ -122,7 +122,7 @@ class Followers:
         """Start a tenure, with nothing sent to any follower."""
         self._tenure = tenure
         self._commit_sent = Slot(0)
-        self.end()
+        self._forget_sent()
         self.hold((*self._followers, *tenure.members.nodes))
         for peer, follower in self._followers.items():
             follower.begin()
@@ -130,6 +130,11 @@ class Followers:
 
     def end(self) -> None:
         """End the tenure. Withheld Accepts are lost, like those on a broken link."""
+        ended = self._tenure
+        self._tenure = Tenure(ended.ballot, ended.members, ended.next_slot)  # without the values in flight
+        self._forget_sent()
+
+    def _forget_sent(self) -> None:
         self._forget_withheld()
         for share in (self.own, *[follower.share for follower in self._followers.values()]):
             share.clear()

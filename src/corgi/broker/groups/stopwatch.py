@@ -40,6 +40,10 @@ class Stopwatch:
         self._in_flight.clear()
         self.running, self.proposed_at = follows_applied, self.applied_at
 
+    def deposed(self) -> None:
+        """Forget this node's values, because another leader's term has begun without them."""
+        self._in_flight.clear()
+
     def proposed(self, value: Buffer, now_ms: int) -> None:
         """Record a value that accounts for the time up to now."""
         self.proposed_at = now_ms

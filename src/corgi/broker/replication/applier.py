@@ -107,6 +107,7 @@ class Applier:
             if command.kind == CommandKind.EPOCH:
                 if group.replica.tenure is None:
                     group.remote.forget()
+                    group.stopwatch.deposed()
                 _, ballot = msgspec.msgpack.decode(command.body, type=tuple[int, int])
                 group.proposals.new_leader(Ballot(ballot))
         self._ctx.later(lambda: self._leader_changed(group))
