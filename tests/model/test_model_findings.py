@@ -249,3 +249,18 @@ def test_full_queue_accepts_its_own_results_in_several_batches():
 def test_killed_submitter_does_not_stop_other_keys():
     steps = StartWorker(1), KillSubmitter(2, "abc", after_ms=5), Publish(5, "a"), Publish(6, "d")
     JobRun.check(*steps, features=["results"], partitions=2)
+
+
+def test_jobs_are_listed_after_a_worker_has_died_with_the_leader():
+    JobRun.check(
+        Fault("snapshot"),
+        Publish(1, key="c"),
+        Publish(2, key="c"),
+        Fault("disconnect"),
+        During(Poll(limit=5, lease_s=16.0), Fault("disconnect", node=3)),
+        During(StartWorker(3, slots=2), Fault("power", node=3), after_ms=8),
+        KillWorker(3),
+        seed=654975421,
+        features=["quick_handlers", "small_limits", "three_nodes"],
+        partitions=3,
+    )

@@ -48,6 +48,19 @@ async def test_running_time_survives_a_failover(mq, name, virtual_cluster):
     await worker.stop()
 
 
+async def test_listing_waits_only_once_for_a_worker_that_died_with_the_leader(mq, name, virtual_cluster):
+    await mq.topics.create(name, queues=True, partitions=4)
+    await mq.publish_many(name, [(f"key-{number}", b"hang") for number in range(20)])
+    doomed = await corgi.connect(virtual_cluster.servers)
+    Worker(doomed, name)
+    await asyncio.sleep(2)
+    doomed._shell.kill()
+    virtual_cluster.nodes.process_of(1).node.services.led_partitions.discard()
+    began = virtual_cluster.now
+    assert await jobs_in(mq, name, "running") == []
+    assert virtual_cluster.now - began < 15
+
+
 async def test_extending_a_timed_lease_keeps_its_running_time(mq, name, virtual_cluster):
     await topic_with(mq, name, ("a", b"job"))
     [leased] = await mq.leases.receive(name, lease="30s", **G)

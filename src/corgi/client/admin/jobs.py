@@ -31,10 +31,11 @@ from corgi.client.results.ids import is_submitted, parse_id
 from corgi.client.results.job import current_query
 from corgi.client.trace.traces import Traces
 from corgi.client.transport.fetching import FetchTarget, fetch_each
-from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.requests import ask, ask_for, error_in, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire import steering_messages as s
 from corgi.wire.group_bounds import NAME_CHARS_MAX
+from corgi.wire.messages import WireMessage
 from corgi.wire.queue_bounds import FOUND_MAX
 from corgi.wire.transaction_messages import ListTransactions, ListTransactionsReply
 
@@ -165,12 +166,38 @@ class Jobs:
         continuations = 0
         while partition < route.partitions and len(found) < limit and continuations < CONTINUATIONS_MAX:
             request = s.ListJobs(route.topic, partition, group, state, Offset(first), limit - len(found))
-            reply = await ask_for(self._shell, request, s.ListJobsReply, group=int(route.groups[partition]))
+            reply = await self._list(route, request)
             found += [(partition, info) for info in reply.jobs]
             partition, first = (partition + 1, 0) if reply.resume < 0 else (partition, reply.resume)
             continuations += reply.resume >= 0
         following = cursor_of(partition, first) if partition < route.partitions else None
         return Page(await self._with_failures(route, group, await self._with_messages(route, state, found)), following)
+
+    async def _list(self, route: TopicRoute, request: s.ListJobs) -> s.ListJobsReply:
+        """List the jobs of one partition, and wait if its new leader awaits the workers of the previous one.
+
+        The timeout of such a worker starts at a partition's first use. So the later partitions are used now too, or
+        the listing would wait for each in turn.
+        """
+
+        def retried_error(answer: WireMessage) -> CorgiError | None:
+            error = error_in(answer)
+            return error if error is not None and error.retryable and error.code != "unsettled" else None
+
+        async def use(partition: int) -> None:
+            probe = replace(request, partition=partition, state="ready", limit=1)
+            with suppress(CorgiError):
+                await ask(self._shell, probe, group=int(route.groups[partition]), judge=retried_error)
+
+        home = int(route.groups[request.partition])
+        reply, _ = await ask(self._shell, request, group=home, judge=retried_error)
+        error = error_in(reply)
+        if error is None and isinstance(reply, s.ListJobsReply):
+            return reply
+        if error is not None and error.code != "unsettled":
+            raise error
+        await asyncio.gather(*map(use, range(request.partition + 1, route.partitions)))
+        return await ask_for(self._shell, request, s.ListJobsReply, group=home, timeout_s=STEER_S)
 
     async def cancel(self, id: str, *, group: str, topic: str | None = None) -> Cancellation:
         """Cancel a job, so that it is not delivered again.
@@ -324,7 +351,7 @@ class Jobs:
     async def _of_task(self, topic: str, group: str, task_id: str) -> builtins.list[Job]:
         route = await self._route(topic)
         request = s.ListJobs(route.topic, 0, group_name(group), "ready", limit=1)  # it checks the right to the group
-        await ask_for(self._shell, request, s.ListJobsReply, group=int(route.groups[0]))
+        await self._list(route, request)
         return await self._with_failures(route, group, await jobs_of_task(self, topic, group, task_id))
 
     async def _cancel_tasks(self, route: TopicRoute, request: s.CancelTasks) -> int:
