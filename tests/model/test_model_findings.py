@@ -264,3 +264,16 @@ def test_jobs_are_listed_after_a_worker_has_died_with_the_leader():
         features=["quick_handlers", "small_limits", "three_nodes"],
         partitions=3,
     )
+
+
+def test_retry_waits_for_the_round_of_its_key_while_other_keys_take_turns():
+    JobRun.check(
+        PublishMany(7, "ab", plan="retry"),
+        Publish(18, plan="keep postponing"),
+        PublishMany(19, "bbbb", plan="keep postponing"),
+        Configure("key_concurrency", 3),
+        PublishMany(25, "ba--", plan="retry twice"),
+        StartWorker(32, "batches"),
+        seed=403229181,
+        features=["keyless"],
+    )

@@ -51,7 +51,7 @@ class View(msgspec.Struct):
     reopened: bool = False
     suspect: bool = False  # a worker that may have had it has died
     listed_as_retrying: bool = False  # in the latest listing, which reveals whether that worker did have it
-    overtaken_by: dict[int, int] = {}  # how often each other job has started during this step, while this one could
+    overtaken_by: dict[int, int] = {}  # how often each other job has started in this step, while this one had no turn
 
 
 class Job(msgspec.Struct):

@@ -314,6 +314,7 @@ class JobModel(State, kw_only=True):
         self._check_rates(self.groups[group], Delivery(job.key, delivered_after))
         if view.postponed:
             self._check_turns(job, group, holder)
+        self._note_turn(job, group)
         view.holder = holder
         view.lease_ends = lease_ends
         view.may_end = ""
@@ -355,11 +356,22 @@ class JobModel(State, kw_only=True):
         if list(self.consumers(group)) != [holder] or self.workers[holder].key or self.groups[group].key_rate:
             return
         for other, view in self.waiting(group):
-            if self.partitions == 1 and other.priority == job.priority and not view.postponed:
+            if self.partitions == 1 and other.priority == job.priority and other is not job:
                 if self.is_owed(other, group):
                     view.overtaken_by[job.number] = view.overtaken_by.get(job.number, 0) + 1
                 if view.overtaken_by.get(job.number, 0) > OVERTAKES_MAX:
                     raise Mismatch("a postponed job starves another", group, job.number, other.number)
+
+    def _note_turn(self, job, group):
+        """Forget the overtakes that a job's start makes up for: its key has had a turn, and new jobs have moved up."""
+        is_new = not (job.views[group].postponed or job.views[group].attempts)
+        queue = [one for one in self.waiting(group) if (one[0].key, one[0].priority) == (job.key, job.priority)]
+        numbers = {other.number for other, _ in self.unsettled(group) if other.key == job.key}
+        for other, view in queue:
+            if other is job or (is_new and not (view.postponed or view.attempts)):
+                view.overtaken_by = {}
+            else:
+                view.overtaken_by = {number: count for number, count in view.overtaken_by.items() if number in numbers}
 
     # Verdicts
 
