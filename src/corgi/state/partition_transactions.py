@@ -56,6 +56,12 @@ class PartitionTransactions:
             return first
         return end
 
+    def holder_of(self, offset: Offset) -> int:
+        """Return the producer of the oldest open transaction if that began before this offset, or else -1."""
+        for producer_id, first in self.open.items():
+            return producer_id if first < offset else -1
+        return -1
+
     def hides(self, producer_id: int, offset: Offset) -> bool:
         """Return whether this producer's transactional batch at ``offset`` was aborted."""
         markers = self._by_producer.get(producer_id)

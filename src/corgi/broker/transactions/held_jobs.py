@@ -12,18 +12,10 @@ from itertools import islice
 
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.transactions.decisions import Decisions
-from corgi.state.index import PartitionLog
 from corgi.wire.messages import HeldJobs
 
 AGE_MIN_MS = 1_000  # a younger transaction is taking its usual course
 LISTED_MAX = 100
-
-
-def holding_producer(log: PartitionLog, offset: int) -> int:
-    """Return the producer of the oldest open transaction before this offset, or -1."""
-    for producer_id, first in () if log.transactions is None else log.transactions.open.items():
-        return producer_id if first < offset else -1
-    return -1
 
 
 def held_jobs(host: ServiceHost) -> tuple[HeldJobs, ...]:
@@ -45,7 +37,8 @@ def _held_in(host: ServiceHost, group: PaxosGroup) -> Iterator[HeldJobs]:
     for topic_id, partition in queues.undecided:
         log = machine.partitions[topic_id, partition]
         topic = host.meta.topics.by_id.get(topic_id)
-        fence = machine.transactions.running.get(producer_id := holding_producer(log, log.end))
+        producer_id = -1 if log.transactions is None else log.transactions.holder_of(log.end)
+        fence = machine.transactions.running.get(producer_id)
         if topic is None or fence is None:
             continue
         age_ms = host.elapsed_ms(group.id) - fence.log_time_ms

@@ -24,7 +24,6 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.broker.transactions.held_jobs import holding_producer
 from corgi.state.settled import Settled, Try
 from corgi.state.settlement_records import NO_WAIT
 from corgi.state.timer_keys import current_key
@@ -95,7 +94,8 @@ class JobLists(Service):
         running_ms = -1 if started_ms is None else consumers.steady_ms() - started_ms
         postponed = tried is not _UNTRIED and tried.postponed
         worker = consumers.holder_of(offset)
-        held_by = holding_producer(consumers.part.log, offset)
+        transactions = consumers.part.log.transactions
+        held_by = -1 if transactions is None else transactions.holder_of(offset)
         return JobInfo(offset, attempts, due_ms, worker, running_ms, settled.has(offset), postponed, held_by)
 
 
