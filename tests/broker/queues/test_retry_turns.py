@@ -93,3 +93,13 @@ def test_one_turn_passes_many_backoffs(queue: Unordered) -> None:
     queue.add(1_001)
     queue.record(Settlement(tries=tuple((Offset(offset), 10**9, 1) for offset in range(1_000))))
     assert 1_000 in queue.deliveries(5)
+
+
+def test_one_delivery_files_a_bounded_number_of_retries() -> None:
+    queue = Unordered(1, b"a")
+    for key in (b"a", b"b", b"c"):
+        queue.name = queue.index.hash_of(key)
+        queue.add(ready_queues.STEP_QUEUES)
+    queue.record(Settlement(tries=tuple((Offset(offset), 10**9, 1) for offset in range(queue.log.end))))
+    assert queue.deliver(10) == []
+    assert queue.dispatch.retries_found == ready_queues.STEP_QUEUES

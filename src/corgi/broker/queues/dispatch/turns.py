@@ -60,6 +60,7 @@ class Turns:
     ) -> None:
         self.spare = 0
         self.retries_found = 0
+        self._retries_found_max = 0  # which bounds the work of one ``take``
         self._backlog = backlog
         self._leases = leases
         self._queues = queues
@@ -74,6 +75,7 @@ class Turns:
 
         The ready queues share ``limit``. With ``fewest_queues``, each supplies as much as it can before the next.
         """
+        self._retries_found_max = self.retries_found + STEP_QUEUES
         if taker.queue is not None:
             return self._read(taker, taker.queue, limit)
         if self._scanner.scans_owed:
@@ -283,7 +285,7 @@ class Turns:
         They then wait for their time or their turn, and do not hold up the new messages after them.
         """
         queues, tries = self._queues, self._backlog.settled.tries
-        for _ in range(STEP_QUEUES):
+        while self.retries_found < self._retries_found_max:
             if not queue.known and queue.more:
                 self._scanner.look_up(queue, KNOWN_MAX)
             if not queue.known or queue.head not in tries:
