@@ -8,6 +8,7 @@ A topic with the setting ``results_group`` has two companion topics, which are c
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from hashlib import blake2b
 from typing import Literal, NamedTuple
 
 from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR
@@ -32,6 +33,7 @@ NOT_STARTED = b"expired"
 TOKEN_CHARACTERS = 24
 RESULT_BYTES_MAX = 512 * KIB
 PROGRESS_BYTES_MAX = 4 * KIB
+BATCH_JOBS_MAX = 100_000
 COPIES_MAX = 200  # of one job, whose offsets are recorded
 
 State = Literal[
@@ -82,6 +84,11 @@ def token_of(headers: Iterable[Header]) -> bytes | None:
     return token if is_valid else None
 
 
+def member_token(secret: bytes, position: int) -> bytes:
+    """Return the token of the job at this position in a batch."""
+    return blake2b(b"%s/%d" % (secret, position), digest_size=TOKEN_CHARACTERS // 2).hexdigest().encode()
+
+
 def without_identity(headers: Sequence[Header]) -> list[Header]:
     """Return the headers that another message may take from a job. A request's expiry time is its caller's timeout."""
     dropped = IDENTITY | {EXPIRES_AT} if REQUEST in dict(headers) else IDENTITY
@@ -119,6 +126,11 @@ def ending_key(token: bytes) -> bytes:
     does, although an operator may have ended the job first.
     """
     return token + b"/ending"
+
+
+def batch_key(token: bytes) -> bytes:
+    """Return the key of the copy of a batch that an operator has ended. Its jobs can still be cancelled with it."""
+    return token + b"/batch"
 
 
 def progress_key(token: bytes) -> bytes:

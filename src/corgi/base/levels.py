@@ -126,6 +126,7 @@ UNWRITTEN_BARRIERS = Level(8)  # a majority confirms a read, which writes nothin
 RENEWED_TRANSACTIONS = Level(8)  # a producer can ask for a short life of its transaction, and extend it
 SLEEPING_BATCHES = Level(8)  # a leader ends the postponement of a batch when one of its jobs ends
 RESERVE_REPORTS = Level(8)  # full nodes report what their reserves admit, so that more than deletions can pass
+BATCH_CANCELLATION = Level(8)  # one request cancels a batch's jobs, which the results topic keeps for a cancelled batch
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

@@ -78,7 +78,7 @@ class Host:
         leasing = Leasing(self, self.leading, letters)
         self.queues = WorkerSessions(self, self.leading, revocations, leasing)
         receipts = Receipts(self, leasing)
-        notices = EndNotices(self, lambda *_: None)
+        notices = EndNotices(self, lambda *_: None, self.leading.opened)
         self.settling = Settling(
             self, router, self.leading, receipts, letters, revocations, self.queues.heard, notices, lambda *_: None
         )

@@ -276,7 +276,7 @@ async def test_job_whose_message_is_unreadable_is_not_cancelled(virtual_cluster,
     find = Lookup.find
 
     def find_damaged(lookup, *arguments, **options):
-        damaged = Lookup(lookup._host, lambda *_: corgi.CorgiError("record-damaged"))
+        damaged = Lookup(lookup._host, lambda *_: corgi.CorgiError("record-damaged"), lookup._opened)
         return find(damaged, *arguments, **options)
 
     monkeypatch.setattr(Lookup, "find", find_damaged)

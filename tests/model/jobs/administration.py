@@ -219,6 +219,7 @@ class RecreateTopic(Step):
             state.tell_caller(number, "deleted")
         for table in (state.log, state.timers, state.prepared, state.schedules, state.dedup_ids, state.batches):
             table.clear()
+        state.batch_jobs.clear()
         state.settings.clear()
         state.reuses_name = True
         state.groups = {name: Group() for name in state.groups}

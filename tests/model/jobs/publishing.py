@@ -315,6 +315,7 @@ class SubmitBatch(_Several):
         numbers = [job.number for job in self.jobs()]
         state.callers |= {number: Caller(has_only_id=True) for number in numbers}
         state.batches[-self.first] = Batch(numbers)
+        state.batch_jobs[-self.first] = tuple(numbers)
         super().apply(state)
 
     async def perform(self, run, state):
@@ -367,6 +368,34 @@ class CancelBatch(Step):
 
     async def perform(self, run, state):
         return await run.batches[self.batch].cancel()
+
+
+class CancelBatchJobs(Step):
+    """Cancel the jobs, and leave the callback. ``by_id``: as a process does that has only the batch's ID."""
+
+    calls = ("JobBatch.cancel_jobs",)
+    weights = (0, 1, 2)
+    is_atomic = False
+    is_repeatable = True
+
+    batch: int
+    by_id: bool = False
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(pick(chance, state.batch_jobs), chance.random() < 0.5)
+
+    def applies(self, state):
+        return self.batch in state.batch_jobs
+
+    def apply(self, state):
+        numbers = state.batch_jobs[self.batch]
+        for job in [job for job in state.log if job.number in numbers or job.continued_by in numbers]:
+            state.cancel(job, MAIN)
+
+    async def perform(self, run, state):
+        batch = run.batches[self.batch]
+        await (run.mq.batch(batch.id) if self.by_id else batch).cancel_jobs()
 
 
 class KillSubmitter(_Several):
@@ -506,7 +535,8 @@ class EndTransaction(Step):
 
 STEPS = (
     Publish, FreeDedupId, PublishToLimitedTopic, Request, FollowUp, PublishMany, PublishNowait, PublishAtomically,
-    SubmitBatch, SubmitManyBatches, CancelBatch, KillSubmitter, Prepare, Decide, PublishUncommitted, EndTransaction,
+    SubmitBatch, SubmitManyBatches, CancelBatch, CancelBatchJobs, KillSubmitter, Prepare, Decide, PublishUncommitted,
+    EndTransaction,
 )  # fmt: skip
 
 

@@ -42,6 +42,7 @@ class JobModel(State, kw_only=True):
     callers: dict[int, Caller] = field(default_factory=dict)
     reuses_name: bool = False  # an earlier topic had the same one
     batches: dict[int, Batch] = field(default_factory=dict)
+    batch_jobs: dict[int, tuple[int, ...]] = field(default_factory=dict)  # also of batches that have no callback left
     outputs: list[int] = field(default_factory=list)
     settings: dict[str, int] = field(default_factory=dict)
     uncounted_deaths: set[str] = field(default_factory=set)  # partitions

@@ -50,7 +50,7 @@ def survives_move(kind, state):
     """Return whether the manual promises that a restored cluster or a promoted standby shows the same."""
     if state.workers or any(map(state.running, state.groups)):  # clients restart, and running jobs run again
         return False
-    if state.prepared or state.batches:  # their handles belong to the old client
+    if state.prepared or state.batch_jobs:  # their handles belong to the old client
         return False
     if kind == "backup and restore":
         return True

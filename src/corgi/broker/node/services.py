@@ -78,6 +78,7 @@ from corgi.broker.queues.settlement.receipts import Receipts
 from corgi.broker.queues.settlement.settling import Settling
 from corgi.broker.queues.shares.service import Shares
 from corgi.broker.queues.steering.backoffs import Backoffs
+from corgi.broker.queues.steering.batch_cancellation import BatchCancellations
 from corgi.broker.queues.steering.bulk_cancellation import BulkCancellations
 from corgi.broker.queues.steering.cancellation import Cancellations
 from corgi.broker.queues.steering.job_lists import JobLists
@@ -237,9 +238,9 @@ class Services:
         self.key_indexes = KeyIndexes(node, self.delivering)
         self.queue_files = QueueFiles(node, self.key_indexes, self.delivering)
         self.led_partitions = LedPartitions(node, self.router, self.delivering, self.key_indexes, self.queue_files)
-        lookup = Lookup(node, node.values.read)
+        lookup = Lookup(node, node.values.read, self.led_partitions.opened)
         letters = DeadLetters(node, node.values.read, self.administration)
-        self.end_notices = EndNotices(node, node.values.read)
+        self.end_notices = EndNotices(node, node.values.read, self.led_partitions.opened)
         boundaries = Boundaries(node, node.values.read)
         self.limits = Limits(
             node,
@@ -391,6 +392,9 @@ class Services:
             EndingNotes(node, self.led_partitions),
             BatchWakeUps(node, self.led_partitions, self.sleeps, self.queries, readers.results),
             BulkCancellations(node, self.led_partitions, self.revocations, self.end_notices, node.values.read),
+            BatchCancellations(
+                node, self.led_partitions, self.revocations, self.end_notices, cancellations, copies, node.values.read
+            ),
             NoticeChecks(node, lambda: node.disk_space.restricted),
             Backoffs(node, self.led_partitions),
             OvertakenGroups(node, self.router, self.led_partitions, self.revocations),

@@ -26,9 +26,9 @@ from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.partition import DISPATCHER, Capacity, GroupConsumers, Partition, Shared
 from corgi.broker.queues.resting_groups import RestingGroups
 from corgi.broker.queues.settlement.settlements import SUBMIT_S, submit_settlement
-from corgi.broker.queues.storage.batch_cache import BatchCache
 from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.service import waits
+from corgi.broker.service.batch_cache import BatchCache
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -84,6 +84,7 @@ class LedPartitions(Service):
         self.when_refiltered: list[Callable[[PaxosGroup], None]] = []
         self.when_ticked: list[Callable[[float], None]] = []
         self.schedule = delivering.schedule
+        self.opened = BatchCache(OPENED_BYTES)
         self._host = host
         self._router = router
         self._indexes = indexes
@@ -91,7 +92,7 @@ class LedPartitions(Service):
             host,
             delivering.values,
             delivering.schedule.wake,
-            BatchCache(OPENED_BYTES),
+            self.opened,
             BatchCache(MEMORY_BYTES),
             files,
             Capacity(),

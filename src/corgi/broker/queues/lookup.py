@@ -11,6 +11,7 @@ from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, Slot
 from corgi.base.records import iter_batch
+from corgi.broker.service.batch_cache import FEW_RECORDS, BatchCache
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import stepwise
@@ -23,8 +24,9 @@ Found = dict[Offset, DecodedRecord]
 class Lookup:
     """See the module."""
 
-    def __init__(self, host: ServiceHost, read: ReadValue) -> None:
+    def __init__(self, host: ServiceHost, read: ReadValue, opened: BatchCache) -> None:
         self._host = host
+        self._opened = opened
         self._read = read
 
     async def find(
@@ -44,8 +46,25 @@ class Lookup:
                 value = await arrival
             if strict and isinstance(value, CorgiError):
                 raise value
-            await stepwise(self._host, _take(entry, value, left, records))
+            await stepwise(self._host, self._take(group, entry, value, left, records))
         return records
+
+    def _take(
+        self, group: GroupId, entry: Entry, value: Buffer | CorgiError, left: deque[Offset], found: Found
+    ) -> Iterator[None]:
+        """Move the leading offsets that ``entry`` covers from ``left`` to ``found``, one batch per step."""
+        while left and left[0] < entry.end_offset:
+            if isinstance(value, CorgiError):
+                left.popleft()
+                continue
+            batch, wanted = entry.batch(value, left[0]), set()
+            while left and left[0] < batch.end_offset:
+                wanted.add(left.popleft())
+            if len(wanted) <= FEW_RECORDS < batch.records:
+                found.update(self._opened.records(group, batch, value, sorted(wanted)))
+            else:
+                found.update({offset: record for offset, record in _records(batch, value) if offset in wanted})
+            yield
 
 
 class RemovalCheck:
@@ -91,16 +110,3 @@ def _records(batch: Entry, value: Buffer) -> Iterator[tuple[Offset, DecodedRecor
     data = batch.data(value)
     shift = batch.base_offset - parse_header(data).base_offset
     return ((Offset(record.offset + shift), record) for record in iter_batch(data, checked=True))
-
-
-def _take(entry: Entry, value: Buffer | CorgiError, left: deque[Offset], found: Found) -> Iterator[None]:
-    """Move the leading offsets that ``entry`` covers from ``left`` to ``found``, one batch per step."""
-    while left and left[0] < entry.end_offset:
-        if isinstance(value, CorgiError):
-            left.popleft()
-            continue
-        batch, wanted = entry.batch(value, left[0]), set()
-        while left and left[0] < batch.end_offset:
-            wanted.add(left.popleft())
-        found.update({offset: record for offset, record in _records(batch, value) if offset in wanted})
-        yield

@@ -26,8 +26,8 @@ from corgi.broker.queues.dispatch.dispatcher import Dispatcher
 from corgi.broker.queues.dispatch.queue_state import Taker
 from corgi.broker.queues.dispatch.sources import Source, Unkeyed
 from corgi.broker.queues.dispatch.timed_leases import TimedLeases
-from corgi.broker.queues.storage.batch_cache import BatchCache
 from corgi.broker.queues.storage.queue_files import QueueFiles
+from corgi.broker.service.batch_cache import BatchCache
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.scopes import Scope, scoped, work_subject
 from corgi.broker.service.tasks import NoClient

@@ -63,6 +63,8 @@ class Revocations(Service):
             if worker.attachment.revocable and revocation.concerns(worker):
                 revocation.asked[worker] = None
                 _notify(worker)
+        if not self._pending:
+            self._check_at = self._host.clock.now() + CHECK_S
         self._pending.append(revocation)
         self.wake()
         self._finish_answered()
@@ -78,7 +80,7 @@ class Revocations(Service):
                 revocation.confirmed.add(worker)
             else:  # it attached again before the notification arrived
                 _notify(worker)
-        self._check_at = 0.0
+        self._check_at = self._host.clock.now()
         self.wake()
 
     def inherited(self, worker: Worker) -> None:

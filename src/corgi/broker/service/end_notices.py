@@ -20,6 +20,7 @@ from corgi.base.errors import BY_NUMBER, DISK_FULL, CorgiError, error_from_numbe
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.records import RecordFields
+from corgi.broker.service.batch_cache import FEW_RECORDS, BatchCache
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.job_reader import JobReader, TimerReader
@@ -82,9 +83,10 @@ def results_beside(host: ServiceHost, home: GroupId, log: PartitionLog) -> Parti
 class EndNotices:
     """Writes the notices of all topics. Its coroutines raise a retryable CorgiError if the jobs must not end yet."""
 
-    def __init__(self, host: ServiceHost, read: ReadValue) -> None:
+    def __init__(self, host: ServiceHost, read: ReadValue, opened: BatchCache) -> None:
         self._host = host
         self._read = read
+        self._opened = opened
 
     def are_wanted(self, topic: TopicId, group: str | None = None) -> bool:
         """Return whether the jobs of a consumer group get notices, or without a group, the topic's timers."""
@@ -176,7 +178,7 @@ class EndNotices:
         running: Container[int] = (),
     ) -> int | None:
         """Return the first offset that was left out because of ``bytes_max``, if any."""
-        reader = JobReader(self._host, self._read, home, log)
+        reader = JobReader(self._host, self._read, home, log, self._opened if len(offsets) <= FEW_RECORDS else None)
         for offset in offsets:
             if bytes_max is not None and writer.total_bytes >= bytes_max:
                 await writer.flush()
@@ -199,6 +201,8 @@ class _Writer:
         self.total_bytes = 0
         self._notices = _notices_for(host.meta, self.source, group)
         self._results = _results_for(host.meta, self.source, group)
+        holds_batches = job_results.holds_batches(self.source.name, self.source.settings.results_group)
+        self._keeps_batches = holds_batches and host.meta.level >= levels.BATCH_CANCELLATION
         self._bulk = bulk
         self._host = host
         self._reason = reason
@@ -212,12 +216,14 @@ class _Writer:
         self, job: RecordFields, job_id: str, partition: int, *, running: bool = False, due_ms: int | None = None
     ) -> None:
         now_ms = self._host.wall_ms()
-        _, _, headers, _ = job
+        _, value, headers, _ = job
         if self._results is not None and (token := job_results.token_of(headers)) is not None:
             state = self._reason if due_ms is None else CANCELLED  # as in the history of timers
             marks = [] if self._error else [(job_results.ENDING, state.encode())]
             ending = job_results.ending_key(token), self._error, marks, now_ms
             self._for_results.setdefault(partition, []).append(ending)
+            if self._keeps_batches:
+                self._for_results[partition].append((job_results.batch_key(token), value, [], now_ms))
         if self._notices is None:
             self.total_bytes += dead_letters.size_of(job)
         else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import NamedTuple
 
 from corgi.base.batch import parse_header
@@ -9,6 +10,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.records import RecordFields, iter_batch
+from corgi.broker.service.batch_cache import FEW_RECORDS, BatchCache
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.waits import end_of_iteration
@@ -27,9 +29,15 @@ class StoredTimer(NamedTuple):
 
 
 class JobReader:
-    """Reads the records of a partition. It keeps the last batch, and reads one in each event loop iteration."""
+    """Reads the records of a partition. It keeps the last batch, and reads one in each event loop iteration.
 
-    def __init__(self, host: ServiceHost, read: ReadValue, home: GroupId, log: PartitionLog) -> None:
+    With the cache ``opened``, it decodes only single records of large batches. That suits a caller that reads a few.
+    """
+
+    def __init__(
+        self, host: ServiceHost, read: ReadValue, home: GroupId, log: PartitionLog, opened: BatchCache | None = None
+    ) -> None:
+        self._opened = opened
         self._host = host
         self._read = read
         self._home = home
@@ -61,8 +69,14 @@ class JobReader:
                 return
             raise CorgiError("unsettled", f"a job cannot be read at the moment: {value.message}")
         entry = entry.batch(value, offset)
-        self._offsets = range(entry.base_offset, entry.end_offset)
-        self._records = _records_in(entry.data(value))
+        if self._opened is None or entry.records <= FEW_RECORDS:
+            self._offsets = range(entry.base_offset, entry.end_offset)
+            self._records = _records_in(entry.data(value))
+            return
+        self._offsets = range(offset, offset + 1)
+        with suppress(CorgiError):  # a malformed batch has no records
+            for record in self._opened.records(self._home, entry, value, [offset]).values():
+                self._records = {0: (record.key, record.value, record.headers, record.timestamp)}
 
 
 class TimerReader:

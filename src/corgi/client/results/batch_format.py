@@ -8,14 +8,13 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Iterator
-from hashlib import blake2b
 from itertools import chain, starmap
 from typing import TypeVar
 
 import msgspec
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import TOKEN_CHARACTERS, State, holds_batches, source_of
+from corgi.base.job_results import BATCH_JOBS_MAX, State, holds_batches, member_token, source_of
 from corgi.base.limits import KIB
 from corgi.base.offset_ranges import ranges_of
 from corgi.base.records import Header
@@ -26,7 +25,6 @@ from corgi.wire.ranges import I64
 
 T = TypeVar("T")
 
-BATCH_JOBS_MAX = 100_000
 CALLBACK_BYTES_MAX = 256 * KIB
 FAILURES_BYTES_MAX = 16 * KIB
 
@@ -115,10 +113,6 @@ class BatchResult(msgspec.Struct, frozen=True):
 
 JOBS = msgspec.msgpack.Decoder(BatchJob)
 _OUTCOMES = msgspec.msgpack.Decoder(BatchOutcome)
-
-
-def member_token(secret: bytes, position: int) -> bytes:
-    return blake2b(b"%s/%d" % (secret, position), digest_size=TOKEN_CHARACTERS // 2).hexdigest().encode()
 
 
 def pack_partitions(partitions: list[int]) -> bytes:

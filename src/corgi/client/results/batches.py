@@ -15,6 +15,7 @@ import msgspec
 from corgi.base import job_results
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import check_job_options, expiry_of
+from corgi.base.job_results import BATCH_JOBS_MAX
 from corgi.base.limits import MIB, PARTITIONS_MAX
 from corgi.base.records import Header, RecordFields, encode_batch
 from corgi.client.arguments import Duration, as_bytes, between, header_list, topic_name
@@ -25,8 +26,8 @@ from corgi.client.publish.publishing import Item, check_items, pair_of
 from corgi.client.publish.renewals import RenewedTransaction, Store
 from corgi.client.publish.transactions import Identity, OwnProducers, Part, Stored, TwoPhases
 from corgi.client.results import batch_format
+from corgi.client.results.batch_cancellation import cancel_members, read_members
 from corgi.client.results.batch_format import (
-    BATCH_JOBS_MAX,
     CALLBACK_BYTES_MAX,
     BatchJob,
     BatchResult,
@@ -50,7 +51,7 @@ YIELD_ITEMS = 2_000
 class JobBatch(SubmittedJob[BatchResult]):
     """A batch from `Corgi.submit_batch` or `Corgi.batch`. It is a job itself, which succeeds when its jobs have ended.
 
-    Its progress is `{"ended": ..., "total": ...}`. Cancelling it drops its callback, and leaves its jobs.
+    Its progress is `{"ended": ..., "total": ...}`. `cancel` drops its callback, and leaves its jobs.
     """
 
     def __init__(self, watch: JobWatch, address: JobAddress, members: Members | None = None) -> None:
@@ -60,6 +61,18 @@ class JobBatch(SubmittedJob[BatchResult]):
     async def result(self, timeout: Duration | None = "1m") -> BatchResult:
         """Wait until all jobs have ended and the callback is published. The rest is as for `SubmittedJob.result`."""
         return await super().result(timeout)
+
+    async def cancel_jobs(self) -> None:
+        """Cancel all its jobs that have not ended, with the right to publish. None of them starts afterwards.
+
+        Running jobs are notified, as for `mq.jobs.cancel`. The callback follows, unless `cancel` was called first.
+
+        Raises:
+            CorgiError: `result-expired` if the batch is no longer stored. After any other error, some jobs may be
+                cancelled, and you can call this again.
+        """
+        shell = self._watch.shell
+        await cancel_members(shell, self._members or await read_members(shell, self._address))
 
     @property
     def jobs(self) -> list[str] | None:
@@ -150,7 +163,7 @@ class BatchSubmitter:
         filling: dict[int, tuple[list[RecordFields], int]] = {}
         total = 0
         for position, item in enumerate(islice(items, BATCH_JOBS_MAX + 1)):
-            record = key, value, headers, _ = _record(item, batch_format.member_token(secret, position), now_ms, shared)
+            record = key, value, headers, _ = _record(item, job_results.member_token(secret, position), now_ms, shared)
             size = len(key or b"") + len(value or b"") + RECORD_OVERHEAD
             size += sum([len(name.encode()) + len(text or b"") + 10 for name, text in headers])
             total += size

@@ -5,7 +5,8 @@ Only the newest is open as a rule. A reset, the deletion of the consumer group o
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Sequence
 
 from corgi.base import job_results
 from corgi.base.command import CommandKind, encode_data
@@ -56,6 +57,32 @@ class JobCopies:
         originals = {Offset(job_results.offset_in(header, known)) for header in headers}
         found |= await self._find(part, token, originals - {known, *recorded})
         return sorted(found)
+
+    async def copies_of(self, part: Partition, tokens: Sequence[bytes]) -> dict[Offset, bytes]:
+        """Return the recorded offsets of these jobs' copies, each with its job's token."""
+        results = results_beside(self._host, part.group, part.log)
+        if results is None:
+            return {}
+        keys = list(map(job_results.offset_key, tokens))
+        records = await self._readers.results.read(part.group, results, keys, sys.maxsize)
+        recorded = [(token, record) for token, record in zip(tokens, records, strict=True) if record is not None]
+        return {Offset(at): token for token, record in recorded for at in job_results.decode_offsets(record.value)}
+
+    async def batch_value(self, part: Partition, token: bytes, known: Offset) -> bytes | None:
+        """Return the value of a batch's job or, once that is deleted, its saved copy or its result."""
+        topic = self._host.meta.topics.by_id.get(part.log.topic)
+        if topic is None:
+            raise CorgiError("unsettled", "this node does not know the topic yet")
+        if not job_results.holds_batches(topic.name, topic.settings.results_group):
+            raise CorgiError("invalid-argument", f"the topic {topic.name!r} holds no batches")
+        for message in (await self._find(part, token, [known])).values():
+            return message.value
+        results = results_beside(self._host, part.group, part.log)
+        if results is None:
+            return None
+        keys = [job_results.batch_key(token), token]
+        records = await self._readers.results.read(part.group, results, keys, REPLY_BYTES_MAX)
+        return next((record.value for record in records if record is not None), None)
 
     async def _recorded(self, part: Partition, results: PartitionLog, token: bytes) -> list[Offset]:
         keys = [job_results.offset_key(token)]

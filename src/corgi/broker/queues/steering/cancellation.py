@@ -39,7 +39,7 @@ from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.settlements import SUBMIT_S, settlement_batch
-from corgi.broker.queues.steering.cancelled_leases import record_lease
+from corgi.broker.queues.steering.cancelled_leases import record_leases
 from corgi.broker.queues.workers import Worker, continuing_worker
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
@@ -83,7 +83,7 @@ class Cancellations(Service):
         self._host = host
         self._led = led
         self._revocations = revocations
-        self._withheld: set[tuple[GroupConsumers, Offset]] = set()
+        self._withheld: dict[GroupConsumers, set[Offset]] = {}
 
     @handles(
         CancelJob,
@@ -101,12 +101,11 @@ class Cancellations(Service):
                 raise job_over(message.offset)
             consumers = self._led.consumers_of(part, message.group)
             consumers.require_holders()
-            if any((consumers, offset) in self._withheld for offset in offsets):
-                raise CorgiError("unsettled", "the job is being cancelled")
+            self._check_not_withheld(consumers, offsets)
             if progress is None:
                 progress = await self._cancel_messages(consumers, message, offsets)
             else:
-                await self._stop_workers(consumers, offsets)
+                await self.stop_workers(consumers, offsets)
             return CancelJobReply(OK, "", *progress)
 
     async def _offsets_of(self, part: Partition, message: CancelJob) -> list[Offset]:
@@ -136,12 +135,12 @@ class Cancellations(Service):
         self, consumers: GroupConsumers, message: CancelJob, offsets: Sequence[Offset]
     ) -> _Progress | None:
         """Return None if its consumer has settled the only message first."""
-        with self._withholding(consumers, offsets):
+        with self.withholding(consumers, offsets):
             progress = {offset: await self._revoke(consumers, offset) for offset in offsets}
             await self._write_notices(consumers, progress)
             furthest = max(progress.values())
             if await self._settle(consumers, message, offsets, furthest):
-                await self._stop_workers(consumers, offsets)
+                await self.stop_workers(consumers, offsets)
                 return furthest
         if len(offsets) > 1:
             raise CorgiError("unsettled", "one of the job's messages has just been settled")
@@ -172,16 +171,24 @@ class Cancellations(Service):
                 return progress
         return None
 
+    def _check_not_withheld(self, consumers: GroupConsumers, offsets: Sequence[Offset]) -> None:
+        if consumers in self._withheld and not self._withheld[consumers].isdisjoint(offsets):
+            raise CorgiError("unsettled", "the job is being cancelled")
+
     @contextmanager
-    def _withholding(self, consumers: GroupConsumers, offsets: Sequence[Offset]) -> Iterator[None]:
-        withheld = {(consumers, offset) for offset in offsets}
-        self._withheld |= withheld
+    def withholding(self, consumers: GroupConsumers, offsets: Sequence[Offset]) -> Iterator[None]:
+        """Deliver none of these jobs during the block. Raises CorgiError "unsettled" if another request has one."""
+        self._check_not_withheld(consumers, offsets)
+        self._withheld.setdefault(consumers, set()).update(offsets)
         consumers.dispatch.withheld.begin_settling(offsets)
         try:
             yield
         finally:
-            self._withheld -= withheld
             consumers.dispatch.withheld.end_settling(offsets)
+            withheld = self._withheld.pop(consumers, set())
+            withheld.difference_update(offsets)
+            if withheld:
+                self._withheld[consumers] = withheld
 
     async def _revoke(self, consumers: GroupConsumers, offset: Offset) -> _Progress:
         """Take the job back unless its worker has reported the start, and return how far it had come."""
@@ -203,8 +210,7 @@ class Cancellations(Service):
             cause=Cause.CANCELLATION,
             resets=consumers.dispatch.settled.resets,
         )
-        for offset in offsets:
-            settlement = record_lease(consumers, offset, settlement)
+        settlement = record_leases(consumers, offsets, settlement)
         key = SettledKey(consumers.name, message.topic, message.partition)
         append = CHECKPOINTS, int(part.group), settlement_batch(self._host, part.group, key, settlement)
         machine = self._host.groups[part.group].machine
@@ -222,30 +228,35 @@ class Cancellations(Service):
             raise
         return True
 
-    async def _stop_workers(self, consumers: GroupConsumers, offsets: Sequence[Offset]) -> None:
-        for offset in offsets:
-            await self._stop_worker(consumers, offset)
+    async def stop_workers(self, consumers: GroupConsumers, offsets: Sequence[Offset]) -> None:
+        """Let the keys of settled jobs continue, or notify the workers that hold the jobs."""
+        consumers.dispatch.settled = self._led.settled(consumers.part, consumers.name)
+        if held := [offset for offset in offsets if _mark_cancelled(consumers, offset)]:
+            await self._revocations.revoke(consumers, frozenset(held))
 
-    async def _stop_worker(self, consumers: GroupConsumers, offset: Offset) -> None:
-        """Let the key of a settled job continue, or notify the worker that holds the job."""
-        dispatch = consumers.dispatch
-        dispatch.settled = self._led.settled(consumers.part, consumers.name)
-        worker = dispatch.in_flight.taker_of(offset)
-        if worker is None:
-            dispatch.returns.done([offset], consumers.part.client)
-            consumers.schedule()
-            worker = continuing_worker(consumers, offset)
-        if not isinstance(worker, Worker):
-            return
-        worker.cancelled.add(offset)
-        if worker.attachment.lends and offset in worker.started:
-            return  # a lender cannot stop its consumer, and one with a token would lose the job by attaching again
-        await self._revocations.revoke(consumers, (offset,))
+
+def _mark_cancelled(consumers: GroupConsumers, offset: Offset) -> bool:
+    """Release a settled job or mark it as cancelled, and return whether its worker must attach again to learn that."""
+    worker = consumers.dispatch.in_flight.taker_of(offset)
+    if worker is None:
+        consumers.dispatch.returns.done([offset], consumers.part.client)
+        consumers.schedule()
+        worker = continuing_worker(consumers, offset)
+    if not isinstance(worker, Worker):
+        return False
+    worker.cancelled.add(offset)
+    # A lender cannot stop its consumer, and one with a token would lose the job by attaching again.
+    return not (worker.attachment.lends and offset in worker.started)
 
 
 def job_over(offset: int) -> CorgiError:
     """Return the error for a job that cannot be steered."""
     return CorgiError("job-over", f"the job at offset {offset} is already settled, or is not stored")
+
+
+def is_running(consumers: GroupConsumers, offset: Offset) -> bool:
+    """Return whether a consumer holds a job after its revocation. Raises as ``_progress_of`` does."""
+    return _progress_of(consumers, offset).running
 
 
 def _progress_of(consumers: GroupConsumers, offset: Offset) -> _Progress:

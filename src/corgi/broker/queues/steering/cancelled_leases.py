@@ -7,6 +7,8 @@ leases that have ended, so there are never more entries than jobs that were in f
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from corgi.base import levels
@@ -18,18 +20,20 @@ from corgi.broker.queues.workers import Worker
 from corgi.state.settlement_records import Settlement
 
 
-def record_lease(consumers: GroupConsumers, offset: Offset, cancellation: Settlement) -> Settlement:
-    """Return the settlement with the job's session lease. Below level 6, write a lender's mark instead."""
+def record_leases(consumers: GroupConsumers, offsets: Iterable[Offset], cancellation: Settlement) -> Settlement:
+    """Return the settlement with the jobs' session leases. Below level 6, write lenders' marks instead."""
     part = consumers.part
-    worker = consumers.dispatch.in_flight.taker_of(offset)
-    if not isinstance(worker, Worker):
+    taker_of = consumers.dispatch.in_flight.taker_of
+    workers = {offset: taker for offset in offsets if isinstance(taker := taker_of(offset), Worker)}
+    if not workers:
         return cancellation
     if part.shared.host.groups[part.group].level < levels.SETTLEMENT_FIELDS:
-        if worker.attachment.lends:
-            write_mark(worker, offset)
+        for offset, worker in workers.items():
+            if worker.attachment.lends:
+                write_mark(worker, offset)
         return cancellation
-    lease = (offset, holder_number(worker.name))
-    return replace(cancellation, cancelled=(*cancellation.cancelled, lease), cancelled_over=_ended_leases(consumers))
+    leases = tuple([(offset, holder_number(worker.name)) for offset, worker in workers.items()])
+    return replace(cancellation, cancelled=leases, cancelled_over=_ended_leases(consumers))
 
 
 def _ended_leases(consumers: GroupConsumers) -> tuple[int, ...]:

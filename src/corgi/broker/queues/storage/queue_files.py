@@ -28,7 +28,7 @@ from corgi.broker.key_index.indexer import RECORD_COST, Indexer
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.key_index.runs import Run
 from corgi.broker.key_index.service import TICK_S, KeyIndexes
-from corgi.broker.queues.storage.batch_cache import BatchCache, StoredBatch
+from corgi.broker.service.batch_cache import BatchCache, StoredBatch
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service

@@ -18,7 +18,7 @@ from corgi.base.ids import Offset, Slot
 from corgi.base.limits import MIB
 from corgi.base.objects import is_object
 from corgi.broker.queues.partition import GroupConsumers
-from corgi.broker.queues.storage.batch_cache import StoredBatch, for_delivery
+from corgi.broker.service.batch_cache import StoredBatch, for_delivery
 from corgi.delivery.values import Waiter
 from corgi.state.index import Entry, PartitionLog
 

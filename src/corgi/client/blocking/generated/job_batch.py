@@ -22,6 +22,17 @@ class JobBatch:
         """Wait until all jobs have ended and the callback is published. The rest is as for `SubmittedJob.result`."""
         return self._thread.call(lambda: self._batch.result(timeout))
 
+    def cancel_jobs(self) -> None:
+        """Cancel all its jobs that have not ended, with the right to publish. None of them starts afterwards.
+
+        Running jobs are notified, as for `mq.jobs.cancel`. The callback follows, unless `cancel` was called first.
+
+        Raises:
+            CorgiError: `result-expired` if the batch is no longer stored. After any other error, some jobs may be
+                cancelled, and you can call this again.
+        """
+        self._thread.call(self._batch.cancel_jobs)
+
     @property
     def jobs(self) -> list[str] | None:
         """The ID of each job, in the order of the items. A resumed batch has None, and has the IDs in its result."""

@@ -111,7 +111,7 @@ class BatchCallbacks(ResultRunner):
     async def _take_turn(self, message: Delivered[bytes], job: BatchJob) -> _Ended | None:
         """Return the outcome if all jobs have ended, and otherwise put the batch to sleep."""
         saved = await self._look_up(message, _STATES_SUFFIX)
-        before = b"" if saved is None else batch_format.decompress(saved.value or b"", batch_format.BATCH_JOBS_MAX)
+        before = b"" if saved is None else batch_format.decompress(saved.value or b"", job_results.BATCH_JOBS_MAX)
         sleep_s = await self._sleep_s(message)
         age_s = self._shell.wall() - (saved or message).timestamp / 1000
         is_stale = age_s >= min(RESAVE_S, sleep_s / 2)

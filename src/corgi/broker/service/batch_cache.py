@@ -8,11 +8,14 @@ from collections.abc import Hashable, Sequence
 
 from corgi.base.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.command import Buffer
-from corgi.base.ids import Offset
+from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.ids import GroupId, Offset
 from corgi.base.job_headers import expiry_of
-from corgi.base.records import OpenBatch
+from corgi.base.records import OpenBatch, iter_batch
+from corgi.state.index import Entry
 
 ENTRY_BYTES = 512  # what a cached batch costs besides its records
+FEW_RECORDS = 32  # decoding this many costs about as much as cutting one out of a cached batch
 
 
 class StoredBatch:
@@ -79,6 +82,19 @@ class BatchCache:
         self.bytes += batch.size
         while self.bytes > self._bytes_max and len(self._batches) > 1:
             self.bytes -= self._batches.popitem(last=False)[1].size
+
+    def records(
+        self, group: GroupId, entry: Entry, value: Buffer, offsets: Sequence[Offset]
+    ) -> dict[Offset, DecodedRecord]:
+        """Decode the records at these ascending offsets. Later calls for the batch do not depend on its size."""
+        key = group, entry.slot, entry.at
+        batch = self.get(key) or StoredBatch(entry.data(value), entry.base_offset, entry.epoch)
+        self.put(key, batch)
+        positions = batch.positions(offsets)
+        if not positions:
+            return {}
+        records = iter_batch(batch.cut(list(positions.values())), checked=True)
+        return dict(zip(map(Offset, positions), records, strict=True))
 
     def drop(self, key: Hashable) -> None:
         if (batch := self._batches.pop(key, None)) is not None:
