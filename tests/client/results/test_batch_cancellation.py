@@ -38,14 +38,14 @@ async def drain(mq):
 
 def during_notices(monkeypatch, action):
     """Call ``action(host)`` once, between the notices and the settlement of waiting jobs."""
-    write = EndNotices.write_for_messages
+    write = EndNotices.write_for_submitted
 
     async def write_and_act(notices, *arguments, **options):
         await write(notices, *arguments, **options)
-        monkeypatch.setattr(EndNotices, "write_for_messages", write)
+        monkeypatch.setattr(EndNotices, "write_for_submitted", write)
         await action(notices._host)
 
-    monkeypatch.setattr(EndNotices, "write_for_messages", write_and_act)
+    monkeypatch.setattr(EndNotices, "write_for_submitted", write_and_act)
 
 
 @pytest.mark.parametrize("key", [None, "customer"])

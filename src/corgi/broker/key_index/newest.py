@@ -19,6 +19,7 @@ from corgi.wire.lookup_messages import KeyRecord
 
 EAGER_STEPS = 4  # the indexer needs only a step for the last few messages, which is much less than a sleep
 SLEEPS_MAX = 500  # about five seconds
+CANDIDATES_PER_LOOKUP = 8
 _REBUILT = "the partition's key index is being rebuilt"
 
 
@@ -38,6 +39,22 @@ class NewestMessages:
     def present(self, group: GroupId, log: PartitionLog, keys: Sequence[bytes]) -> Future[list[KeyRecord | None]]:
         """Like ``read``, but return any message of each key, without its value. Keys in one batch share a search."""
         return run_task(partial(self._present, group, log, keys), self._delivering.schedule.wake)
+
+    def candidates(self, group: GroupId, log: PartitionLog, keys: Sequence[bytes]) -> Future[list[bytes]]:
+        """Return the keys that may have a message. For an absent key, this is much cheaper than ``read``."""
+        return run_task(partial(self._candidates, group, log, keys), self._delivering.schedule.wake)
+
+    def _candidates(self, group: GroupId, log: PartitionLog, keys: Sequence[bytes], task: Task) -> Steps[list[bytes]]:
+        end = log.end
+        index = yield from self._index(group, log, end, task)
+        yield LOOKUP_COST * len(keys) // CANDIDATES_PER_LOOKUP
+        if self._indexes.of(group, index.log) is not index:
+            raise CorgiError("unsettled", _REBUILT)
+        try:
+            return [key for key in keys if index.find(index.hash_of(key), log.start, end, 1)[0]]
+        except UnreadableRun as error:
+            self._indexes.failed(index, error)
+            raise CorgiError("unsettled", _REBUILT) from error
 
     def _present(
         self, group: GroupId, log: PartitionLog, keys: Sequence[bytes], task: Task

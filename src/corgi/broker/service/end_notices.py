@@ -9,7 +9,7 @@ Invariant: a job ends without a notice only if the topic for it is missing or re
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import chain, islice, starmap
 
 from corgi.base import dead_letters, job_results, levels
@@ -116,6 +116,22 @@ class EndNotices:
             writer = _Writer(self._host, log.topic, group, reason, bulk=bulk, error=error)
             await self._copy_messages(home, log, sorted(offsets), writer, running=running)
 
+    async def write_for_submitted(
+        self, home: GroupId, log: PartitionLog, tokens: Mapping[Offset, bytes], reason: str, running: Container[int]
+    ) -> None:
+        """Like ``write_for_messages`` in bulk, for jobs whose tokens are known. They are read only if necessary."""
+        group = log.settings.results_group
+        if not self.are_wanted(log.topic, group):
+            return
+        writer = _Writer(self._host, log.topic, group, reason, bulk=True)
+        if writer.needs_messages:
+            await self._copy_messages(home, log, sorted(tokens), writer, running=running)
+            return
+        remaining = iter(tokens.values())
+        while some := list(islice(remaining, COMMAND_NOTICES_MAX)):
+            writer.add_endings(some, log.partition, reason)
+            await writer.flush()
+
     async def write_portion(
         self, home: GroupId, log: PartitionLog, group: str, ranges: Ranges, settled: Settled, reason: str
     ) -> list[tuple[Offset, Offset]]:
@@ -212,6 +228,17 @@ class _Writer:
         self._count = 0
         self._flushed_bytes = 0
 
+    @property
+    def needs_messages(self) -> bool:
+        """Whether it writes more than the endings, for which the jobs' tokens are enough."""
+        return self._notices is not None or self._keeps_batches
+
+    def add_endings(self, tokens: Iterable[bytes], partition: int, state: str) -> None:
+        now_ms = self._host.wall_ms()
+        marks = [] if self._error else [(job_results.ENDING, state.encode())]
+        endings = [(job_results.ending_key(token), self._error, marks, now_ms) for token in tokens]
+        self._for_results.setdefault(partition, []).extend(endings)
+
     async def add(
         self, job: RecordFields, job_id: str, partition: int, *, running: bool = False, due_ms: int | None = None
     ) -> None:
@@ -219,9 +246,7 @@ class _Writer:
         _, value, headers, _ = job
         if self._results is not None and (token := job_results.token_of(headers)) is not None:
             state = self._reason if due_ms is None else CANCELLED  # as in the history of timers
-            marks = [] if self._error else [(job_results.ENDING, state.encode())]
-            ending = job_results.ending_key(token), self._error, marks, now_ms
-            self._for_results.setdefault(partition, []).append(ending)
+            self.add_endings([token], partition, state)
             if self._keeps_batches:
                 self._for_results[partition].append((job_results.batch_key(token), value, [], now_ms))
         if self._notices is None:

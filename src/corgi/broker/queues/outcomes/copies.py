@@ -5,7 +5,6 @@ Only the newest is open as a rule. A reset, the deletion of the consumer group o
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Sequence
 
 from corgi.base import job_results
@@ -63,10 +62,11 @@ class JobCopies:
         results = results_beside(self._host, part.group, part.log)
         if results is None:
             return {}
-        keys = list(map(job_results.offset_key, tokens))
-        records = await self._readers.results.read(part.group, results, keys, sys.maxsize)
-        recorded = [(token, record) for token, record in zip(tokens, records, strict=True) if record is not None]
-        return {Offset(at): token for token, record in recorded for at in job_results.decode_offsets(record.value)}
+        by_key = {job_results.offset_key(token): token for token in tokens}
+        copies: dict[Offset, bytes] = {}
+        for key in await self._readers.results.candidates(part.group, results, list(by_key)):
+            copies |= dict.fromkeys(await self._recorded(part, results, by_key[key]), by_key[key])
+        return copies
 
     async def batch_value(self, part: Partition, token: bytes, known: Offset) -> bytes | None:
         """Return the value of a batch's job or, once that is deleted, its saved copy or its result."""

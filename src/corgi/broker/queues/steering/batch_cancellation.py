@@ -46,6 +46,7 @@ from corgi.state.settlement_records import Settlement
 from corgi.wire.batch_cancel_messages import CancelBatchJobs, CancelBatchJobsReply, ReadBatch, ReadBatchReply
 
 T = TypeVar("T")
+Tokens = dict[Offset, bytes]
 
 STEP_JOBS = 500
 _FEATURE = Feature(levels.BATCH_CANCELLATION, "cancelling the jobs of a batch", at_leader=True)
@@ -97,52 +98,49 @@ class BatchCancellations(Service):
             consumers.require_holders()
             consumers.require_examined(max(end for _, end in message.ranges))
             with ExitStack() as withholding:
-                if offsets := await self._withhold_jobs(part, message, withholding):
-                    await self._cancel_jobs(self._consumers(part), offsets, message.by)
+                if jobs := await self._withhold_jobs(part, message, withholding):
+                    await self._cancel_jobs(self._consumers(part), jobs, message.by)
             return CancelBatchJobsReply(OK)
 
     def _consumers(self, part: Partition) -> GroupConsumers:
         """Call this again after a wait: a dispatcher that withholds nothing can be removed."""
         return self._led.consumers_of(part, part.log.settings.results_group)
 
-    async def _withhold_jobs(self, part: Partition, message: CancelBatchJobs, withholding: ExitStack) -> list[Offset]:
+    async def _withhold_jobs(self, part: Partition, message: CancelBatchJobs, withholding: ExitStack) -> Tokens:
         """Return the batch's messages that may still run, including the copies of its dead letters."""
         reader = JobReader(self._host, self._read, part.group, part.log)
         offsets = map(Offset, chain.from_iterable(starmap(range, message.ranges)))
         tokens: list[bytes] = []
-        found: list[Offset] = []
+        found: Tokens = {}
         for step in _in_steps(zip(offsets, message.positions, strict=True), STEP_JOBS):
             jobs = {offset: job_results.member_token(message.secret, position) for offset, position in step}
             tokens += jobs.values()
-            found += await self._withhold(part, reader, jobs, withholding)
+            found |= await self._withhold(part, reader, jobs, withholding)
             await self._host.steps.next_step()
-        originals = set(found)
         for some in _in_steps(tokens, STEP_JOBS):
             copies = await self._copies.copies_of(part, some)
-            jobs = {offset: copies[offset] for offset in sorted(copies) if offset not in originals}
-            found += await self._withhold(part, reader, jobs, withholding)
+            jobs = {offset: copies[offset] for offset in sorted(copies) if offset not in found}
+            found |= await self._withhold(part, reader, jobs, withholding)
         return found
 
-    async def _withhold(
-        self, part: Partition, reader: JobReader, tokens: dict[Offset, bytes], withholding: ExitStack
-    ) -> list[Offset]:
-        """Withhold the messages that may still run and have these tokens, and return their offsets."""
+    async def _withhold(self, part: Partition, reader: JobReader, tokens: Tokens, withholding: ExitStack) -> Tokens:
+        """Withhold the messages that may still run and have these tokens, and return them."""
         consumers = self._consumers(part)
         continuing = continuing_jobs(consumers)
         undecided = self._led.undecided(part)
         committed = [offset for offset in tokens if offset < part.log.end and not contains(undecided, offset)]
         unfinished = [offset for offset in committed if offset in continuing or not consumers.dispatch.is_gone(offset)]
-        found = []
+        found = {}
         for offset in unfinished:
             job = await reader.record_at(offset)
             if job is not None and _token_of(job) == tokens[offset]:
-                found.append(offset)
-        withholding.enter_context(self._cancellations.withholding(self._consumers(part), found))
+                found[offset] = tokens[offset]
+        withholding.enter_context(self._cancellations.withholding(self._consumers(part), list(found)))
         return found
 
-    async def _cancel_jobs(self, consumers: GroupConsumers, offsets: list[Offset], by: str) -> None:
+    async def _cancel_jobs(self, consumers: GroupConsumers, jobs: Tokens, by: str) -> None:
         part = consumers.part
-        waiting = set(offsets)
+        waiting = set(jobs)
         await self._revocations.revoke(consumers, waiting)
         await self._led.barrier(part)  # for the timed leases that were being written
         continuing = continuing_jobs(consumers)
@@ -150,20 +148,21 @@ class BatchCancellations(Service):
         running = sorted(offset for offset in held if offset in continuing or is_running(consumers, offset))
         waiting.difference_update(running)
         try:
-            await self._end(consumers, running, by, are_running=True)
+            await self._end(consumers, jobs, running, by, are_running=True)
             await self._cancellations.stop_workers(consumers, running)
-            await self._end(consumers, sorted(waiting), by, are_running=False)
+            await self._end(consumers, jobs, sorted(waiting), by, are_running=False)
         finally:  # a write that has timed out may have been applied
             if not part.ended:
                 consumers.dispatch.rechecks.purged()
 
-    async def _end(self, consumers: GroupConsumers, offsets: list[Offset], by: str, *, are_running: bool) -> None:
+    async def _end(
+        self, consumers: GroupConsumers, jobs: Tokens, offsets: list[Offset], by: str, *, are_running: bool
+    ) -> None:
         part = consumers.part
         for some in _in_steps(offsets, RANGES_MAX):
             running = frozenset(some if are_running else ())
-            await self._notices.write_for_messages(
-                part.group, part.log, consumers.name, some, CANCELLED, running=running, bulk=True
-            )
+            tokens = {offset: jobs[offset] for offset in some}
+            await self._notices.write_for_submitted(part.group, part.log, tokens, CANCELLED, running)
             await self._settle(consumers, some, by)
 
     async def _settle(self, consumers: GroupConsumers, offsets: Sequence[Offset], by: str) -> None:
