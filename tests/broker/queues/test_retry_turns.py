@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from test_controlled_dispatcher import Model
+from dispatcher_model import Model
 
 from corgi.base.ids import Offset
 from corgi.base.queue_controls import ControlChange
