@@ -181,6 +181,12 @@ async def test_http_worker_gives_a_result(site: Site) -> None:
     assert base64.b64decode((await ended(site, url))["result_base64"]) == BINARY
 
 
+async def test_batch_with_an_idempotency_key_is_stored_once(site: Site) -> None:
+    request = {"json": {"jobs": [{"value": "a"}]}, "headers": {"idempotency-key": "k"}}
+    first, again = [await site.http.post(f"/v1/topics/{TOPIC}/job-batches", **request) for _ in range(2)]
+    assert again.json() == first.json() | {"duplicate": True, "jobs": []}
+
+
 async def test_invalid_requests_store_nothing(site: Site) -> None:
     await site.mq.topics.create("plain", queues=True)
     batches = f"/v1/topics/{TOPIC}/job-batches"
@@ -191,7 +197,7 @@ async def test_invalid_requests_store_nothing(site: Site) -> None:
         await site.http.post(f"/v1/topics/{TOPIC}/requests?delay=1s", content=b"x"),
         await site.http.post(f"/v1/topics/{TOPIC}/requests?wait=61s", content=b"x"),
         await site.http.post(batches, json={"jobs": [{"value": "a"}, {"value": "b", "json": 1}]}),
-        await site.http.post(batches, json={"jobs": [{"value": "a"}]}, headers={"idempotency-key": "k"}),
+        await site.http.post(batches, json={"jobs": [{"value": "a"}]}, headers={"idempotency-key": "k" * 300}),
         await site.http.post("/v1/topics", json={"name": "log", "results": "1h"}),
         await site.http.get("/v1/job?id=jobs/0@0"),
         await site.http.get("/v1/job/events?id=~"),

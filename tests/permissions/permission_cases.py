@@ -585,7 +585,7 @@ cases(
     "write calls",
     {
         "submit": lambda mq, _: mq.submit("calls", b"x"),
-        "submit_batch": lambda mq, _: mq.submit_batch("calls", [b"x"]),
+        "submit_batch": lambda mq, _: mq.submit_batch("calls", [b"x"], dedup_id=secrets.token_hex(4)),
         "topic.returning": lambda mq, _: mq.topic("calls").returning(str).submit(b"x"),
     },
     *("corgi job submit calls --value x", "POST /v1/topics/calls/jobs {}"),

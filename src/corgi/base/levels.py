@@ -124,6 +124,7 @@ SCHEDULE_MOVES = Level(8)  # the nodes move a schedule between Paxos groups, wit
 LETTER_ENDINGS = Level(8)  # the leader stores a submitted job's error with its dead letter, so workers do not
 UNWRITTEN_BARRIERS = Level(8)  # a majority confirms a read, which writes nothing to the log
 RENEWED_TRANSACTIONS = Level(8)  # a producer can ask for a short life of its transaction, and extend it
+BATCH_IDS = Level(8)  # a deduplication entry can name a batch that is not committed yet
 SLEEPING_BATCHES = Level(8)  # a leader ends the postponement of a batch when one of its jobs ends
 RESERVE_REPORTS = Level(8)  # full nodes report what their reserves admit, so that more than deletions can pass
 BATCH_CANCELLATION = Level(8)  # one request cancels a batch's jobs, which the results topic keeps for a cancelled batch

@@ -13,7 +13,7 @@ from corgi.client.consume.handlers.runner import BlockingHandler, Handler, RunSt
 from corgi.client.consume.options import HandlerOptions
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Item, Key, check_items
-from corgi.client.results.batches import JobBatch
+from corgi.client.results.batches import BatchOptions, JobBatch
 from corgi.client.results.ids import parse_id
 from corgi.client.results.job import SubmittedJob
 from corgi.client.results.submitting import RequestOptions, SubmitOptions
@@ -58,10 +58,17 @@ class JobTopic(Generic[V, R]):
         *,
         then: Message[bytes] | None = None,
         priority: int | None = None,
-    ) -> JobBatch:
+        dedup_id: str | None = None,
+        dedup_for: Duration | None = None,
+    ) -> JobBatch[R]:
         """Like `Corgi.submit_batch`. If a value cannot be encoded, this raises `codec` and submits nothing."""
         check_items(items)
-        return await self._mq.submit_batch(self._name, map(self._encode_item, items), then=then, priority=priority)
+        options = BatchOptions(then, priority, dedup_id, dedup_for)
+        return await self._mq._batches.submit(self._name, map(self._encode_item, items), self._results.decode, options)
+
+    def batch(self, id: str) -> JobBatch[R]:
+        """Like `Corgi.batch`, with decoded results."""
+        return self._mq._batches.resume(id, self._results.decode)
 
     async def run(
         self,

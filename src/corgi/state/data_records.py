@@ -14,7 +14,7 @@ from corgi.base.command import FORMAT_VERSION, Item
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.levels import Level
-from corgi.state.dedup import DedupEntry, Freed, ReservedEntry, RetryEntry
+from corgi.state.dedup import BatchEntry, DedupEntry, Freed, ReservedEntry, RetryEntry
 from corgi.state.freeze import check_not_frozen
 from corgi.state.group_state import GroupState
 from corgi.state.outcomes import AppendResult
@@ -37,6 +37,7 @@ class DataRecordKind(IntEnum):
     RESERVED_ENTRY = 35
     SCHEDULE_TRANSITION = 36
     RETRY_ENTRY = 37
+    BATCH_ENTRY = 38
 
 
 _TYPES: dict[int, type[Record]] = {
@@ -48,12 +49,14 @@ _TYPES: dict[int, type[Record]] = {
     DataRecordKind.RESERVED_ENTRY: ReservedEntry,
     DataRecordKind.SCHEDULE_TRANSITION: Transition,
     DataRecordKind.RETRY_ENTRY: RetryEntry,
+    DataRecordKind.BATCH_ENTRY: BatchEntry,
 }
 _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.DEDUP_FREED: levels.FREED_IDS,
     DataRecordKind.RESERVED_ENTRY: levels.RESERVED_DEDUP_IDS,
     DataRecordKind.SCHEDULE_TRANSITION: levels.SCHEDULE_MOVES,
     DataRecordKind.RETRY_ENTRY: levels.CONTINUED_JOBS,
+    DataRecordKind.BATCH_ENTRY: levels.BATCH_IDS,
 }
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
@@ -113,7 +116,9 @@ def _stage_schedule(state: GroupState, record: Schedule | Fired | Deleted | Tran
 
 
 def _add_entry(state: GroupState, entry: DedupEntry, results: Sequence[AppendResult]) -> None:
-    offset = results[0].base_offset if results else 0
+    offset: int = results[0].base_offset if results else 0
+    if isinstance(entry, BatchEntry):
+        offset = entry.offset
     state.dedup_ids.add(entry, offset, state.elapsed_ms, state.log_time_ms, state.level)
     if state.level >= levels.ELAPSED_TIME:
         state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + entry.window_ms)

@@ -71,6 +71,12 @@ class RetryEntry(DedupEntry, frozen=True, array_like=True, gc=False):
     settled_for: tuple[str, ...] = ()
 
 
+class BatchEntry(DedupEntry, frozen=True, array_like=True, gc=False):
+    """The entry of a batch of jobs, which an earlier command has stored at ``offset`` (level 8)."""
+
+    offset: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
+
+
 class Freed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The record that ends the windows of these keys. With a ``token``, the entries of other calls stay."""
 

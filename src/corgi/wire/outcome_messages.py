@@ -1,4 +1,4 @@
-"""Requests that wait for the outcomes of submitted jobs, and that cancel such a job by its token."""
+"""Requests that wait for the outcomes of submitted jobs, cancel such a job by its token, and deduplicate batches."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import ClassVar
 
 from corgi.base.ids import Offset, TopicId
 from corgi.base.job_results import TOKEN_CHARACTERS
+from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX, TOKEN_BYTES, WINDOW_MS_MAX
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.lookup_messages import WAIT_MS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
@@ -142,3 +143,36 @@ class ContinueJobReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 450
     error: int
     message: str = ""
+
+
+class ClaimBatchId(WireRequest, frozen=True, array_like=True, gc=False):
+    """Takes a deduplication ID for the uncommitted batch at ``offset`` in a topic of batches, unless another has it.
+
+    With an ``offset`` of -1, it changes nothing. ``token`` is the batch's token, as bytes instead of hexadecimal.
+    """
+
+    TYPE: ClassVar[int] = 329
+    topic: TopicId
+    partition: int
+    dedup_id: bytes
+    window_ms: int
+    token: bytes = b""
+    offset: int = -1
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the length of dedup_id", len(self.dedup_id), 1, DEDUP_ID_BYTES_MAX)
+        check_range("window_ms", self.window_ms, 0, WINDOW_MS_MAX)
+        check_range("the offset", self.offset, -1, I64 - 1)
+        token_bytes = 0 if self.offset < 0 else TOKEN_BYTES
+        check_range("the length of the token", len(self.token), token_bytes, token_bytes)
+
+
+class ClaimBatchIdReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """The committed batch that has the ID. ``offset`` is -1 if there is none."""
+
+    TYPE: ClassVar[int] = 457
+    error: int
+    message: str = ""
+    token: bytes = b""
+    offset: int = -1

@@ -8,6 +8,7 @@ import pytest
 import corgi
 from corgi.base.job_results import Ending
 from corgi.client.arguments import OwnHeaders
+from corgi.client.consume.delivered import blocking_copy
 from corgi.client.consume.handlers import batch_callbacks
 from corgi.client.publish.transactions import TwoPhases
 from corgi.client.results import batch_format, batches
@@ -261,3 +262,45 @@ def test_long_list_of_failures_is_cut():
     assert headers[batch_format.FAILURES].startswith(b"1,3,")
     assert headers[batch_format.FAILURES].endswith(b",...")
     assert len(headers[batch_format.FAILURES]) < batch_format.FAILURES_BYTES_MAX + 5
+
+
+async def test_results_has_each_outcome_in_order(virtual_cluster, monkeypatch):
+    def handle(message):
+        if message.value < 0:
+            message.reject("negative")
+        return [message.value] if message.value else None
+
+    monkeypatch.setattr(batches, "READ_JOBS", 3)
+    mq = await connected(virtual_cluster, partitions=3)
+    topic = mq.topic(TOPIC, int).returning(list[int] | None)
+    batch = await topic.submit_batch([1, -1, 0, 2])
+    assert (await error_of(batch.results("1s"))).code == "timeout"
+    await topic.run(handle, group=GROUP, until_idle=True)
+    one, failure, *others = await topic.batch(batch.id).results()
+    assert (one, others) == ([1], [None, [2]])
+    assert (failure.id, failure.state, failure.error) == (batch.jobs[1], "dead", "Rejected: negative")
+    assert (await mq.batch(batch.id).results())[0] == b"[1]"
+    assert (await error_of(mq.topic(TOPIC).returning(str).batch(batch.id).results())).code == "codec"
+
+
+async def test_results_may_exceed_one_reply(virtual_cluster, monkeypatch):
+    monkeypatch.setattr("corgi.broker.queues.outcomes.reports.REPLY_BYTES_MAX", 5)
+    mq = await connected(virtual_cluster, partitions=1)
+    batch = await mq.submit_batch(TOPIC, [b"job %d" % number for number in range(9)])
+    async with working(mq, upper):
+        assert await batch.results("5s") == [b"JOB %d" % number for number in range(9)]
+
+
+@pytest.mark.parametrize("results", [True, False])
+async def test_handler_knows_its_job_id(virtual_cluster, results):
+    seen = {}
+    mq = await connected(virtual_cluster)
+    job, batch = await mq.submit(TOPIC, b"job"), await mq.submit_batch(TOPIC, [b"member"])
+    await mq.publish(TOPIC, b"published")
+    async with working(mq, lambda message: seen.update({message.value: message}), results=results):
+        await mq.submit(TOPIC, b"delayed", delay="100ms")
+        await asyncio.sleep(1)
+    ids = {value: blocking_copy(message).job_id for value, message in seen.items()}
+    assert (await mq.job(ids.pop(b"delayed")).status()).state == ("succeeded" if results else "no_result")
+    assert ids == {b"job": job.id, b"member": batch.jobs[0], b"published": None}
+    assert (seen[b"job"].job_id, job.id.partition("~")[2] in repr(seen[b"job"])) == (job.id, not results)

@@ -26,6 +26,7 @@ def compare(seen, state):
     for number, status in seen.statuses.items():
         _compare_status(state, number, status)
     if seen.outputs is not None:
+        _compare_batches(state, seen)
         _compare_outputs(state, seen.outputs)
     if seen.is_thorough:
         schedules = sorted((one.name, int(one.value)) for one in seen.schedules)
@@ -168,6 +169,19 @@ def _compare_status(state, number, status):
         raise Mismatch(f"a job's status is {status.state} instead of {allowed[0]}", number, caller.endings)
     if status.state == "running" and not caller.endings:
         expect("progress", status.progress, caller.progress, number)
+
+
+def _compare_batches(state, seen):
+    """A batch's outcome agrees with its jobs', and a callback that is due counts as a job."""
+    for number, failed in seen.failures.items():
+        batch = state.batches[number]
+        for position, job in enumerate(batch.jobs):
+            if job in batch.succeeded if position in failed else "succeeded" not in state.callers[job].endings:
+                raise Mismatch("a batch's outcome differs from its job's", number, job)
+    open_batches = [batch for number, batch in state.batches.items() if number not in seen.failures]
+    due = [batch for batch in open_batches if all(state.view(job, MAIN).settled for job in batch.jobs)]
+    if seen.callbacks_due is not None and seen.callbacks_due < len(due) and not state.has_open_transaction:
+        raise Mismatch("a due callback is not counted")
 
 
 def _compare_outputs(state, outputs):

@@ -30,6 +30,8 @@ class Observation:
     statuses: dict = field(default_factory=dict)
     notified: set = field(default_factory=set)  # the groups and IDs of running messages whose ``cancelled`` is true
     outputs: list | None = None
+    failures: dict = field(default_factory=dict)  # of the batches whose callbacks are new
+    callbacks_due: int | None = None
     schedules: list = field(default_factory=list)
     settings: dict = field(default_factory=dict)
 
@@ -44,6 +46,11 @@ async def observe(run, state, *, thorough):
         seen.timers = await _list_jobs(mq, MAIN, "delayed")
     if thorough or any(batch.has_ended for batch in state.batches.values()):
         seen.outputs = [int(message.value) async for message in mq.replay(OUTPUTS)]
+        for number in state.batches.keys() & seen.outputs:
+            seen.failures[number] = (await run.batches[number].result()).failed
+    if thorough and state.batches:
+        counts = await mq.queues.stats(TOPIC + ".batches", group=MAIN)
+        seen.callbacks_due = counts.ready + counts.running
     if thorough:
         seen.statuses = {number: await handle.status() for number, handle in run.handles.items()}
         seen.schedules = await mq.schedules.list(TOPIC)

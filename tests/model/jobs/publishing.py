@@ -303,7 +303,7 @@ class PublishAtomically(_Several):
 
 
 class SubmitBatch(_Several):
-    """The batch and its callback have the negative number of the first job."""
+    """The batch and its callback have the negative number of the first job. If that is odd, it is a dedup_id too."""
 
     calls = ("Corgi.submit_batch",)
     weights = (0, 1, 3)
@@ -320,7 +320,8 @@ class SubmitBatch(_Several):
 
     async def perform(self, run, state):
         callback = corgi.Message(topic=OUTPUTS, value=b"%d" % -self.first)
-        batch = run.batches[-self.first] = await run.mq.submit_batch(TOPIC, self.messages(run), then=callback)
+        once = {"dedup_id": str(-self.first), "dedup_for": "1d"} if self.first % 2 else {}
+        batch = run.batches[-self.first] = await run.mq.submit_batch(TOPIC, self.messages(run), then=callback, **once)
         for number, job_id in enumerate(batch.jobs, self.first):
             run.follow(number, run.mq.job(job_id))
 
@@ -344,6 +345,30 @@ class SubmitManyBatches(_Publishing):
     async def execute(self, run, state):
         for number in range(self.first, self.first + self.count):
             await SubmitBatch(number, "z").execute(run, state)
+
+
+class RepeatBatch(Step):
+    """Submit an open batch again with its dedup_id, which stores nothing and returns the first one."""
+
+    calls = ("Corgi.submit_batch",)
+    weights = (0, 0, 1)
+    can_overlap = False
+
+    batch: int
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(pick(chance, state.batches))
+
+    def applies(self, state):
+        return self.batch in state.batches and self.batch % 2
+
+    def apply(self, state):
+        return True
+
+    async def perform(self, run, state):
+        batch = await run.mq.submit_batch(TOPIC, [("a", b"0")], dedup_id=str(self.batch))
+        return batch.duplicate and batch.id == run.batches[self.batch].id
 
 
 class CancelBatch(Step):
@@ -535,8 +560,8 @@ class EndTransaction(Step):
 
 STEPS = (
     Publish, FreeDedupId, PublishToLimitedTopic, Request, FollowUp, PublishMany, PublishNowait, PublishAtomically,
-    SubmitBatch, SubmitManyBatches, CancelBatch, CancelBatchJobs, KillSubmitter, Prepare, Decide, PublishUncommitted,
-    EndTransaction,
+    SubmitBatch, SubmitManyBatches, RepeatBatch, CancelBatch, CancelBatchJobs, KillSubmitter, Prepare, Decide,
+    PublishUncommitted, EndTransaction,
 )  # fmt: skip
 
 

@@ -118,6 +118,7 @@ class Group(msgspec.Struct):
 class Batch(msgspec.Struct):
     jobs: list[int]
     has_ended: bool = False  # all its jobs were settled at some time
+    succeeded: list[int] = []  # the jobs that had a result by then
 
 
 class Schedule(msgspec.Struct):

@@ -235,12 +235,14 @@ class JobModel(State, kw_only=True):
             if job.continued_by and ending == "succeeded":  # any run's result counts
                 self.tell_caller(job.continued_by, ending)
             for batch in self.batches.values():
-                batch.has_ended |= all(map(self._has_ended_for_batch, batch.jobs))
+                if not batch.has_ended and all(map(self._has_ended_for_batch, batch.jobs)):
+                    batch.has_ended = True
+                    batch.succeeded = [number for number in batch.jobs if "succeeded" in self.callers[number].endings]
 
     def _has_ended_for_batch(self, number):
-        """A batch waits again for a dead job that was retried."""
-        endings = set(self.callers[number].endings)
-        return self.view(number, MAIN).settled if endings == {"dead"} else bool(endings)
+        """A batch waits again for a job without a result that was reopened."""
+        endings = self.callers[number].endings
+        return "succeeded" in endings or (bool(endings) and self.view(number, MAIN).settled)
 
     def tell_caller(self, number, ending):
         if caller := self.callers.get(number):

@@ -146,6 +146,10 @@ class Consumer:
         return self._run.site.block_on(self._handle(message))
 
     async def _handle(self, message):
+        seen = Seen.of(message)
+        handle = self._run.handles.get(seen.value)
+        if handle is not None and handle.id.startswith(seen.id + "~") and message.job_id != handle.id:
+            raise Mismatch("a handler does not know its job's ID", seen.value)
         [order] = await self._handle_all([message])
         if order.verdict == "raise":
             raise HandlerFailure

@@ -60,6 +60,7 @@ from corgi.broker.queues.inspection import Inspection
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.queues.management import Management
+from corgi.broker.queues.outcomes.batch_ids import BatchIds
 from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.outcomes.notes import EndingNotes
 from corgi.broker.queues.outcomes.reports import Readers
@@ -390,6 +391,7 @@ class Services:
                 self.revocations,
             ),
             EndingNotes(node, self.led_partitions),
+            BatchIds(node, self.led_partitions, readers.results),
             BatchWakeUps(node, self.led_partitions, self.sleeps, self.queries, readers.results),
             BulkCancellations(node, self.led_partitions, self.revocations, self.end_notices, node.values.read),
             BatchCancellations(

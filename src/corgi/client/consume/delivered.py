@@ -17,6 +17,7 @@ from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
 from corgi.client.core.lanes import Lanes
 from corgi.client.core.progress import Progress, Range
 from corgi.client.messages import Message
+from corgi.client.results.ids import job_id_of
 
 if TYPE_CHECKING:
     from corgi.client.arguments import Duration
@@ -51,6 +52,14 @@ class Delivered(Message[V], Generic[V], gc=False):
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the message without its lease. The copy cannot be settled."""
         return Delivered, (*message_fields(self), self.attempt, _DETACHED)
+
+    @property
+    def job_id(self) -> str | None:
+        """The ID for `mq.job`, or None if the message was not submitted. Keep it as private as the result.
+
+        It equals the `id` that the submitter got, unless the job was delayed. Then both name the same job.
+        """
+        return job_id_of(self)
 
     def ack(self) -> None:
         """Acknowledge the message.
@@ -140,6 +149,11 @@ class BlockingDelivered(Message[V], Generic[V]):
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the message without its lease. The copy cannot be settled."""
         return blocking_copy, (Delivered(*message_fields(self), self.attempt),)
+
+    @property
+    def job_id(self) -> str | None:
+        """The ID for `mq.job`, or None if the message was not submitted."""
+        return job_id_of(self)
 
     def ack(self) -> None:
         """Acknowledge the message."""

@@ -101,7 +101,12 @@ def _identity(
         return b"", 0, b"" if timer_id is None else short_id(timer_id, "timer_id", TIMER_NAME_BYTES_MAX)
     if timer_id is not None:
         raise CorgiError("invalid-argument", "pass either dedup_id or timer_id, not both")
+    return *dedup_window(dedup_id, dedup_for), b""
+
+
+def dedup_window(dedup_id: str, dedup_for: Duration | None) -> tuple[bytes, int]:
+    """Validate the arguments, and return the deduplication ID and its window in ms."""
     window_ms = int(seconds(DEDUP_FOR_DEFAULT if dedup_for is None else dedup_for, "dedup_for") * 1000)
     if window_ms > WINDOW_MS_MAX:
         raise CorgiError("invalid-argument", f"dedup_for must be at most 30 days, not {dedup_for!r}")
-    return short_id(dedup_id, "dedup_id", DEDUP_ID_BYTES_MAX), window_ms, b""
+    return short_id(dedup_id, "dedup_id", DEDUP_ID_BYTES_MAX), window_ms

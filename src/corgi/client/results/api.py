@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Unpack
 
-from corgi.base.errors import CorgiError
-from corgi.base.job_results import BATCHES_SUFFIX
 from corgi.client.arguments import Duration
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Item, Publisher, Value
-from corgi.client.results.batches import BatchSubmitter, JobBatch
+from corgi.client.results.batches import BatchOptions, BatchSubmitter, JobBatch
 from corgi.client.results.ids import parse_id
 from corgi.client.results.job import SubmittedJob
 from corgi.client.results.submitting import RequestOptions, SubmitOptions, Submitter
@@ -72,8 +70,15 @@ class SubmitApi(Publisher):
         return await self._submitter.request(topic, value, bytes, timeout, options)
 
     async def submit_batch(
-        self, topic: str, items: Iterable[Item], *, then: Message[bytes] | None = None, priority: int | None = None
-    ) -> JobBatch:
+        self,
+        topic: str,
+        items: Iterable[Item],
+        *,
+        then: Message[bytes] | None = None,
+        priority: int | None = None,
+        dedup_id: str | None = None,
+        dedup_for: Duration | None = None,
+    ) -> JobBatch[bytes]:
         """Submit up to 100,000 jobs atomically, and have a callback published once when all have ended in any way.
 
         Args:
@@ -82,13 +87,19 @@ class SubmitApi(Publisher):
             then: The callback, with its topic. A worker publishes it, with the further headers `corgi-batch` (the
                 batch's ID), `corgi-batch-failed` (a count) and `corgi-batch-failures` (positions, as in `3,7-9`).
             priority: The priority of every job, as for `publish`. It does not apply to the callback.
+            dedup_id: Submit nothing if a batch of this topic has had this ID within `dedup_for`. It needs feature
+                level 8.
+            dedup_for: How long the ID is remembered: 10 minutes by default, and never longer than the topic's results.
+
+        Returns:
+            The batch or, for a duplicate `dedup_id`, the first batch.
 
         Raises:
             CorgiError: As for `submit`. Either all jobs and the callback are stored, or none.
         """
-        return await self._batches.submit(topic, items, then, priority)
+        return await self._batches.submit(topic, items, bytes, BatchOptions(then, priority, dedup_id, dedup_for))
 
-    def batch(self, id: str) -> JobBatch:
+    def batch(self, id: str) -> JobBatch[bytes]:
         """Resume a batch, in any process. This sends no request.
 
         Args:
@@ -97,7 +108,4 @@ class SubmitApi(Publisher):
         Raises:
             CorgiError: `invalid-argument` for a malformed ID.
         """
-        address = parse_id(id)
-        if not address.topic.endswith(BATCHES_SUFFIX):
-            raise CorgiError("invalid-argument", f"{id!r} is the ID of a job, not of a batch", hint="use mq.job(id)")
-        return JobBatch(self._submitter.watch, address)
+        return self._batches.resume(id, bytes)

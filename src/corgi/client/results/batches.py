@@ -6,9 +6,10 @@ So a submit that is interrupted leaves nothing: neither jobs without a callback,
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
+from typing import Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -18,7 +19,7 @@ from corgi.base.job_headers import check_job_options, expiry_of
 from corgi.base.job_results import BATCH_JOBS_MAX
 from corgi.base.limits import MIB, PARTITIONS_MAX
 from corgi.base.records import Header, RecordFields, encode_batch
-from corgi.client.arguments import Duration, as_bytes, between, header_list, topic_name
+from corgi.client.arguments import Duration, as_bytes, between, header_list, seconds, topic_name
 from corgi.client.core.routing import TopicRoute, choose_partition
 from corgi.client.messages import Message
 from corgi.client.publish.job_options import job_headers
@@ -27,6 +28,7 @@ from corgi.client.publish.renewals import RenewedTransaction, Store
 from corgi.client.publish.transactions import Identity, OwnProducers, Part, Stored, TwoPhases
 from corgi.client.results import batch_format
 from corgi.client.results.batch_cancellation import cancel_members, read_members
+from corgi.client.results.batch_dedup import BatchClaim, DuplicateBatch
 from corgi.client.results.batch_format import (
     CALLBACK_BYTES_MAX,
     BatchJob,
@@ -34,8 +36,8 @@ from corgi.client.results.batch_format import (
     Callback,
     Members,
 )
-from corgi.client.results.ids import JobAddress, new_token
-from corgi.client.results.job import SubmittedJob
+from corgi.client.results.ids import JobAddress, new_token, parse_id
+from corgi.client.results.job import JobFailed, SubmittedJob
 from corgi.client.results.submitting import route_with_results, with_token
 from corgi.client.results.watch import JobWatch
 from corgi.client.trace.context import with_current_trace
@@ -46,16 +48,28 @@ BATCH_BYTES_MAX = 256 * MIB  # of all items
 PART_BYTES = MIB // 2
 RECORD_OVERHEAD = 64
 YIELD_ITEMS = 2_000
+READ_JOBS = 2_000  # whose results are requested at a time
+
+R = TypeVar("R")
 
 
-class JobBatch(SubmittedJob[BatchResult]):
+class JobBatch(SubmittedJob[BatchResult], Generic[R]):
     """A batch from `Corgi.submit_batch` or `Corgi.batch`. It is a job itself, which succeeds when its jobs have ended.
 
     Its progress is `{"ended": ..., "total": ...}`. `cancel` drops its callback, and leaves its jobs.
     """
 
-    def __init__(self, watch: JobWatch, address: JobAddress, members: Members | None = None) -> None:
-        super().__init__(watch, address, batch_format.decode_result)
+    def __init__(
+        self,
+        watch: JobWatch,
+        address: JobAddress,
+        decode_job: Callable[[bytes], R],
+        members: Members | None = None,
+        *,
+        duplicate: bool = False,
+    ) -> None:
+        super().__init__(watch, address, batch_format.decode_result, duplicate=duplicate)
+        self._decode_job = decode_job
         self._members = members
 
     async def result(self, timeout: Duration | None = "1m") -> BatchResult:
@@ -74,10 +88,53 @@ class JobBatch(SubmittedJob[BatchResult]):
         shell = self._watch.shell
         await cancel_members(shell, self._members or await read_members(shell, self._address))
 
+    async def results(self, timeout: Duration | None = "1m") -> list[R | JobFailed]:
+        """Wait like `result`, and then read the results of all jobs into memory.
+
+        Args:
+            timeout: A limit for the whole call. None waits without a limit.
+
+        Returns:
+            For each item, what its job's `result` returns, or the `JobFailed` that it raises.
+
+        Raises:
+            JobFailed: The batch itself has ended without a result, or its result has expired.
+            CorgiError: `timeout`, after which you can call this again, or `codec`.
+        """
+        timeout_s = None if timeout is None else seconds(timeout, "timeout")
+        results: list[R | JobFailed] = []
+        try:
+            async with asyncio.timeout(timeout_s):
+                ids = (await self.result(None)).jobs
+                for first in range(0, len(ids), READ_JOBS):
+                    results += await self._results_of(ids[first : first + READ_JOBS])
+        except TimeoutError:
+            hint = "the batch continues; wait again, or look at its status"
+            text = f"the results of the batch {self.id} were not read in time"
+            raise CorgiError("timeout", text, hint=hint) from None
+        return results
+
+    async def _results_of(self, ids: list[str]) -> list[R | JobFailed]:
+        jobs = [SubmittedJob(self._watch, parse_id(id_), self._decode_job) for id_ in ids]
+        outcomes = await asyncio.gather(*[job.result(None) for job in jobs], return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException) and not isinstance(outcome, JobFailed):
+                raise outcome
+        return cast("list[R | JobFailed]", outcomes)
+
     @property
     def jobs(self) -> list[str] | None:
-        """The ID of each job, in the order of the items. A resumed batch has None, and has the IDs in its result."""
+        """The ID of each job, in the order of the items. A resumed or duplicate batch has them only in its result."""
         return None if self._members is None else self._members.ids()
+
+
+class BatchOptions(NamedTuple):
+    """The options of ``Corgi.submit_batch``."""
+
+    then: Message[bytes] | None
+    priority: int | None
+    dedup_id: str | None
+    dedup_for: Duration | None
 
 
 class BatchSubmitter:
@@ -89,26 +146,46 @@ class BatchSubmitter:
         self._two_phases = TwoPhases(watch.shell)
         self._producers = OwnProducers(watch.shell)
 
+    def resume(self, id_: str, decode: Callable[[bytes], R]) -> JobBatch[R]:
+        """Implement ``Corgi.batch``."""
+        address = parse_id(id_)
+        if not address.topic.endswith(job_results.BATCHES_SUFFIX):
+            raise CorgiError("invalid-argument", f"{id_!r} is the ID of a job, not of a batch", hint="use mq.job(id)")
+        return JobBatch(self._watch, address, decode)
+
     async def submit(
-        self, topic: str, items: Iterable[Item], then: Message[bytes] | None, priority: int | None
-    ) -> JobBatch:
+        self, topic: str, items: Iterable[Item], decode: Callable[[bytes], R], options: BatchOptions
+    ) -> JobBatch[R]:
         """Implement ``Corgi.submit_batch``."""
+        try:
+            address, members = await self._store(topic, items, options)
+        except DuplicateBatch as duplicate:
+            return JobBatch(self._watch, duplicate.first, decode, duplicate=True)
+        return JobBatch(self._watch, address, decode, members)
+
+    async def _store(self, topic: str, items: Iterable[Item], options: BatchOptions) -> tuple[JobAddress, Members]:
+        then, priority, dedup_id, dedup_for = options
         shell = self._shell
         check_items(items)
         if not hasattr(items, "__iter__"):
             raise CorgiError("invalid-argument", "the items of a batch cannot be an asynchronous iterable")
+        if dedup_id is None and dedup_for is not None:
+            raise CorgiError("invalid-argument", "dedup_for needs a dedup_id")
         shared = job_headers(None, priority, None)
         route = await route_with_results(shell, topic)
         check_job_options(topic, route.info.settings, priority, expires=False)
         batches = await route_with_results(shell, topic + job_results.BATCHES_SUFFIX)
         callback = None if then is None else await self._callback(then)
+        claim = None if dedup_id is None else BatchClaim(shell, batches, dedup_id, dedup_for)
         secret = new_token(shell)
         partitions, parts = await self._encode(route, items, secret, shared)
-        home = int(shell.chance() * batches.partitions)
-        token = new_token(shell)
+        if claim is not None:
+            await claim.check()
+        home = int(shell.chance() * batches.partitions) if claim is None else claim.partition
         identity = self._producers.take({int(batches.groups[home]), *[part.group for part in parts]})
 
-        async def write(store: Store) -> tuple[Members, int]:
+        async def write(store: Store) -> tuple[Members, bytes, int]:
+            token = new_token(shell)  # a deduplication ID may still name the token of an aborted attempt
             offsets = _offsets(await store(parts)) if parts else []
             spans = tuple([(part.partition, first, part.records) for part, first in zip(parts, offsets, strict=True)])
             members = Members(topic, secret, batch_format.pack_partitions(partitions), spans)
@@ -116,17 +193,20 @@ class BatchSubmitter:
             named: list[Header] = [] if callback is None else [(job_results.CALLBACK_TOPIC, callback.topic.encode())]
             record = None, value, with_token(with_current_trace(named) or [], token), int(shell.wall() * 1000)
             [offset] = _offsets(await store([_part(batches, home, [record])]))
-            return members, offset
+            if claim is not None:
+                await claim.take(token, offset)
+            return members, token, offset
 
         try:
             transaction = RenewedTransaction(shell, identity, shell.options.publish_timeout_s)
-            members, offset = await transaction.run([*[part.place for part in parts], (batches.topic, home)], write)
+            places = [*[part.place for part in parts], (batches.topic, home)]
+            members, token, offset = await transaction.run(places, write)
         except BaseException:
             self._watch.finish_later(self._abandon(identity))
             raise
         self._producers.give_back(identity)
         query = JobQuery(token, offset, expires_ms=0, scope=scope_of(shell.core.routing.history, batches.topic))
-        return JobBatch(self._watch, JobAddress(batches.name, home, query), members)
+        return JobAddress(batches.name, home, query), members
 
     async def _abandon(self, identity: Identity) -> None:
         """End a transaction that may be open, because later jobs wait for it. If this fails, the cluster does so."""

@@ -6,10 +6,13 @@
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import TOKEN_CHARACTERS
+from corgi.base.job_results import FIRST_OFFSET, TOKEN, TOKEN_CHARACTERS, offset_in, token_of
+from corgi.base.records import Header
+from corgi.client.messages import Message
 from corgi.client.transport.shell import Shell
 from corgi.wire.outcome_messages import JobQuery
 
@@ -32,6 +35,29 @@ class JobAddress(NamedTuple):
         if query.timer:
             return f"{self.topic}/{self.partition}/{query.timer.hex()}~{query.token.decode()}~{query.due_ms}"
         return f"{self.topic}/{self.partition}@{query.offset}~{query.token.decode()}"
+
+
+class HiddenToken(tuple[Header, ...]):
+    """The headers of a job without its token, which only ``job_id_of`` reads."""
+
+    token: bytes | None = None
+
+
+def hiding_token(headers: Sequence[Header]) -> HiddenToken:
+    """Return the headers for a handler, which may log or export them, and must not thereby disclose its result."""
+    hidden = HiddenToken([header for header in headers if header[0] != TOKEN])
+    hidden.token = token_of(headers)
+    return hidden
+
+
+def job_id_of(message: Message[Any]) -> str | None:
+    """Return the ID of the job in a stored message, or None if it was not submitted."""
+    headers = message.headers
+    token = headers.token if isinstance(headers, HiddenToken) else token_of(headers)
+    if token is None:
+        return None
+    offset = offset_in(message.header(FIRST_OFFSET), message.offset)
+    return JobAddress(message.topic, message.partition, JobQuery(token, offset)).id
 
 
 def is_submitted(id_: object) -> bool:

@@ -6,13 +6,12 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import BATCHES_SUFFIX, FIRST_OFFSET, offset_in, source_of, token_of
+from corgi.base.job_results import BATCHES_SUFFIX, source_of, token_of
 from corgi.client.messages import Message
 from corgi.client.results.batch_format import BatchResult, decode_result
-from corgi.client.results.ids import JobAddress
+from corgi.client.results.ids import job_id_of
 from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
 from corgi.client.transport.requests import route_of
-from corgi.wire.outcome_messages import JobQuery
 
 
 class JobSnapshot(NamedTuple):
@@ -58,8 +57,7 @@ def submitted_id(message: Message[bytes], timer: str = "", due_ms: int = 0) -> s
         return ""
     if timer:
         return f"{timer}~{token.decode()}~{due_ms}"
-    offset = offset_in(message.header(FIRST_OFFSET), message.offset)
-    return JobAddress(message.topic, message.partition, JobQuery(token, offset)).id
+    return job_id_of(message) or ""
 
 
 async def _is_batch(job: SubmittedJob[bytes]) -> bool:

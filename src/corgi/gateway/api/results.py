@@ -54,7 +54,7 @@ class SubmittedBatch(Submitted):
     """A batch that is stored.
 
     Attributes:
-        jobs: The ID of each of its jobs, in order.
+        jobs: The ID of each of its jobs, in order. A duplicate has none; they are in its outcome.
     """
 
     jobs: list[str]
@@ -148,7 +148,7 @@ async def submit_job(request: GatewayRequest, gateway: Shared, mq: Client, topic
     return Response(Submitted(job.id, url, events_url, job.duplicate), headers={"location": url})
 
 
-@post("/topics/{topic:str}/job-batches", status_code=202)
+@post("/topics/{topic:str}/job-batches", status_code=202, opt={"idempotent": True})
 async def submit_job_batch(
     request: GatewayRequest, gateway: Shared, mq: Client, topic: TopicPath, data: JSONBody[NewJobBatch]
 ) -> Response[SubmittedBatch]:
@@ -156,13 +156,12 @@ async def submit_job_batch(
 
     Stores all jobs and the callback, or nothing. The batch is a job itself, which succeeds when its jobs have ended.
     """
-    if "idempotency-key" in request.headers:
-        raise CorgiError("invalid-argument", "a batch of jobs cannot be deduplicated", hint="remove Idempotency-Key")
     jobs = [_message(topic, item) for item in data.jobs]
     then = None if data.then is None else _message(data.then.topic, data.then)
-    batch = await traced(request.scope["headers"], mq.submit_batch(topic, jobs, then=then))
+    dedup_id = request.headers.get("idempotency-key")
+    batch = await traced(request.scope["headers"], mq.submit_batch(topic, jobs, then=then, dedup_id=dedup_id))
     url, events_url = _urls(gateway, batch.id)
-    submitted = SubmittedBatch(batch.id, url, events_url, duplicate=False, jobs=batch.jobs or [])
+    submitted = SubmittedBatch(batch.id, url, events_url, batch.duplicate, jobs=batch.jobs or [])
     return Response(submitted, headers={"location": url})
 
 

@@ -433,8 +433,15 @@ class CorgiForwarders:
         return self._thread.call(lambda: self._mq.request(topic, value, timeout=timeout, **options))
 
     def submit_batch(
-        self, topic: str, items: Iterable[Item], *, then: Message[bytes] | None = None, priority: int | None = None
-    ) -> JobBatch:
+        self,
+        topic: str,
+        items: Iterable[Item],
+        *,
+        then: Message[bytes] | None = None,
+        priority: int | None = None,
+        dedup_id: str | None = None,
+        dedup_for: Duration | None = None,
+    ) -> JobBatch[bytes]:
         """Submit up to 100,000 jobs atomically, and have a callback published once when all have ended in any way.
 
         Args:
@@ -443,15 +450,26 @@ class CorgiForwarders:
             then: The callback, with its topic. A worker publishes it, with the further headers `corgi-batch` (the
                 batch's ID), `corgi-batch-failed` (a count) and `corgi-batch-failures` (positions, as in `3,7-9`).
             priority: The priority of every job, as for `publish`. It does not apply to the callback.
+            dedup_id: Submit nothing if a batch of this topic has had this ID within `dedup_for`. It needs feature
+                level 8.
+            dedup_for: How long the ID is remembered: 10 minutes by default, and never longer than the topic's results.
+
+        Returns:
+            The batch or, for a duplicate `dedup_id`, the first batch.
 
         Raises:
             CorgiError: As for `submit`. Either all jobs and the callback are stored, or none.
         """
         return JobBatch(
-            self._thread, self._thread.call(lambda: self._mq.submit_batch(topic, items, then=then, priority=priority))
+            self._thread,
+            self._thread.call(
+                lambda: self._mq.submit_batch(
+                    topic, items, then=then, priority=priority, dedup_id=dedup_id, dedup_for=dedup_for
+                )
+            ),
         )
 
-    def batch(self, id: str) -> JobBatch:
+    def batch(self, id: str) -> JobBatch[bytes]:
         """Resume a batch, in any process. This sends no request.
 
         Args:

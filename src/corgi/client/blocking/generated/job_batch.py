@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Generic
 
 from corgi.client.arguments import Duration
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.results.batch_format import BatchResult
 from corgi.client.results.batches import JobBatch as AsyncJobBatch
-from corgi.client.results.job import JobStatus
+from corgi.client.results.batches import R
+from corgi.client.results.job import JobFailed, JobStatus
 
 
-class JobBatch:
+class JobBatch(Generic[R]):
     """The synchronous form of `JobBatch`."""
 
-    def __init__(self, thread: LoopThread, batch: AsyncJobBatch) -> None:
+    def __init__(self, thread: LoopThread, batch: AsyncJobBatch[R]) -> None:
         self._thread = thread
         self._batch = batch
 
@@ -33,9 +35,24 @@ class JobBatch:
         """
         self._thread.call(self._batch.cancel_jobs)
 
+    def results(self, timeout: Duration | None = "1m") -> list[R | JobFailed]:
+        """Wait like `result`, and then read the results of all jobs into memory.
+
+        Args:
+            timeout: A limit for the whole call. None waits without a limit.
+
+        Returns:
+            For each item, what its job's `result` returns, or the `JobFailed` that it raises.
+
+        Raises:
+            JobFailed: The batch itself has ended without a result, or its result has expired.
+            CorgiError: `timeout`, after which you can call this again, or `codec`.
+        """
+        return self._thread.call(lambda: self._batch.results(timeout))
+
     @property
     def jobs(self) -> list[str] | None:
-        """The ID of each job, in the order of the items. A resumed batch has None, and has the IDs in its result."""
+        """The ID of each job, in the order of the items. A resumed or duplicate batch has them only in its result."""
         return self._batch.jobs
 
     @property

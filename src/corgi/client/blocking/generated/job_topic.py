@@ -41,8 +41,19 @@ class JobTopicForwarders(Generic[V, R]):
         *,
         then: Message[bytes] | None = None,
         priority: int | None = None,
-    ) -> JobBatch:
+        dedup_id: str | None = None,
+        dedup_for: Duration | None = None,
+    ) -> JobBatch[R]:
         """Like `Corgi.submit_batch`. If a value cannot be encoded, this raises `codec` and submits nothing."""
         return JobBatch(
-            self._thread, self._thread.call(lambda: self._topic.submit_batch(items, then=then, priority=priority))
+            self._thread,
+            self._thread.call(
+                lambda: self._topic.submit_batch(
+                    items, then=then, priority=priority, dedup_id=dedup_id, dedup_for=dedup_for
+                )
+            ),
         )
+
+    def batch(self, id: str) -> JobBatch[R]:
+        """Like `Corgi.batch`, with decoded results."""
+        return JobBatch(self._thread, self._thread.call_sync(lambda: self._topic.batch(id)))

@@ -23,6 +23,7 @@ from corgi.client.consume.result_records import result_record
 from corgi.client.consume.retry_policy import Postponed, Rejected, error_text
 from corgi.client.consume.source import Source
 from corgi.client.core.routing import TopicRoute
+from corgi.client.results.ids import hiding_token
 from corgi.client.transport.shell import Shell
 
 _NOT_STARTED = object()  # the return value of a request whose caller has stopped waiting
@@ -67,8 +68,7 @@ class ResultRunner(HandlerRunner):
         return await super()._call(attempt, copy, results)
 
     def _hide_token(self, copy: Delivered[Any]) -> None:
-        """A handler may log or export its headers, and must not thereby disclose its job's result."""
-        copy.headers = tuple([header for header in copy.headers if header[0] != job_results.TOKEN])
+        copy.headers = hiding_token(copy.headers)
 
     async def _commit(self, message: Delivered[Any], results: Results, returned: object) -> None:
         token = job_results.token_of(message.headers)

@@ -1,0 +1,118 @@
+"""At most one batch is stored for each deduplication ID, and an interrupted submit does not use the ID up."""
+
+import asyncio
+
+import pytest
+
+import corgi
+from corgi.client.publish.transactions import TwoPhases
+from corgi.client.results.batch_dedup import BatchClaim
+from results_support import GROUP, TOPIC, connected, error_of, stored, upper, working
+
+pytestmark = pytest.mark.long
+
+CLEANUP_S = 15
+
+
+def submit(mq, value=b"x", **options):
+    return mq.submit_batch(TOPIC, [value, value], **{"dedup_id": "report", **options})
+
+
+async def values(mq):
+    return [message.value for message in await stored(mq, TOPIC)]
+
+
+async def wait_for_cleanup(mq):
+    await asyncio.sleep(CLEANUP_S)
+    assert all(one.start == one.end for one in (await mq.topics.describe(TOPIC + ".batches")).partitions)
+
+
+async def die_before_the_commit(cluster, monkeypatch):
+    async def crash(*_, **__):
+        await doomed._shell.close()
+        raise corgi.CorgiError("closed")
+
+    doomed = await corgi.connect(cluster.servers)
+    with monkeypatch.context() as patch:
+        patch.setattr(TwoPhases, "commit", crash)
+        await error_of(submit(doomed, b"lost"))
+
+
+async def test_duplicate_returns_the_first_batch(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=3)
+    first = await submit(mq, b"first")
+    ends = await mq.topics.offsets(TOPIC)
+    again = await submit(mq, b"again")
+    assert (again.id, again.duplicate, again.jobs, first.duplicate) == (first.id, True, None, False)
+    assert await mq.topics.offsets(TOPIC) == ends
+    assert not (await submit(mq, dedup_id="other")).duplicate
+    async with working(mq, upper):
+        assert await again.results() == [b"FIRST"] * 2
+
+
+async def test_concurrent_submits_store_one_batch(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=2)
+    batches = await asyncio.gather(*[submit(mq) for _ in range(4)])
+    assert (len({batch.id for batch in batches}), sum(batch.duplicate for batch in batches)) == (1, 3)
+    await mq.run(upper, TOPIC, group=GROUP, results=True, until_idle=True)
+    assert len(await values(mq)) == 2
+
+
+@pytest.mark.parametrize("ending", ["succeeded", "cancelled"])
+async def test_id_outlasts_the_message_of_its_batch(virtual_cluster, ending):
+    mq = await connected(virtual_cluster, partitions=1)
+    first = await submit(mq)
+    if ending == "cancelled":
+        await first.cancel()
+    await mq.run(upper, TOPIC, group=GROUP, results=True, until_idle=True)
+    await wait_for_cleanup(mq)
+    assert (await submit(mq)).id == first.id
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_interrupted_submit_leaves_the_id_free(virtual_cluster, monkeypatch, is_deleted):
+    mq = await connected(virtual_cluster, partitions=1)
+    await mq.run(upper, TOPIC, group=GROUP, results=True, until_idle=True)
+    await die_before_the_commit(virtual_cluster, monkeypatch)
+    if is_deleted:
+        await asyncio.sleep(CLEANUP_S)
+        await wait_for_cleanup(mq)
+    batch = await submit(mq)
+    assert (batch.duplicate, (await submit(mq)).id, await values(mq)) == (False, batch.id, [b"x"] * 2)
+
+
+async def test_submit_that_loses_its_lease_takes_the_id_again(virtual_cluster, monkeypatch):
+    take, stalls = BatchClaim.take, [8]
+
+    async def take_and_stall(self, token, offset):
+        await take(self, token, offset)
+        if stalls:
+            virtual_cluster.stall(stalls.pop())
+
+    monkeypatch.setattr(BatchClaim, "take", take_and_stall)
+    mq = await connected(virtual_cluster, partitions=1)
+    batch = await submit(mq)
+    assert (batch.duplicate, (await submit(mq)).id, await values(mq)) == (False, batch.id, [b"x"] * 2)
+
+
+@pytest.mark.parametrize(("results", "dedup_for"), [("1h", "5s"), ("5s", "1h")])
+async def test_id_expires(virtual_cluster, results, dedup_for):
+    mq = await connected(virtual_cluster, results=results)
+    for pause_s, is_duplicate in ((3, False), (3, True), (0, False)):
+        assert (await submit(mq, dedup_for=dedup_for)).duplicate == is_duplicate
+        await asyncio.sleep(pause_s)
+
+
+@pytest.mark.virtual_cluster(nodes=3, groups=1)
+async def test_id_survives_a_failover(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1)
+    first = await submit(mq)
+    virtual_cluster.nodes.kill((await mq.topics.describe(TOPIC)).partitions[0].leader)
+    assert (await submit(mq)).id == first.id
+
+
+async def test_invalid_id_stores_nothing(virtual_cluster):
+    mq = await connected(virtual_cluster)
+    for options in ({"dedup_id": ""}, {"dedup_id": 7}, {"dedup_for": "31d"}, {"dedup_id": None, "dedup_for": "1m"}):
+        assert (await error_of(submit(mq, **options))).code == "invalid-argument"
+    assert await values(mq) == []
