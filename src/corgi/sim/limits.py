@@ -30,6 +30,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "SCAN_STEP": (3, 20),
         "READY_MIN": (2, 8),
     },
+    "broker.queues.outcomes.wake_ups": {"READS_MAX": (1, 2)},
     "broker.queues.dispatch.ready_queues": {"STEP_QUEUES": (1, 5), "UNPACKED_MIN": (0, 3)},
     "broker.queues.dispatch.rounds": {"BUCKET_BITS": (0, 3)},
     "broker.queues.dispatch.queue_state": {"SHARDS": (1, 4)},

@@ -96,9 +96,12 @@ class Settled(NamedTuple):
         return bool(bits) and "1" in map(f"{bits:0{last - first + 1}b}".__getitem__, map(sub, repeat(last), offsets))
 
     def bits(self, first: int, count: int) -> int:
-        """Return a bit for each settled one of ``count`` offsets from ``first`` on, which must be in one piece."""
-        below_floor = (1 << min(max(self.floor - first, 0), count)) - 1
-        return below_floor | self.pieces.get(first >> PIECE_BITS, 0) >> (first & _IN_PIECE) & (1 << count) - 1
+        """Return a bit for each settled one of ``count`` offsets. Bit 0 stands for ``first``."""
+        bits = (1 << min(max(self.floor - first, 0), count)) - 1
+        for number in range(first >> PIECE_BITS, (first + count - 1 >> PIECE_BITS) + 1):
+            part = _cut(self.pieces.get(number, 0), number, first, first + count)
+            bits |= part << max((number << PIECE_BITS) - first, 0)
+        return bits
 
     def open_from(self) -> int:
         """Return the offset from which nothing is settled. Comparing with it is much cheaper than ``has``."""
