@@ -280,7 +280,7 @@ async def test_results_has_each_outcome_in_order(virtual_cluster, monkeypatch):
     assert (one, others) == ([1], [None, [2]])
     assert (failure.id, failure.state, failure.error) == (batch.jobs[1], "dead", "Rejected: negative")
     assert (await mq.batch(batch.id).results())[0] == b"[1]"
-    assert (await error_of(mq.topic(TOPIC).returning(str).batch(batch.id).results())).code == "codec"
+    assert (await error_of(mq.topic(TOPIC).returning(int).batch(batch.id).results())).code == "codec"
 
 
 async def test_results_may_exceed_one_reply(virtual_cluster, monkeypatch):
