@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from typing import Any
 
 import pytest
 
@@ -127,9 +127,9 @@ async def test_timed_out_transaction_is_reported_and_the_next_succeeds(
     await mq.topics.create(name, partitions=3)
     append = TwoPhases._append
 
-    async def late(self: TwoPhases, identity: Identity, parts: Sequence[Part], timeout_s: float) -> list[Stored]:
+    async def late(*arguments: Any) -> list[Stored]:
         await asyncio.sleep(1.5)
-        return await append(self, identity, parts, timeout_s)
+        return await append(*arguments)
 
     monkeypatch.setattr(TwoPhases, "_append", late)
     with pytest.raises(CorgiError) as found:
@@ -176,12 +176,19 @@ async def test_internal_error_takes_precedence_over_a_refusal(
 ) -> None:
     await mq.topics.create(name, partitions=3)
 
+    async def write_to_two_topics() -> None:
+        async with mq.atomic() as tx:
+            tx.publish(name, b"a", partition=0)
+            tx.publish(f"{name}-other", b"b", partition=1)
+            tx.publish(name, b"c", partition=1)
+
     def spoilt(_: Identity, part: Part, **__: bool) -> bytes:
         raise CorgiError("record-too-large") if part.partition == 0 else ZeroDivisionError("a bug")
 
+    await mq.topics.create(f"{name}-other", partitions=3)
     monkeypatch.setattr(Identity, "stamp", spoilt)
     with pytest.raises(ZeroDivisionError):
-        await both(mq.atomic(), name)
+        await write_to_two_topics()
 
 
 @pytest.mark.parametrize("code", ["transaction-aborted", "transaction-in-progress"])
