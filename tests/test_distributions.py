@@ -224,6 +224,14 @@ def test_client_wheel_explains_the_missing_server(client_site: Site, arguments: 
 
 
 @pytest.mark.long
+def test_client_wheel_runs_a_worker(client_site: Site, corgi_embedded) -> None:
+    servers = corgi_embedded.servers
+    (client_site.folder / "application.py").write_text("def serve(mq):\n    print(mq.servers)\n")
+    done = client_site.python("-m", "corgi", "worker", "application:serve", "--cluster", servers)
+    assert (done.returncode, done.stdout) == (0, f"{servers}\n"), done.stderr
+
+
+@pytest.mark.long
 def test_full_wheel_runs_a_node(full_wheel: Path, tmp_path: Path) -> None:
     Site(tmp_path, full_wheel, requirements=project()["project"]["dependencies"]).check(USE_SERVER)
 

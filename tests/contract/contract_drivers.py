@@ -20,8 +20,9 @@ class Driver:
     Attributes:
         name: The name in reports and in the variable CONTRACT.
         prefix: Its application is ``contract_PREFIX``, and a queue is the topic ``PREFIX.QUEUE``, or ``sqs-QUEUE``.
-        command: The arguments of ``python -m`` that start a worker. ``{queue}`` and ``{worker}`` are replaced.
+        command: The arguments of ``python -m`` that start a worker. ``{queue}``, ``{worker}`` and ``{url}`` are set.
         adapter: Whether it creates its topics, stores results, and outlives a missing or replaced cluster.
+        restarts: Whether it outlives a missing or replaced cluster although it is no adapter.
         results: Whether its topics have results, which its workers store.
         prefetches: Whether a busy worker always holds further tasks.
         timed_leases: Whether a lease can end in an outage or at a deadline, even if its worker is alive.
@@ -36,6 +37,7 @@ class Driver:
     prefix: str
     command: str
     adapter: bool = True
+    restarts: bool = False
     results: bool = False
     prefetches: bool = True
     timed_leases: bool = False
@@ -44,6 +46,10 @@ class Driver:
     quick: bool = True
     exempt: Mapping[str, str] = field(default_factory=dict)
     application: str = ""
+
+    @property
+    def outlives_cluster(self) -> bool:
+        return self.adapter or self.restarts
 
 
 _CELERY = f"celery -A contract_celery worker -c {SLOTS} -Q {{queue}} -n {{queue}}-{{worker}} --without-mingle -P"
@@ -63,6 +69,10 @@ DRIVERS = (
     Driver("run", "sdk", "contract_sdk run", adapter=False, prefetches=False),
     Driver("batches", "sdk", "contract_sdk batches", adapter=False, quick=False),
     Driver("results", "results", "contract_results", adapter=False, results=True, prefetches=False, quick=False),
+    Driver(
+        "worker", "worker", "corgi worker contract_worker:serve --cluster {url}", adapter=False, restarts=True,
+        results=True, prefetches=False,
+    ),
     Driver("receiver", "sdk", "contract_sdk receiver", adapter=False),
     Driver("http", "http", "contract_http", adapter=False, prefetches=False, timed_leases=True),
     Driver(

@@ -243,7 +243,8 @@ class Team:
             # An expired lease always counts as an attempt, so tasks that expire together must get to finish.
             "CONTRACT_CRASH_AFTER_S": "2" if self.driver.timed_leases else "0",
         }
-        words = [sys.executable, "-m", *self.driver.command.format(queue=self._queue, worker=name).split()]
+        command = self.driver.command.format(queue=self._queue, worker=name, url=environment["CONTRACT_URL"])
+        words = [sys.executable, "-m", *command.split()]
         with (self._folder / f"{name}.log").open("wb") as log:
             self.workers[name] = subprocess.Popen(
                 words, env=environment, cwd=self._folder, stdout=log, stderr=log, start_new_session=True

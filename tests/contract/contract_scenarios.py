@@ -153,10 +153,10 @@ def late_cluster(fleet: Fleet) -> None:
     """A framework's worker that starts before the cluster waits for it."""
     fleet.each(Team.kill_workers)
     fleet.kill_nodes()
-    fleet.each(lambda team: team.driver.adapter and team.start_worker())
+    fleet.each(lambda team: team.driver.outlives_cluster and team.start_worker())
     pause(2 * SESSION_S)
     fleet.start_nodes()
-    fleet.each(lambda team: (team.driver.adapter or team.start_worker(), send_eventually(team, LATER[0]), verify(team)))
+    fleet.each(lambda team: (team.workers or team.start_worker(), send_eventually(team, LATER[0]), verify(team)))
 
 
 def new_incarnation(fleet: Fleet) -> None:
@@ -172,7 +172,7 @@ def new_cluster(fleet: Fleet) -> None:
 def _replace_cluster(fleet: Fleet, *, same_id: bool) -> None:
     def continue_(team: Team) -> None:
         team.forget_cluster()
-        if not team.driver.adapter:  # the application decides what to do with "cluster-replaced"
+        if not team.driver.outlives_cluster:  # the application decides what to do with "cluster-replaced"
             team.kill_workers()
             team.create_topic()
             team.start_worker()

@@ -9,9 +9,9 @@ import corgi
 __all__ = ["ERRORS", "outcome", "send"]
 
 
-def send(queue: str, name: str, expires_s: int | None = None, **options: object) -> str:
+def send(queue: str, name: str, expires_s: int | None = None, prefix: str = "results", **options: object) -> str:
     with sending():
-        return client().submit(f"results.{queue}", name, expires=expires_s, **options).id
+        return client().submit(f"{prefix}.{queue}", name, expires=expires_s, **options).id
 
 
 def outcome(sent: str) -> str | None:

@@ -1,1 +1,1 @@
-"""``corgi worker``: runs an application's function in supervised processes (docs/guides/deploying-workers.md)."""
+"""``corgi worker``: runs an application's function in supervised processes (docs/guides/operations/workers.md)."""

@@ -35,7 +35,7 @@ class Child:
         self._plan = plan
         self.report = Report()
         self.stop_reason = ""
-        self.started_at = self._reported_at = time.monotonic()
+        self._reported_at = time.monotonic()
         self._unread = b""
         with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
             lifeline, holder = os.pipe()
@@ -85,6 +85,8 @@ class Child:
 
 def _spawn(plan: Plan, lifeline: int, reports: int) -> subprocess.Popen[bytes]:
     flags: list[str] = getattr(subprocess, "_args_from_interpreter_flags", list)()  # such as -O, -I and -W
+    if os.getcwd() not in sys.path:
+        flags.append("-P")  # a file such as queue.py in the application's folder must not replace a module of the SDK
     if plan.reload:
         flags.append("-B")  # cached bytecode would hide a second change within the same second
     line = [sys.executable, *flags, "-m", "corgi.client.worker.process", str(lifeline), str(reports)]

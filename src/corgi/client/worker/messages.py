@@ -34,7 +34,7 @@ class Report(Struct, frozen=True, kw_only=True):
         unready: Why it cannot take jobs, or "" if it can.
         blocked_s: How long an event loop has not responded.
         memory_bytes: The peak of its resident memory.
-        is_stopping: Whether it was asked to stop, by any process.
+        has_returned: Whether the function has returned without being stopped, so that its work is done.
         mistake: The code, message and hint of the error that kept it from calling the function.
     """
 
@@ -42,5 +42,5 @@ class Report(Struct, frozen=True, kw_only=True):
     unready: str = "starting"
     blocked_s: float = 0.0
     memory_bytes: int = 0
-    is_stopping: bool = False
+    has_returned: bool = False
     mistake: tuple[Code, str, str] | None = None

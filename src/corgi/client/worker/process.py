@@ -58,11 +58,14 @@ class Process:
         self._reports = reports
         self._runs = Runs(plan)
         self._mq: Corgi | None = None
+        self._aborting: asyncio.Task[None] | None = None
         self._unready = "starting"
         self._mistake: tuple[Code, str, str] | None = None
         self._pings: dict[asyncio.AbstractEventLoop, float] = {}  # when each unanswered one was sent
         self._loop: asyncio.AbstractEventLoop | None = None
         self._started_at = time.monotonic()
+        self._reporting = threading.Lock()  # so that an older report cannot follow the last one
+        self._has_returned = False
         self._is_stopping = False
         self._interrupt: Callable[[], object] | None = None  # ends the function, for as long as it runs
         self._interrupt_at = inf
@@ -78,7 +81,7 @@ class Process:
             self._handle_signals()
             self._code = asyncio.run(self._call_async(function)) if is_async(function) else self._call_plain(function)
         except CorgiError as error:
-            self._mistake = (error.code, error.message, error.hint)
+            self._mistake = (error.code, error.message.encode(errors="backslashreplace").decode(), error.hint)
         except (asyncio.CancelledError, KeyboardInterrupt):  # stopped before it had connected
             self._code = Exit.OK
         self._report()
@@ -92,10 +95,10 @@ class Process:
         mq = await self._connect()
         try:
             await function(mq)
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - whatever the application raises
-            code = self._code_after(error)
+        except BaseException as error:  # noqa: BLE001 - whatever the application raises
+            code = self._ended(error)
         else:
-            code = Exit.OK
+            code = self._ended(None)
         await self._close(mq)
         return code
 
@@ -107,17 +110,19 @@ class Process:
             if inspect.iscoroutine(returned := function(blocking.Corgi(thread, mq))):
                 returned.close()
                 raise TypeError("a plain function has returned a coroutine; declare it with `async def`")
-        except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - whatever the application raises
-            code = self._code_after(error)
+        except BaseException as error:  # noqa: BLE001 - whatever the application raises
+            code = self._ended(error)
         else:
-            code = Exit.OK
-        self._interrupt = None
+            code = self._ended(None)
         if not thread.loop.is_closed():  # the function may have closed the client
             thread.call(lambda: self._close(mq))
         return code
 
-    def _code_after(self, error: BaseException) -> Exit:
-        if self._is_stopping and not isinstance(error, Exception):
+    def _ended(self, error: BaseException | None) -> Exit:
+        """Record how the function has ended. Even ``sys.exit(0)`` is a failure, because any handler may call it."""
+        self._interrupt = None
+        self._has_returned = error is None and not self._is_stopping
+        if error is None or (self._is_stopping and isinstance(error, asyncio.CancelledError | KeyboardInterrupt)):
             return Exit.OK
         logs.event(logging.ERROR, "function-failed", error, function=self._plan.function)
         return Exit.FAILURE
@@ -141,9 +146,8 @@ class Process:
 
     async def _close(self, mq: Corgi) -> None:
         """Stop the runs that the function has left behind, as ``gather`` does after an error, and close the client."""
-        self._interrupt = None
         self._stop_runs()
-        while self._runs.active:  # noqa: ASYNC110 - they may belong to other event loops
+        while self._runs.is_draining:  # noqa: ASYNC110 - they may belong to other event loops
             await asyncio.sleep(POLL_S)
         await mq.close()
 
@@ -176,7 +180,7 @@ class Process:
             now = time.monotonic()
             if now >= self._exit_at:
                 os._exit(self._code)
-            if self._is_stopping and self._runs.active:
+            if self._runs.is_draining:
                 self._interrupt_at = max(self._interrupt_at, now + CLEANUP_S)
             if now >= self._interrupt_at and self._interrupt is not None:
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
@@ -196,22 +200,34 @@ class Process:
     def _answer(self, loop: asyncio.AbstractEventLoop) -> None:
         del self._pings[loop]
         if self._mq is not None and loop is self._loop:
-            error = self._mq.connection_error
-            self._unready = "" if error is None else error.code
+            self._check_connection(self._mq)
+
+    def _check_connection(self, mq: Corgi) -> None:
+        """A client never switches to another cluster. Closing it ends the function, and the next process connects."""
+        error = mq.connection_error
+        if error is None:
+            self._unready = "" if self._runs.active else "no-run"
+            return
+        self._unready = error.code
+        if error.code == "wrong-cluster" and self._aborting is None:
+            logs.event(logging.WARNING, "cluster-changed", reason=error.message)
+            self._aborting = asyncio.create_task(mq.__aexit__(type(error), error, None))  # waits for no reply
 
     def _report(self) -> None:
+        with self._reporting, contextlib.suppress(BrokenPipeError):  # the lifeline ends too
+            os.write(self._reports, msgspec.json.encode(self._state()) + b"\n")
+
+    def _state(self) -> Report:
         now = time.monotonic()
         waits = [since for loop, since in self._pings.copy().items() if loop.is_running()]
-        report = Report(
+        return Report(
             has_connected=self._mq is not None,
             unready="stopping" if self._exit_at < inf else self._unready,
             blocked_s=now - (self._started_at if self._loop is None else min(waits, default=now)),
             memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _MAXRSS_UNIT_BYTES,
-            is_stopping=self._is_stopping,
+            has_returned=self._has_returned,
             mistake=self._mistake,
         )
-        with contextlib.suppress(BrokenPipeError):  # the lifeline ends too
-            os.write(self._reports, msgspec.json.encode(report) + b"\n")
 
 
 def main(lifeline: int, reports: int) -> int:

@@ -27,14 +27,21 @@ class Runs:
         self.reports_jobs = plan.log_jobs
         self.active: set[SupervisedRun] = set()
         self._plan = plan
-        self._is_stopped = False
+        self._stopped: set[SupervisedRun] | None = None  # the runs that were active at the stop
         self._sightings: dict[int, _Sighting] = {}
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether a stopped run is still active. Later ones do not count, or a loop around ``mq.run`` would."""
+        return bool(self._stopped and self._stopped & self.active)
 
     def stop(self) -> None:
         """Stop the active runs, and any that starts later."""
-        self._is_stopped = True
-        for run in self.active.copy():
-            run.stop_within(self._plan.grace_s)
+        if self._stopped is None:
+            self._stopped = set()  # first, so that a run that another thread is starting is stopped either way
+            self._stopped.update(self.active)
+            for run in self._stopped:
+                run.stop_within(self._plan.grace_s)
 
     def log_slow_jobs(self, now: float) -> None:
         """Log each job once when the calls of this method have seen it running for too long."""
@@ -51,8 +58,8 @@ class Runs:
     def run_started(self, run: SupervisedRun) -> None:
         self.active.add(run)
         logs.event(logging.INFO, "run-started", group=run.group, topics=",".join(run.topics))
-        if self._is_stopped:
-            run.stop_within(0.0)
+        if self._stopped is not None:
+            run.stop_within(self._plan.grace_s)
 
     def run_ended(self, run: SupervisedRun) -> None:
         logs.event(logging.INFO, "run-ended", group=run.group, topics=",".join(run.topics))

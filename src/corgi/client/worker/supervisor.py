@@ -12,7 +12,7 @@ import logging
 import os
 import random
 import signal
-import time
+from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.base.exit_codes import Exit
@@ -34,7 +34,14 @@ def supervise(plan: Plan, health: tuple[str, int] | None) -> int:
     """Run the processes, and return the exit code. Raises the CorgiError that keeps the first one from starting."""
     logs.configure(plan)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it were ignored, the exit codes would be lost
-    return asyncio.run(Supervisor(plan).run(health))
+
+    async def run() -> int:
+        supervisor = Supervisor(plan)
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, supervisor.on_signal, number)
+        return await supervisor.run(health)
+
+    return asyncio.run(run())
 
 
 class Supervisor:
@@ -42,6 +49,7 @@ class Supervisor:
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
+        self._loop = asyncio.get_running_loop()
         self._children: dict[int, Child] = {}  # by slot
         self._vacant = dict.fromkeys(range(plan.processes), "starting")  # why a slot that needs a process has none
         self._changed = asyncio.Event()  # replaced at each reload; also set at the stop
@@ -53,8 +61,6 @@ class Supervisor:
     async def run(self, health: tuple[str, int] | None) -> int:
         """Return when every process has stopped, or its function has returned."""
         plan = self._plan
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
         async with serving(health, self.status), asyncio.TaskGroup() as tasks:
             logs.event(logging.INFO, "starting", function=plan.function, processes=plan.processes)
             if plan.reload:
@@ -78,9 +84,9 @@ class Supervisor:
     async def _keep_filled(self, slot: int) -> None:
         backoff = Backoff(*RESTART_BACKOFF_S, random.random)
         while self._stopped_at is None:
-            changed, started_at = self._changed, time.monotonic()
+            changed, started_at = self._changed, self._loop.time()
             needs_restart = await self._run_process(slot)
-            if time.monotonic() - started_at >= STABLE_S or changed.is_set():
+            if self._loop.time() - started_at >= STABLE_S or changed.is_set():
                 backoff.reset()
             if changed.is_set():
                 continue
@@ -111,13 +117,12 @@ class Supervisor:
         if child.report.mistake is not None:
             kind, message, hint = child.report.mistake
             return self._after_mistake(CorgiError(kind, message, hint=hint))
-        was_stopped = bool(child.stop_reason) or child.report.is_stopping
-        is_clean = code == 0 or (was_stopped and code == -signal.SIGTERM)  # it had not loaded the function yet
-        ending = {"exit_code": code} if code >= 0 else {"signal": signal.strsignal(-code)}
+        is_clean = code in (0, -signal.SIGTERM)  # it handles the signal only once it has loaded the function
+        ending: dict[str, Any] = {"exit_code": code} if code >= 0 else {"signal": -code}
         logs.event(logging.INFO if is_clean else logging.ERROR, "process-ended", slot=slot, process=child.pid, **ending)
         if self._stopped_at is not None and not is_clean:
             self._code = self._code or Exit.FAILURE
-        return was_stopped or not is_clean
+        return not child.report.has_returned
 
     async def _watch(self, child: Child) -> int:
         limit, was_stuck = self._plan.memory_bytes_max, False
@@ -154,17 +159,19 @@ class Supervisor:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), RELOAD_POLL_S)
 
-    def _on_signal(self, number: signal.Signals) -> None:
+    def on_signal(self, number: signal.Signals) -> None:
+        """Stop gracefully, or kill the processes if they are stopping already."""
         if self._stopped_at is None:
             logs.event(logging.INFO, "stopping", signal=number.name, grace_s=self._plan.grace_s)
             self._stop()
-        elif time.monotonic() - self._stopped_at >= SAME_SIGNAL_S:
+        elif self._loop.time() - self._stopped_at >= SAME_SIGNAL_S:
             self._code = 128 + number
             for child in self._children.values():
                 child.kill()
 
     def _stop(self) -> None:
-        self._stopped_at = self._stopped_at or time.monotonic()
+        if self._stopped_at is None:
+            self._stopped_at = self._loop.time()
         self._end_processes("stop")
 
     def _end_processes(self, reason: str) -> None:
