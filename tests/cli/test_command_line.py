@@ -49,6 +49,7 @@ def test_help_lists_every_command() -> None:
     done = corgi("--help")
     assert done.returncode == 0
     assert not [name for name in COMMANDS if f"\n  {name} " not in done.stdout]
+    assert "\n\nOperate a cluster:\n  status " in done.stdout
 
 
 @pytest.mark.parametrize("word", ["--help", "--version", "version"])

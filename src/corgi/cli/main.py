@@ -23,44 +23,59 @@ from corgi.cli.terminal import discard_output, print_error, printable, say
 if TYPE_CHECKING:
     from cyclopts import App, CycloptsError
 
-COMMANDS = {
-    "dev": ("corgi.cli.dev:dev", "Run a local cluster in the foreground."),
-    "server": ("corgi.cli.server:server", "Run one node."),
-    "gateway": ("corgi.cli.gateway:gateway", "Serve the HTTP API and the web console."),
-    "worker": ("corgi.cli.worker:app", "Run a function that handles jobs, in supervised processes."),
-    "topic": ("corgi.cli.topic:app", "Create, list, describe, alter, trim and delete topics."),
-    "pub": ("corgi.cli.pub:pub", "Publish lines from stdin or a file."),
-    "sub": ("corgi.cli.sub:sub", "Print messages as they arrive."),
-    "queue": ("corgi.cli.queue:app", "Inspect and manage the queues of a topic."),
-    "job": ("corgi.cli.job:app", "Submit jobs, wait for results, and list or steer jobs."),
-    "timer": ("corgi.cli.timer:app", "List and cancel delayed messages."),
-    "schedule": ("corgi.cli.schedule:app", "Create, list and delete recurring messages."),
-    "get": ("corgi.cli.get:get", "Print the newest message of a key."),
-    "trace": ("corgi.cli.trace:trace", "Show the processing history of messages."),
-    "events": ("corgi.cli.events:events", "Stream delivery, failure and dead-letter events."),
-    "group": ("corgi.cli.group:app", "List, describe, filter, reset and delete consumer groups."),
-    "tx": ("corgi.cli.tx:app", "List open transactions; commit or roll back prepared messages."),
-    "dlq": ("corgi.cli.dlq:app", "List, replay, retry and drop dead letters."),
-    "login": ("corgi.cli.login:login", "Log in through an identity provider."),
-    "logout": ("corgi.cli.login:logout", "Delete and revoke the saved login."),
-    "user": ("corgi.cli.user:app", "Manage users and their permissions."),
-    "token": ("corgi.cli.token:app", "Create, list and revoke login tokens."),
-    "node": ("corgi.cli.node:app", "List, invite, drain, remove and replace the nodes of a cluster."),
-    "cluster": ("corgi.cli.cluster:app", "Create a cluster; manage TLS, replica moves and the feature level."),
-    "kubernetes": ("corgi.cli.kubernetes:app", "Create the Helm chart's certificates; run and resize its nodes."),
-    "backup": ("corgi.cli.backup:app", "Take, list, verify, prune and restore backups."),
-    "store": ("corgi.cli.store:app", "Inspect, verify and move the object store that holds old messages."),
-    "mirror": ("corgi.cli.mirror:app", "Copy topics from Kafka or another Corgi cluster, with their offsets."),
-    "status": ("corgi.cli.status:status", "Show the health of the nodes and Paxos groups."),
-    "support-bundle": ("corgi.cli.support_bundle:support_bundle", "Collect diagnostics for a bug report."),
-    "bench": ("corgi.cli.bench.commands:app", "Measure throughput, latency, failover and memory."),
-    "sim": ("corgi.cli.sim:sim", "Run clusters in the deterministic simulator."),
-    "chaos": ("corgi.cli.chaos:chaos", "Inject faults into a local cluster and verify the client history."),
-    "check": ("corgi.cli.check:check", "Verify a recorded history of Corgi or another broker."),
-    "errors": ("corgi.cli.errors:errors", "Explain an error code."),
-    "completion": ("corgi.cli.completion:completion", "Print a completion script for your shell."),
-    "version": ("corgi.cli.version:version", "Show the version."),
+_BY_TASK = {
+    "Run": {
+        "dev": ("corgi.cli.dev:dev", "Run a local cluster in the foreground."),
+        "server": ("corgi.cli.server:server", "Run one node."),
+        "gateway": ("corgi.cli.gateway:gateway", "Serve the HTTP API and the web console."),
+        "worker": ("corgi.cli.worker:app", "Run a function that handles jobs, in supervised processes."),
+    },
+    "Publish and read": {
+        "topic": ("corgi.cli.topic:app", "Create, list, describe, alter, trim and delete topics."),
+        "pub": ("corgi.cli.pub:pub", "Publish lines from stdin or a file."),
+        "sub": ("corgi.cli.sub:sub", "Print messages as they arrive."),
+        "get": ("corgi.cli.get:get", "Print the newest message of a key."),
+        "timer": ("corgi.cli.timer:app", "List and cancel delayed messages."),
+        "schedule": ("corgi.cli.schedule:app", "Create, list and delete recurring messages."),
+        "tx": ("corgi.cli.tx:app", "List open transactions; commit or roll back prepared messages."),
+    },
+    "Manage jobs and consumers": {
+        "job": ("corgi.cli.job:app", "Submit jobs, wait for results, and list or steer jobs."),
+        "queue": ("corgi.cli.queue:app", "Inspect and manage the queues of a topic."),
+        "group": ("corgi.cli.group:app", "List, describe, filter, reset and delete consumer groups."),
+        "dlq": ("corgi.cli.dlq:app", "List, replay, retry and drop dead letters."),
+        "trace": ("corgi.cli.trace:trace", "Show the processing history of messages."),
+        "events": ("corgi.cli.events:events", "Stream delivery, failure and dead-letter events."),
+    },
+    "Control access": {
+        "login": ("corgi.cli.login:login", "Log in through an identity provider."),
+        "logout": ("corgi.cli.login:logout", "Delete and revoke the saved login."),
+        "user": ("corgi.cli.user:app", "Manage users and their permissions."),
+        "token": ("corgi.cli.token:app", "Create, list and revoke login tokens."),
+    },
+    "Operate a cluster": {
+        "status": ("corgi.cli.status:status", "Show the health of the nodes and Paxos groups."),
+        "node": ("corgi.cli.node:app", "List, invite, drain, remove and replace the nodes of a cluster."),
+        "cluster": ("corgi.cli.cluster:app", "Create a cluster; manage TLS, replica moves and the feature level."),
+        "kubernetes": ("corgi.cli.kubernetes:app", "Create the Helm chart's certificates; run and resize its nodes."),
+        "backup": ("corgi.cli.backup:app", "Take, list, verify, prune and restore backups."),
+        "store": ("corgi.cli.store:app", "Inspect, verify and move the object store that holds old messages."),
+        "mirror": ("corgi.cli.mirror:app", "Copy topics from Kafka or another Corgi cluster, with their offsets."),
+        "support-bundle": ("corgi.cli.support_bundle:support_bundle", "Collect diagnostics for a bug report."),
+    },
+    "Measure and test": {
+        "bench": ("corgi.cli.bench.commands:app", "Measure throughput, latency, failover and memory."),
+        "sim": ("corgi.cli.sim:sim", "Run clusters in the deterministic simulator."),
+        "chaos": ("corgi.cli.chaos:chaos", "Inject faults into a local cluster and verify the client history."),
+        "check": ("corgi.cli.check:check", "Verify a recorded history of Corgi or another broker."),
+    },
+    "Get help": {
+        "errors": ("corgi.cli.errors:errors", "Explain an error code."),
+        "completion": ("corgi.cli.completion:completion", "Print a completion script for your shell."),
+        "version": ("corgi.cli.version:version", "Show the version."),
+    },
 }
+COMMANDS = {name: command for commands in _BY_TASK.values() for name, command in commands.items()}
 
 _GROUPS = (
     "topic",
@@ -97,7 +112,6 @@ First steps:
   echo hello | corgi pub flights
   corgi sub flights --start earliest
 
-Commands:
 {commands}
 
 Use COMMAND --help for examples, and --output json for scripts. Data goes to stdout, messages to stderr.
@@ -240,7 +254,11 @@ def _unknown_command(word: str) -> CorgiError:
 
 def _print_help(stream: TextIO) -> int:
     """Print the top-level help without importing cyclopts or rich, which keeps it fast."""
-    commands = "\n".join(f"  {name:<14} {summary}" for name, (_, summary) in COMMANDS.items())
+    sections = []
+    for task, of_task in _BY_TASK.items():
+        lines = [f"  {name:<14} {summary}" for name, (_, summary) in of_task.items()]
+        sections.append("\n".join([f"{task}:", *lines]))
+    commands = "\n\n".join(sections)
     stream.write(_ABOUT.format(commands=commands, options=connection_options.HELP) + "\n")
     return Exit.OK if stream is sys.stdout else Exit.USAGE
 
