@@ -7,9 +7,6 @@ from collections.abc import Callable
 from types import UnionType
 from typing import NamedTuple
 
-from model.jobs.consuming import StartWorker, StopWorker
-from model.jobs.publishing import Publish
-
 
 class KnownFailure(NamedTuple):
     """A step of this ``kind`` can trigger the fault if ``condition(step, state)`` holds. The rest is an example."""
@@ -22,14 +19,7 @@ class KnownFailure(NamedTuple):
     partitions: int = 1
 
 
-KNOWN = {
-    "stopped-thread-is-not-told": KnownFailure(
-        StopWorker,
-        lambda step, state: state.workers[step.worker].kind == "threads",
-        "a thread is not told that its worker has given up its job",
-        [StartWorker(1, "threads"), Publish(2), StopWorker(1)],
-    ),
-}
+KNOWN: dict[str, KnownFailure] = {}
 
 
 def is_triggered(step, state, allowed=()):

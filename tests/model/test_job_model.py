@@ -31,7 +31,7 @@ def test_program_follows_the_manual(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("known", KNOWN.values(), ids=KNOWN)
-def test_known_failure_still_occurs(known):
-    with pytest.raises(Mismatch, match=re.escape(known.rule)):
-        JobRun.check(*known.steps, features=known.features, partitions=known.partitions)
+def test_known_failures_still_occur():
+    for known in KNOWN.values():  # without parameters, because an empty list would count as a skip
+        with pytest.raises(Mismatch, match=re.escape(known.rule)):
+            JobRun.check(*known.steps, features=known.features, partitions=known.partitions)

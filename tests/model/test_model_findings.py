@@ -277,3 +277,7 @@ def test_retry_waits_for_the_round_of_its_key_while_other_keys_take_turns():
         seed=403229181,
         features=["keyless"],
     )
+
+
+def test_stopped_worker_notifies_its_threads():
+    JobRun.check(StartWorker(1, "threads"), Publish(2), StopWorker(1))

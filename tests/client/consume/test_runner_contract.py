@@ -481,6 +481,24 @@ async def test_a_message_that_is_interrupted_by_shutdown_is_redelivered(consumer
     assert await consumer.drain(attempts=1) == [b"interrupted"]
 
 
+@variants(["partitions-threads", "queues-threads", "queues-sync"])
+async def test_stopped_thread_returns_without_acknowledging(consumer: Consumer) -> None:
+    await consumer.publish(b"long")
+    seen = []
+
+    async def handler(message: Any) -> None:
+        seen.append((message.cancelled, message.abandoned))
+        consumer.stop.set()
+        await eventually(lambda: message.cancelled)
+        seen.append((message.cancelled, message.abandoned))
+
+    totals = await consumer.start(handler, attempts=1, rebalance_timeout="10ms")
+    await eventually(lambda: len(seen) == 2)
+    assert seen == [(False, False), (True, True)]
+    assert (totals.handled, totals.failed) == (0, 0)
+    assert await consumer.drain(attempts=1) == [b"long"]
+
+
 @each_source
 async def test_shutdown_ends_a_handler_that_ignores_one_cancellation(consumer: Consumer) -> None:
     await consumer.publish(b"stubborn")

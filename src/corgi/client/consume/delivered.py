@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from enum import Enum
 from types import SimpleNamespace, TracebackType
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 V = TypeVar("V")
 logger = logging.getLogger("corgi.client")
+ABANDONED: Final = "abandoned"  # the verdict of a handler's copy whose outcome the worker ignores
 Checkpoint = tuple[int, tuple[Range, ...]]
 
 
@@ -39,7 +40,8 @@ class Delivered(Message[V], Generic[V], gc=False):
 
     Attributes:
         attempt: The number of this delivery attempt, starting at 1.
-        cancelled: Whether an operator has cancelled the job. A handler in a thread should check this, and return.
+        cancelled: Whether an operator has cancelled the job, or the worker has abandoned this attempt. A handler in a
+            thread should check this, and return. That return is not an acknowledgement.
     """
 
     attempt: int = 1
@@ -48,6 +50,14 @@ class Delivered(Message[V], Generic[V], gc=False):
     _stored_value: bytes | None = None  # survives decoding, for the dead letter
     _suspect: bool = False  # its previous consumer died
     cancelled: bool = False
+
+    @property
+    def abandoned(self) -> bool:
+        """Whether `cancelled` is set because the worker has given up this attempt, so that the job may run again.
+
+        That happens when the worker stops, the handler times out, or the lease is lost.
+        """
+        return self.verdict is ABANDONED
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the message without its lease. The copy cannot be settled."""
@@ -169,8 +179,13 @@ class BlockingDelivered(Message[V], Generic[V]):
 
     @property
     def cancelled(self) -> bool:
-        """Whether an operator has cancelled the job."""
+        """Whether an operator has cancelled the job, or the worker has abandoned this attempt."""
         return bool(self.inner.cancelled)
+
+    @property
+    def abandoned(self) -> bool:
+        """Whether the worker has given up this attempt, so that the job may run again."""
+        return bool(self.inner.abandoned)
 
     def reject(self, reason: str = "") -> None:
         """Move the message to the dead-letter topic without further attempts."""

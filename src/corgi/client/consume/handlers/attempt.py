@@ -13,8 +13,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, seconds
-from corgi.client.consume.delivered import Delivered, cannot_report_progress, not_delivered
+from corgi.client.consume.delivered import ABANDONED, Delivered, cannot_report_progress, not_delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Decision
 
@@ -26,6 +27,19 @@ class BatchLease(NamedTuple):
     """The ``held`` of the copies in one batch. Its identity distinguishes them from those of earlier batches."""
 
     keeper: Attempt
+
+
+def was_interrupted(error: BaseException | None) -> bool:
+    """Return whether an attempt was ended from outside, so that a thread may still be working on it."""
+    is_timeout = isinstance(error, CorgiError) and error.code == "handler-timeout"
+    return isinstance(error, asyncio.CancelledError) or is_timeout
+
+
+def abandon(copy: Delivered[Any]) -> None:
+    """Ask a thread to return. Call this only once its outcome is ignored, or its return would acknowledge the job."""
+    if not copy.cancelled:
+        copy.verdict = ABANDONED  # first, because a thread reads it after it has seen ``cancelled``
+        copy.cancelled = True
 
 
 class Attempt:

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease
+from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease, abandon, was_interrupted
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
 from corgi.client.consume.handlers.threads import ends_run
 from corgi.client.consume.retry_policy import Rejected, reason_text
@@ -206,7 +206,9 @@ class BatchRunner(HandlerRunner):
         else:
             outcomes = [_Outcome(message, copy.verdict) for message, copy in zip(messages, copies, strict=True)]
             for copy in copies:
-                copy.verdict = SETTLED  # see ``HandlerRunner._attempt``
+                verdict, copy.verdict = copy.verdict, SETTLED  # see ``HandlerRunner._attempt``
+                if verdict is not ACKNOWLEDGED and was_interrupted(error):
+                    abandon(copy)
             interrupted = attempt.revoked or self._is_cancelled()
             self._settle_each(outcomes, None if error is None else _Raised(error, interrupted))
         self.notify()  # successors may be ready

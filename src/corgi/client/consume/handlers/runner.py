@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt
+from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, abandon, was_interrupted
 from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate, observed
 from corgi.client.consume.handlers.placement import Placement
 from corgi.client.consume.handlers.results import Results, is_invalid_result, placed
@@ -41,6 +41,7 @@ BlockingHandler = Callable[[BlockingDelivered[V]], object] | Callable[[BlockingD
 Decode = Callable[[Message[bytes]], Message[Any]]
 
 CANCEL_AGAIN_S = 1.0  # at shutdown, for handlers that keep running after a cancellation
+ABANDONED_S = 1.0  # at shutdown, for abandoned threads to return before their jobs go to other workers
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,6 +226,8 @@ class HandlerRunner:
                 for task in running:
                     task.cancel()
                 await asyncio.wait(running, timeout=CANCEL_AGAIN_S)
+            if self._threads is not None:
+                await self._threads.wait_until_idle(ABANDONED_S)
         finally:
             if self._threads is not None:
                 self._threads.close()
@@ -329,7 +332,10 @@ class HandlerRunner:
         elif error is not None or copy.verdict is not None:
             # An exception's traceback refers to the copy, and the garbage collector cannot free a cycle through that.
             verdict, copy.verdict = copy.verdict, None if copy.verdict is None else SETTLED
+            is_left_running = was_interrupted(error)
             error = self._apply_verdict(attempt, message, verdict, error)
+            if is_left_running and error is not None and not self._at_most_once:  # else no attempt would do the rest
+                abandon(copy)
         if error is None:
             self._handled += 1
             if self._monitor.attempts:

@@ -1,7 +1,7 @@
 """A thread pool for handlers that are plain functions.
 
-Python cannot stop a thread. When an attempt times out or loses its lease, its thread is abandoned: it runs to its end,
-its result is ignored, and a spare thread takes its place.
+Python cannot stop a thread. When an attempt times out, loses its lease or is stopped, its thread is abandoned: its
+message is marked, its result is ignored, and a spare thread takes its place.
 """
 
 from __future__ import annotations
@@ -74,6 +74,14 @@ class HandlerThreads:
                 logger.warning("more than %d abandoned handler threads still run; new messages wait", SPARE_THREADS)
             self._freed.clear()
             await self._freed.wait()
+
+    async def wait_until_idle(self, timeout_s: float) -> None:
+        """Return when no handler runs, or after the timeout."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._busy:
+                    self._freed.clear()
+                    await self._freed.wait()
 
     def call(self, *arguments: object) -> asyncio.Future[Any]:
         """Start the handler in the caller's context, which carries the message's trace."""
