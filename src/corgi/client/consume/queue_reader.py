@@ -134,6 +134,7 @@ class _ReaderSettler:
 
     idle = False
     running = None
+    computes = False
     source: QueueSource
 
     def __init__(self, failures: FailureHandler) -> None:

@@ -151,6 +151,11 @@ class SourceListener(Protocol):
         """The number of handlers that have messages, or None if that is unknown."""
         ...
 
+    @property
+    def computes(self) -> bool:
+        """Whether the handlers occupy the event loop, so that only one runs at a time."""
+        ...
+
     def notify(self, count: int = 1) -> None:
         """Report that about ``count`` messages can be taken, or that the source has stopped."""
         ...

@@ -81,7 +81,9 @@ def taken(first: int, *keys: bytes) -> tuple[Taken, memoryview]:
 
 def begin(shell: Any, **options: Any) -> QueueSource:
     route: Any = SimpleNamespace(name="inbox", topic=INBOX, partitions=1, groups=(0,))
-    runner: Any = SimpleNamespace(notify=lambda _=1: None, revoked=lambda *_: None, idle=False, running=0)
+    runner: Any = SimpleNamespace(
+        notify=lambda _=1: None, revoked=lambda *_: None, idle=False, running=0, computes=False
+    )
     failures: Any = SimpleNamespace(policy=RetryPolicy.from_arguments(5))
     return QueueSource(shell, [route], "app", 1000, failures, runner, prefetch_bytes=1 << 20, **options)
 

@@ -19,6 +19,7 @@ from corgi.client.consume.delivered import Delivered, location
 
 logger = logging.getLogger("corgi.client")
 ITERATION_S = 0.010  # handlers may start for this long before the loop must poll its sockets again
+COMPUTING_S = 0.050  # handlers that do not yield for this long, one after another, are taken to compute
 BLOCKED_S = 1.0  # a handler that does not yield for this long is reported
 WARNING_INTERVAL_S = 10.0
 REMEMBERED_SESSIONS = 5  # session timeouts for which a blocking attempt is remembered
@@ -120,16 +121,28 @@ class BlockingMonitor:
     """
 
     def __init__(self, session_s: float, clock: Callable[[], float]) -> None:
-        self.threshold_s = min(BLOCKED_S, session_s / 2)
+        self.threshold_s = min(COMPUTING_S, session_s / 2)
         self.revocations = 0
         self.attempts: dict[tuple[str, int, int], BlockingAttempt] = {}
         self._session_s = session_s
         self._clock = clock
         self._warned_at = -inf
+        self._blocked_until = -inf
+        self._computes_until = -inf
+
+    @property
+    def computes(self) -> bool:
+        """Whether handlers have occupied the loop for most of the recent time. A single pause does not count."""
+        return self._clock() < self._computes_until
 
     def blocked(self, messages: Sequence[Delivered[Any]], duration_s: float) -> None:
         """Record that the handler of these messages did not yield for ``duration_s``."""
         now = self._clock()
+        if now - self._blocked_until < 2 * duration_s:
+            self._computes_until = now + duration_s
+        self._blocked_until = now
+        if duration_s <= min(BLOCKED_S, self._session_s / 2):
+            return
         if now - self._warned_at >= WARNING_INTERVAL_S:
             self._warned_at = now
             logger.warning(

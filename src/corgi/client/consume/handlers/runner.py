@@ -146,6 +146,10 @@ class HandlerRunner:
     def running(self) -> int:
         return len([attempt for attempt in self._workers if attempt.is_running])
 
+    @property
+    def computes(self) -> bool:
+        return self._monitor.computes
+
     def notify(self, count: int = 1) -> None:
         if self._workers and self._source.error is not None:
             self._ended.set()

@@ -11,7 +11,9 @@ The leader of each partition delivers up to that partition's *credit* of unsettl
 3. Paused partitions resume as handlers become free, least recently served first.
 
 A handler that computes occupies the event loop, so fewer run at once than the concurrency allows. The budget therefore
-follows the number of handlers that are seen to run. On a narrow link, it follows the throughput too (``downlink``).
+follows the number of handlers that are seen to run, and such a worker is overloaded as soon as it has far more messages
+than that, or it would keep a whole burst from the other processes. On a narrow link, the budget follows the throughput
+too (``downlink``).
 
 Each refill of a credit costs a consensus round. Unless the caller sets the limit, it therefore rises to the number of
 messages that the worker starts between two checks. If a backlog has raised the budget above ``RESTING_PREFETCH_MAX``,
@@ -33,6 +35,7 @@ from corgi.wire.queue_bounds import ROOM_MAX
 CHECK_INTERVAL_S = 0.1
 WAIT_CHECKS = 3
 KEEP_CHECKS = 10  # an overloaded worker keeps its ready messages if it will start them all within this many checks
+COMPUTING_CHECKS = 3  # the same for a worker whose handlers compute, which does not wait for WAIT_CHECKS either
 BACKLOG_CHECKS = 2  # consecutive checks at its credit after which a partition has a backlog
 PREFETCH_PER_HANDLER = 4
 PREFETCH_MIN = 16
@@ -167,22 +170,27 @@ class Prefetch:
         if self._paused:
             self._resume(1)
 
-    def check(self, *, idle: bool, running: int | None = None, ahead_bytes: float = inf) -> None:
+    def check(
+        self, *, idle: bool, running: int | None = None, ahead_bytes: float = inf, computes: bool = False
+    ) -> None:
         """Apply the rules.
 
         Args:
             idle: Whether a handler is free, or waits for its batch to fill.
             running: The number of handlers that have messages, if it is known.
             ahead_bytes: The number of bytes that may be in transit to the worker.
+            computes: Whether the handlers occupy the event loop. A free one could then start nothing.
         """
         self.checks += 1
+        idle = idle and not computes
         started, starved = self._started, self._starved or idle
         self._started, self._starved = 0, False
         self._rate += (started - self._rate) * RATE_WEIGHT
         for partition, usage in self._usage.items():
             usage.full_checks = usage.full_checks + 1 if usage.peak >= partition.credit else 0
         waits = [since for partition in self._usage if (since := partition.ready_since) is not None]
-        overloaded = bool(waits) and self.checks - min(waits) > WAIT_CHECKS and not idle
+        has_surplus = computes and self._ready_count() > COMPUTING_CHECKS * max(started, 1)
+        overloaded = has_surplus or (bool(waits) and self.checks - min(waits) > WAIT_CHECKS and not idle)
         if overloaded and self._budget > self._limit:  # the handlers are no longer fast
             self._rate = min(self._rate, started)
         if starved and not overloaded:  # the budget has limited the rate, so the average would raise it only slowly
@@ -196,7 +204,7 @@ class Prefetch:
         self._is_raised |= self._budget > self._resting_limit
         self.fit_link(running, ahead_bytes)
         if overloaded:
-            self._pause(keeps=sum([one.ready_count for one in self._usage]) <= KEEP_CHECKS * min(self._rate, started))
+            self._pause(keeps=not has_surplus and self._ready_count() <= KEEP_CHECKS * min(self._rate, started))
         else:
             self._rebalance(starved=starved)
             self._resume(len(self._paused) if idle else started)
@@ -218,6 +226,9 @@ class Prefetch:
         for partition in self._usage:
             if partition.credit >= HYSTERESIS * share:
                 partition.set_credit(share)
+
+    def _ready_count(self) -> int:
+        return sum([partition.ready_count for partition in self._usage])
 
     def _share_among(self, partitions: int) -> int:
         return min(even_credit(self._budget, partitions), max(self._limit, FAST_PER_PARTITION))

@@ -301,6 +301,8 @@ class Pump:
 
     # SourceListener
 
+    computes = False
+
     @property
     def running(self) -> int:
         return len(self._unsettled)

@@ -415,8 +415,12 @@ class QueueSource:
             for partition in filter(attrgetter("run_starts"), self.partitions):
                 self._prefetch.started(partition, partition.run_starts)
                 partition.run_starts = 0
+            listener = self._listener
             self._prefetch.check(
-                idle=self._listener.idle, running=self._listener.running, ahead_bytes=self._ahead_bytes()
+                idle=listener.idle,
+                running=listener.running,
+                ahead_bytes=self._ahead_bytes(),
+                computes=listener.computes,
             )
             if self._prefetch.active:
                 self._check_soon()
