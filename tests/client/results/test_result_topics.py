@@ -208,6 +208,8 @@ async def test_synchronous_client():
                 assert (job.result(), mq.job(job.id).result()) == (42, b"42")
                 assert mq.request(TOPIC, b"4", timeout=PATIENCE_S) == b"8"
                 assert mq.submit_batch(TOPIC, [b"1", b"not a number"]).result(PATIENCE_S).failed == {1: "dead"}
+                first, again = [typed.submit_batch([1, 2], dedup_id="pair") for _ in range(2)]
+                assert (again.duplicate, typed.batch(first.id).results(PATIENCE_S)) == (True, [2, 4])
             finally:
                 stop.set()
                 worker.join()
