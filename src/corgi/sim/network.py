@@ -3,7 +3,8 @@
 In stream mode a link behaves like TCP: messages arrive in order, a blocked direction holds them, and they are lost only
 with the connection. When a process dies, its earlier messages still arrive and the peer sees the close later. In
 datagram mode single messages are dropped, duplicated and reordered, which is harsher than a real deployment and
-stresses the core. ``trouble`` applies the same faults to one direction in either mode. Heartbeats have their own
+stresses the core. Only the parts of a large message keep their order, or else hardly any such message would arrive.
+``trouble`` applies the same faults to one direction in either mode, also to parts. Heartbeats have their own
 connection.
 
 A link may have limited bandwidth. ``waiting`` counts the bytes in transit to a node, including held ones, which senders
@@ -21,7 +22,7 @@ from math import log
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.paxos.messages import PeerMessage
-from corgi.paxos.node_messages import Gossip, Heartbeat, LinkProbe
+from corgi.paxos.node_messages import Gossip, Heartbeat, LinkProbe, Part
 from corgi.sim.process import Process
 from corgi.sim.world import World
 
@@ -304,7 +305,8 @@ class SimNetwork:
         end.sending = (end.sending[0] + FRAME_BYTES + len(payload), bytes_per_s)
         end.free_at = max(end.free_at, self.world.now) + len(payload) / bytes_per_s
         arrival = end.free_at + self._delay(source) + defect.delay_s
-        drop, duplicate, ordered = trouble.drop, trouble.duplicate, not options.datagrams
+        drop, duplicate = trouble.drop, trouble.duplicate
+        ordered = not options.datagrams or isinstance(message, Part)
         if options.datagrams:
             drop = max(drop, options.drop, self.loss.get(source, 0.0))
             duplicate = max(duplicate, options.duplicate)
