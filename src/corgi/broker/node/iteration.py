@@ -53,6 +53,7 @@ class Iteration:
         self._agenda = requests.agenda
         self._backups_scope = services.supervisor.service_scope(backups)
         self._flushed_options = ctx.options
+        self._flushed_level = ctx.meta.level
         self.maintenance_left = False
 
     def flush(self) -> None:  # noqa: C901 - the hot path avoids calls
@@ -89,8 +90,9 @@ class Iteration:
                 ctx.scopes.call_as(owner, call)
         if self._applier.changed:
             self._report_applied()
-        if ctx.options is not self._flushed_options:
+        if ctx.options is not self._flushed_options or ctx.meta.level != self._flushed_level:
             self._flushed_options = ctx.options
+            self._flushed_level = ctx.meta.level
             self._services.metadata.wake()
         if self._agenda.ready or self._agenda.deadline < inf:
             self._agenda.flush()

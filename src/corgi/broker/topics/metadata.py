@@ -142,10 +142,6 @@ class MetadataQueries(Service):
     def discard(self) -> None:
         self._notifying = False
 
-    def applied(self, group: PaxosGroup) -> None:
-        if self._host.meta.level != self._level:
-            self.wake()
-
     def next_deadline(self) -> float | None:
         has_news = (self._leaders or self._names) and not self._notifying
         is_outdated = self._host.options is not self._options or self._host.meta.level != self._level
