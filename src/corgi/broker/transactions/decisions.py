@@ -290,7 +290,8 @@ class Decisions:
         scanned = 0
         for key, stored in islice(round_, EXPIRED_PER_SCAN):
             scanned += 1
-            if key[:1] == TRANSACTION and now_ms - stored.log_time_ms > IDLE_MS and key not in self.live[group.id]:
+            is_idle = key[:1] == TRANSACTION and now_ms - stored.log_time_ms > IDLE_MS
+            if is_idle and decode(stored.body).state == Phase.DONE:  # after a start, ``live`` may not be filled yet
                 self._host.driver.spawn(self.records.replace(key[1:].decode(), stored.version, None, SUBMIT_TIMEOUT_S))
         if scanned < EXPIRED_PER_SCAN:
             del self._idle[group.id]

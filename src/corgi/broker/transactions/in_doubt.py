@@ -24,6 +24,7 @@ import msgspec
 
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
+from corgi.base.limits import TRANSACTION_IDLE_S
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future, all_done
@@ -186,6 +187,8 @@ class InDoubt:
             elif now - since >= STRAY_S:
                 since = now  # check again if it is still there
                 self._host.driver.spawn(self._end_stray(group.id, producer_id, transaction))
+                if self._host.elapsed_ms(group.id) - fence.log_time_ms > TRANSACTION_IDLE_S * 1000:
+                    self._host.driver.spawn(self._end_orphan(group.id, producer_id, transaction))
             strays[producer_id] = transaction, since
 
     async def _end_stray(self, group: GroupId, producer_id: int, transaction: _Transaction) -> None:
@@ -217,6 +220,20 @@ class InDoubt:
         failure = await failure_of(self._decisions.write(name, record, aborted, SUBMIT_TIMEOUT_S))
         if failure is None or failure.code != "unsettled":
             await self._decisions.finish(name, SUBMIT_TIMEOUT_S)
+
+    async def _end_orphan(self, group: GroupId, producer_id: int, transaction: _Transaction) -> None:
+        """Abort a transaction whose record was deleted as idle, as releases up to 0.7.0 could do after a long outage.
+
+        Nobody can commit it: a name without a record gets a new producer.
+        """
+        asked = dict.fromkeys(map(GroupId, range(self._host.options.groups)), producer_id)
+        results = await self._queries.query(None, NAMES, asked, SUBMIT_TIMEOUT_S)
+        if results.error or any(results.all()):
+            return
+        self._host.count("transactions_without_record")
+        epoch, number = transaction
+        body = encode_marker(producer_id, min(epoch + 1, EPOCH_MAX), number, self._host.wall_ms(), commit=False)
+        await write_marker(self._host, group, body, SUBMIT_TIMEOUT_S)
 
     async def _name_of(self, producer_id: int) -> str | None:
         """Look up a producer's name, which its parts do not carry."""
