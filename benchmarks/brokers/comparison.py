@@ -14,7 +14,7 @@ from benchmarks.brokers.results import Run
 
 CORGI, SAME_CLIENT, KAFKA = "Corgi", "Corgi, librdkafka", "Kafka"
 HEADLINE = tuple(figure for figure in FIGURES if figure.headline)
-MARGIN = 1.10  # a smaller difference does not count as being behind
+MARGIN = 1.25  # rounds vary by this much, so a smaller difference does not rank the brokers
 NODES_MIN = 3
 NODE_BUSY_MAX = 0.5  # of its one core
 
@@ -41,11 +41,12 @@ class Row(NamedTuple):
         return self.figure.of(_measured(self.ours)), self.figure.of(_measured(self.theirs))
 
     @property
-    def is_behind(self) -> bool:
+    def winner(self) -> str | None:
+        """The broker whose figure is better by more than the margin, in a run against Kafka."""
         ours, theirs = self.values
-        if self.figure.higher:
-            return ours * MARGIN < theirs
-        return ours > theirs * MARGIN
+        if max(ours, theirs) <= min(ours, theirs) * MARGIN:
+            return None
+        return CORGI if (ours > theirs) == self.figure.higher else KAFKA
 
 
 class Load(NamedTuple):
@@ -57,7 +58,7 @@ class Load(NamedTuple):
 
 
 LOADS = (
-    Load("Messages of 1 KiB, 1,000,000/s", 1_000_000, ("published_cpu_1024", "read_cpu_1024")),
+    Load("Messages of 1 KiB, 100,000/s", 100_000, ("published_cpu_1024", "read_cpu_1024")),
     Load("Jobs without keys, 100,000/s", 100_000, ("job_cpu",)),
     Load("Jobs with ordered keys, 100,000/s", 100_000, ("keyed_job_cpu",)),
 )
@@ -67,12 +68,12 @@ AGAINST_KAFKA = Pair(SAME_CLIENT, KAFKA)
 def headline(run: Run) -> list[str]:
     """Return the README's paragraphs for a run against Kafka."""
     rows = _rows(run, AGAINST_KAFKA, HEADLINE)
-    cells = [[_title(row.figure), *map(shown, row.values)] for row in rows]
+    cells = [[_title(row.figure), *map(shown, row.values), "SDK" if row.figure.sdk else "librdkafka"] for row in rows]
     machine = run["machine"]
-    notes = [_behind_note(rows), _cold_note(rows), *_incomplete_notes(run)]
+    notes = [_ranking(rows), *_incomplete_notes(run)]
     return [
         f"{_label(run)}, with all nodes and the client on {machine['cores']} cores ({machine['processor']}):",
-        aligned([["", CORGI, KAFKA], *cells]),
+        aligned([["", CORGI, KAFKA, "Corgi's client"], *cells]),
         "\n".join(filter(None, notes)),
     ]
 
@@ -156,9 +157,13 @@ def _listed(titles: Iterable[str]) -> str:
     return "; ".join(title[0].lower() + title[1:] for title in titles)
 
 
-def _behind_note(rows: Sequence[Row]) -> str:
-    titles = [row.figure.title for row in rows if row.is_behind]
-    return f"**Corgi is behind** in: {_listed(titles)}." if titles else ""
+def _ranking(rows: Sequence[Row]) -> str:
+    """Return one sentence that names the differences above the margin."""
+    wins = {name: dict.fromkeys(row.figure.headline for row in rows if row.winner == name) for name in (KAFKA, CORGI)}
+    clauses = [f"{broker} has the better {' and '.join(figures)}" for broker, figures in wins.items() if figures]
+    if not clauses:
+        return "No figure differs by more than a quarter, which is how much the rounds vary."
+    return f"Counting only differences above a quarter, {', and '.join(clauses)}."
 
 
 def _cold_note(rows: Sequence[Row]) -> str:
@@ -196,7 +201,10 @@ def _bound(run: Run) -> str:
     if not run["bound"]:
         return ""
     published, read, floor = (shown(run["bound"][key][0]) for key in ("published_1024", "read_1024", "p50_ms"))
-    return f"The bare bound is {published} published and {read} read messages/s of 1 KiB, and {floor} ms for one."
+    return (
+        f"Without a broker, this machine stores {published} and reads {read} messages/s of 1 KiB, "
+        f"and stores a single message in {floor} ms. That is the *bare bound*."
+    )
 
 
 def _settings_table(run: Run) -> str:

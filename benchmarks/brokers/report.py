@@ -15,23 +15,24 @@ NOTHING = "–"
 class Figure(NamedTuple):
     """One table row. ``higher`` means that a higher value is better, and ``of`` aggregates the rounds.
 
-    A ``headline`` is in the README. Against Kafka, Corgi's client is librdkafka too, unless ``sdk`` is set.
+    A figure with a ``headline`` is in the README, whose summary calls it by that name. Against Kafka, Corgi's client
+    is librdkafka too, unless ``sdk`` is set.
     """
 
     key: str
     title: str
     unit: str
     higher: bool = False
-    headline: bool = False
+    headline: str = ""
     sdk: bool = False
     of: Callable[[Sequence[float]], float] = statistics.median
 
 
 FIGURES = (
     Figure("published_100", "Publish rate, 100 B", "messages/s", higher=True),
-    Figure("published_1024", "Publish rate, 1 KiB", "messages/s", higher=True, headline=True),
+    Figure("published_1024", "Publish rate, 1 KiB", "messages/s", higher=True, headline="publish rate"),
     Figure("read_100", "Backlog read rate, 100 B", "messages/s", higher=True),
-    Figure("read_1024", "Backlog read rate, 1 KiB", "messages/s", higher=True, headline=True),
+    Figure("read_1024", "Backlog read rate, 1 KiB", "messages/s", higher=True, headline="read rate"),
     Figure("published_cpu_100", "Broker CPU per published message, 100 B", "µs"),
     Figure("published_cpu_1024", "Broker CPU per published message, 1 KiB", "µs"),
     Figure("read_cpu_100", "Broker CPU per message read, 100 B", "µs"),
@@ -42,8 +43,10 @@ FIGURES = (
     Figure("replay_disk", "Replay of single messages, disk", "messages/s", higher=True),
     Figure("replay_cached_cpu", "Broker CPU per replayed message, page cache", "µs"),
     Figure("replay_disk_cpu", "Broker CPU per replayed message, disk", "µs"),
-    Figure("jobs", "Job rate through the SDK", "jobs/s", higher=True, sdk=True, headline=True),
-    Figure("keyed_jobs", "Job rate, Corgi with 10,000 ordered keys", "jobs/s", higher=True, sdk=True),
+    Figure("jobs", "Job rate without keys", "jobs/s", higher=True, sdk=True, headline="job rate"),
+    Figure(
+        "keyed_jobs", "Job rate, Corgi with 10,000 ordered keys", "jobs/s", higher=True, sdk=True, headline="job rate"
+    ),
     Figure("batch_jobs", "Job rate, Corgi with a batch handler", "jobs/s", higher=True, sdk=True),
     Figure("job_cpu", "Broker CPU per job", "µs", sdk=True),
     Figure("keyed_job_cpu", "Broker CPU per job, Corgi with 10,000 ordered keys", "µs", sdk=True),
@@ -56,18 +59,18 @@ FIGURES = (
     Figure("share_client", "Client CPU of the share consumers", "cores"),
     Figure("single_job_cpu", "Broker CPU per job of a share consumer, single messages", "µs"),
     Figure("awaited_p50_ms", "One awaited publish at 200/s, p50", "ms"),
-    Figure("awaited_p99_ms", "One awaited publish at 200/s, p99", "ms", headline=True),
+    Figure("awaited_p99_ms", "One awaited publish at 200/s, p99", "ms", headline="publish latency"),
     Figure("awaited_p999_ms", "One awaited publish at 200/s, p99.9", "ms"),
     Figure("awaited_cpu", "Broker CPU per awaited publish at 200/s", "µs"),
     Figure("p50_ms", "Latency of one publish, p50", "ms"),
     Figure("p99_ms", "Latency of one publish, p99", "ms"),
     Figure("delivery_p50_ms", "End-to-end latency of one message, p50", "ms"),
     Figure("steady_p50_ms", "End-to-end latency at 2,000 keyed messages/s, p50", "ms"),
-    Figure("steady_p99_ms", "End-to-end latency at 2,000 keyed messages/s, p99", "ms", headline=True),
+    Figure("steady_p99_ms", "End-to-end latency at 2,000 keyed messages/s, p99", "ms", headline="end-to-end latency"),
     Figure("steady_cpu", "Broker CPU per message at 2,000 keyed messages/s", "µs"),
     Figure("quiet_idle", "Broker CPU with 100 quiet topics, idle", "% of a core"),
     Figure("quiet_busy", "Broker CPU with 100 quiet topics, 100 messages/s", "% of a core"),
-    Figure("gap_ms", "Write pause when the leader is killed", "ms", headline=True),
+    Figure("gap_ms", "Write pause when the leader is killed", "ms", headline="write pause"),
     Figure("gap_ms", "Write pause when the leader is killed, Corgi through the SDK", "ms", sdk=True),
     Figure("gap_ms", "Longest write pause", "ms", of=max),
     Figure("lost", "Most acknowledged messages lost in a round", "messages", of=max),

@@ -17,5 +17,5 @@ def open_outbox(mq: corgi.sync.Corgi, engine: sa.Engine) -> Outbox:
 
 def sign_up(engine: sa.Engine, outbox: Outbox, name: str) -> None:
     with engine.begin() as connection:
-        outbox.publish(connection, "inbox", f"welcome, {name}", key=name)
+        outbox.publish(connection, "shop.inbox", f"welcome, {name}", key=name)
         connection.execute(sa.insert(customers).values(name=name))

@@ -28,9 +28,9 @@ class Order(msgspec.Struct, frozen=True):
 class Shop:
     def __init__(self, mq: corgi.Corgi) -> None:
         self.mq = mq
-        self.orders = mq.topic("orders", Order)
-        self.prices = mq.topic("prices", str).returning(int)
-        self.invoices = mq.topic("invoices", Order).returning(str)
+        self.orders = mq.topic("shop.orders", Order)
+        self.prices = mq.topic("shop.prices", str).returning(int)
+        self.invoices = mq.topic("shop.invoices", Order).returning(str)
         self.paid: set[str] = set()
         self.reserved: dict[str, str] = {}  # the item of each order
         self.mails: list[str] = []
@@ -38,12 +38,12 @@ class Shop:
 
     async def create_topics(self) -> None:
         topics = self.mq.topics
-        await topics.create("orders", kind="events", partitions=4, exist_ok=True)
-        await topics.create("invoices", kind="jobs", results="1d", exist_ok=True)
-        await topics.create("prices", kind="jobs", results="1m", exist_ok=True)
-        await topics.create("exports", kind="jobs", exist_ok=True)
-        await topics.create("inbox", kind="inboxes", partitions=4, exist_ok=True)
-        await self.mq.groups.set_filter("mail", "orders", {"type": ["order.paid", "order.cancelled"]})
+        await topics.create("shop.orders", kind="events", partitions=4, exist_ok=True)
+        await topics.create("shop.invoices", kind="jobs", results="1d", exist_ok=True)
+        await topics.create("shop.prices", kind="jobs", results="1m", exist_ok=True)
+        await topics.create("shop.exports", kind="jobs", exist_ok=True)
+        await topics.create("shop.inbox", kind="inboxes", partitions=4, exist_ok=True)
+        await self.mq.groups.set_filter("mail", "shop.orders", {"type": ["order.paid", "order.cancelled"]})
 
     async def work(self, **options) -> None:
         """Run all services. The options are those of `mq.run`, such as `stop`."""
@@ -53,7 +53,7 @@ class Shop:
             self.orders.run(self.mail, group="mail", **options),
             self.invoices.run(self.render, group="workers", concurrency=8, **options),
             self.prices.run(self.quote, group="workers", **options),
-            self.mq.run(self.export, "exports", group="accounting", **options),
+            self.mq.run(self.export, "shop.exports", group="accounting", **options),
         )
 
     # An order and its three services
@@ -61,8 +61,8 @@ class Shop:
     async def place(self, order: Order) -> None:
         value = msgspec.json.encode(order)
         async with self.mq.atomic() as tx:
-            tx.publish("orders", value, key=order.id, headers={"type": "order.placed"})
-            tx.publish("orders", value, key=order.id, headers=DUE, delay=TIME_TO_PAY, timer_id=order.id)
+            tx.publish("shop.orders", value, key=order.id, headers={"type": "order.placed"})
+            tx.publish("shop.orders", value, key=order.id, headers=DUE, delay=TIME_TO_PAY, timer_id=order.id)
 
     async def pay(self, order: Order) -> None:
         await self.orders.publish(order, key=order.id, headers={"type": "order.paid"})
@@ -89,12 +89,12 @@ class Shop:
         order = message.value
         text = f"{order.id} is {message.header('type').decode().removeprefix('order.')}"
         self.mails.append(f"to {order.customer}: {text}")
-        await self.mq.publish("inbox", text, key=order.customer, dedup_id=text)
+        await self.mq.publish("shop.inbox", text, key=order.customer, dedup_id=text)
 
     # An inbox for each customer
 
     async def next_notification(self, customer: str) -> str:
-        async with self.mq.queue("inbox", customer, group="app") as inbox:
+        async with self.mq.queue("shop.inbox", customer, group="app") as inbox:
             message = await anext(inbox)
             message.ack()
             return message.value.decode()
@@ -130,7 +130,7 @@ class Shop:
     # An export after many jobs
 
     async def close_month(self, month: str, orders: list[Order]) -> None:
-        await self.invoices.submit_batch(orders, then=corgi.Message(topic="exports", value=month.encode()))
+        await self.invoices.submit_batch(orders, then=corgi.Message(topic="shop.exports", value=month.encode()))
 
     async def export(self, message: corgi.Delivered[bytes]) -> None:
         batch = await self.mq.batch(message.header("corgi-batch").decode()).result()
@@ -145,7 +145,7 @@ async def main(servers: str | None) -> None:
         await shop.place(apple)
         await shop.place(fig)
         await shop.pay(apple)
-        await mq.timers.fire_all("orders")  # half an hour later
+        await mq.timers.fire_all("shop.orders")  # half an hour later
         await shop.close_month("May", [Order(f"m-{number}", "ada", "fig") for number in range(100)])
         invoice = await shop.start_invoice(apple)
         await shop.work(until_idle=True)

@@ -25,7 +25,7 @@ async def shop(corgi_embedded):
 
 async def test_unpaid_order_is_cancelled(shop):
     await shop.place(APPLE)
-    await shop.mq.timers.fire_all("orders")
+    await shop.mq.timers.fire_all("shop.orders")
     await shop.work(until_idle=True)
     assert shop.mails == ["to ada: o-1 is cancelled"]
     assert shop.reserved == {}
@@ -34,7 +34,7 @@ async def test_unpaid_order_is_cancelled(shop):
 async def test_paid_order_stays_reserved(shop):
     await shop.place(APPLE)
     await shop.pay(APPLE)
-    await shop.mq.timers.fire_all("orders")
+    await shop.mq.timers.fire_all("shop.orders")
     await shop.work(until_idle=True)
     assert shop.reserved == {"o-1": "apple"}
     assert await shop.next_notification("ada") == "o-1 is paid"
@@ -42,9 +42,9 @@ async def test_paid_order_stays_reserved(shop):
 
 async def test_more_time_moves_the_only_timer(shop):
     await shop.place(APPLE)
-    (before,) = (await shop.mq.timers.list("orders")).next
+    (before,) = (await shop.mq.timers.list("shop.orders")).next
     await shop.allow_more_time(APPLE, "1d")
-    (after,) = (await shop.mq.timers.list("orders")).next
+    (after,) = (await shop.mq.timers.list("shop.orders")).next
     assert after.time > before.time
 
 
@@ -83,4 +83,4 @@ async def test_only_a_committed_sign_up_is_welcomed(shop, corgi_embedded, tmp_pa
             sign_up(engine, outbox, "ada")
         assert await shop.next_notification("ada") == "welcome, ada"
     engine.dispose()
-    assert len(await shop.mq.history("inbox", "ada")) == 1
+    assert len(await shop.mq.history("shop.inbox", "ada")) == 1

@@ -66,20 +66,30 @@ def cells(table: str) -> dict[str, list[str]]:
 def test_headline_has_one_median_in_each_cell() -> None:
     label, table, _ = comparison.headline(run(50))
     assert label.startswith("Corgi 1.0 against Kafka 1.0, in one run on 2026-01-01")
-    assert cells(table)[PUBLISH] == ["50", "100"]
-    assert cells(table)["Job rate through the SDK (jobs/s)"] == ["10", "40"]
-    assert cells(table)[f"{PAUSE} (ms)"] == ["130", "9,000"]
-    assert len(comparison.HEADLINE) <= 6
+    assert cells(table)[PUBLISH] == ["50", "100", "librdkafka"]
+    assert cells(table)["Job rate without keys (jobs/s)"] == ["10", "40", "SDK"]
+    assert cells(table)[f"{PAUSE} (ms)"] == ["130", "9,000", "librdkafka"]
+    assert len(comparison.HEADLINE) <= 7
 
 
-@pytest.mark.parametrize(("ours", "behind"), [(50, "publish rate, 1 KiB; job rate"), (95, "job rate")])
-def test_headline_says_where_corgi_is_behind(ours: float, behind: str) -> None:
-    assert f"**Corgi is behind** in: {behind} through the SDK." in comparison.headline(run(ours))[-1]
+@pytest.mark.parametrize(
+    ("ours", "kafka_wins", "corgi_wins"),
+    [
+        (79, "publish rate and job rate", "write pause"),
+        (81, "job rate", "write pause"),
+        (124, "job rate", "write pause"),
+        (126, "job rate", "publish rate and write pause"),
+    ],
+)
+def test_headline_names_only_differences_above_a_quarter(ours: float, kafka_wins: str, corgi_wins: str) -> None:
+    expected = f"Kafka has the better {kafka_wins}, and Corgi has the better {corgi_wins}."
+    assert expected in comparison.headline(run(ours))[-1]
 
 
-def test_unfinished_warm_up_is_reported() -> None:
-    assert "figures of Kafka still varied" in comparison.headline(run(50, settled=False))[-1]
-    assert "warm-up" not in comparison.headline(run(50))[-1]
+def test_only_the_page_reports_an_unfinished_warm_up() -> None:
+    assert "figures of Kafka still varied" in "".join(comparison.page(run(50, settled=False)))
+    assert "warm-up" not in "".join(comparison.page(run(50)))
+    assert "warm-up" not in "".join(comparison.headline(run(50, settled=False)))
 
 
 def test_figure_without_a_successful_round_is_reported_as_missing() -> None:
@@ -109,7 +119,7 @@ FURTHER_FIGURES = {
     "throughput": ("read_1024", "published_cpu_1024", "read_cpu_1024"),
     "awaited": ("awaited_p99_ms",),
     "steady": ("steady_p99_ms",),
-    "jobs": ("job_cpu",),
+    "jobs": ("job_cpu", "keyed_jobs"),
 }
 
 
@@ -145,7 +155,7 @@ def test_default_run_writes_every_row_and_only_the_generated_parts(monkeypatch, 
     assert document["clients"]["Kafka"]["rounds"]["jobs"] == [20, 20, 20]
     assert document["clients"]["Kafka"]["warm_ups"]["jobs"]["rounds"]
     assert comparison.missing(document) == []
-    assert cells(comparison.page(document)[-1])["Messages of 1 KiB, 1,000,000/s"] == ["40", "40", "80"]
+    assert cells(comparison.page(document)[-1])["Messages of 1 KiB, 100,000/s"] == ["40", "4", "8"]
     assert cells(comparison.page(document)[-1])["Jobs without keys, 100,000/s"] == ["20", "2", "4"]
     for path, paragraphs in ((PAGE, comparison.page(document)), ("README.md", comparison.headline(document))):
         expected = ["Before.", BEGIN, *filter(None, paragraphs), END, "After.\n"]

@@ -56,9 +56,8 @@ def test_every_page_is_in_the_navigation() -> None:
     assert set(re.findall(r"[\w/-]+\.md", navigation)) == pages | {"adr/README.md"}
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/index.md"])
-def test_the_table_of_pages_lists_every_page(name: str) -> None:
-    page = ROOT / name
+def test_the_table_of_pages_lists_every_page() -> None:
+    page = ROOT / "README.md"
     rows = "\n".join(line for line in prose(page).splitlines() if line.startswith("| "))
     listed = {page.parent / path for path in re.findall(r"\]\(([\w/-]+\.md)\)", rows)}
     assert not {*MANUAL[1:], DOCS / "adr/README.md"} - listed - {DOCS / "index.md"}

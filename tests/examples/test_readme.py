@@ -1,34 +1,44 @@
-"""The program of the README runs, also on a cluster where it has run before."""
+"""The README's job queue runs with its commands, and does what the text below it says."""
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
+import subprocess
+import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from corgi.testing.plugin import RunningBroker
+from waiting import PATIENCE_S, eventually_sync
 
-README = Path(__file__).resolve().parents[2] / "README.md"
-BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-CONNECT = re.compile(r"\bconnect\([^)]*\)")
-RUN = "asyncio.run(main())\n"
+pytestmark = pytest.mark.long
 
-
-def programs(servers: str) -> list[Any]:
-    """Their ``main``, for this event loop."""
-    found = []
-    for block in BLOCK.findall(README.read_text(encoding="utf-8")):
-        assert block.endswith(RUN)
-        scope: dict[str, Any] = {"__name__": "readme"}
-        exec(CONNECT.sub(f"connect({servers!r})", block.removesuffix(RUN)), scope)  # noqa: S102 - our own document
-        found.append(scope["main"])
-    return found
+ROOT = Path(__file__).resolve().parents[2]
+README = (ROOT / "README.md").read_text(encoding="utf-8")
+PROGRAM, COMMANDS = re.findall(r"^```\w+\n(.*?)^```$", README.partition("## Run a job queue")[2], re.M | re.S)[:2]
 
 
-async def test_readme_example_runs_twice(corgi_embedded: RunningBroker, capsys: pytest.CaptureFixture[str]) -> None:
-    (publish,) = programs(corgi_embedded.servers)
-    for _ in range(2):
-        await publish()
-    assert capsys.readouterr().out == "b'table-4' b'2 coffees'\n" * 2
+def test_readme_example_runs_twice_and_deletes_its_jobs(corgi_embedded: RunningBroker, tmp_path: Path) -> None:
+    (tmp_path / "kitchen.py").write_text(PROGRAM, encoding="utf-8")
+    work, submit = (shlex.split(line, comments=True) for line in COMMANDS.splitlines())
+    options = {"cwd": tmp_path, "env": {**os.environ, "CORGI_CLUSTER": corgi_embedded.servers}}
+    with subprocess.Popen([sys.executable, "-m", *work], **options) as worker:
+        try:
+            for _ in range(2):
+                output = subprocess.check_output([sys.executable, *submit[1:]], timeout=PATIENCE_S, **options)
+                assert output == b"b'2 coffees, ready'\n"
+        finally:
+            worker.terminate()
+    assert worker.returncode == 0
+    with corgi_embedded.connect_sync() as mq:
+        eventually_sync(lambda: not mq.history("kitchen", "table-4"))
+
+
+def test_tutorial_has_the_same_queue_and_worker() -> None:
+    tutorial = (ROOT / "docs/getting-started/tutorial.md").read_text(encoding="utf-8")
+    lines = [line for line in PROGRAM.splitlines() if "kind=" in line or "mq.run(" in line]
+    assert len(lines) == 2
+    assert [line for line in lines if line not in tutorial] == []

@@ -1,4 +1,4 @@
-"""The tutorial's blocks, run from top to bottom on the cluster that it describes."""
+"""The tutorial's blocks, run from top to bottom on the cluster that it describes, and then the second tutorial."""
 
 import json
 import os
@@ -22,7 +22,9 @@ TUTORIAL = ROOT / "docs/getting-started/tutorial.md"
 BLOCK = re.compile(r"^(?P<skip><!-- not run -->\n)?```(?P<language>\w+)\n(?P<code>.*?)^```$", re.MULTILINE | re.DOTALL)
 CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 PATIENT = f"connect_timeout={PATIENCE_S}, request_timeout={PATIENCE_S}, publish_timeout={PATIENCE_S}"
-SIMPLE_COMMAND = re.compile(r"corgi [\w\s./%'-]+")
+SIMPLE_COMMAND = re.compile(r"corgi [\w\s./%='-]+")
+MODULE = re.compile(r"# (\w+\.py)\n")
+STOP_JOBS_AT_EXIT = "trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n"
 
 
 @pytest.fixture
@@ -43,7 +45,7 @@ def commands_of(block: re.Match[str]) -> list[list[str]]:
     simple = list(takewhile(SIMPLE_COMMAND.fullmatch, lines))
     commands = [[sys.executable, "-m", *shlex.split(line)] for line in simple]
     if script := "\n".join(lines[len(simple) :]):
-        commands.append(["bash", "-e", "-o", "pipefail", "-c", script])
+        commands.append(["bash", "-e", "-o", "pipefail", "-c", STOP_JOBS_AT_EXIT + script])
     return commands
 
 
@@ -59,6 +61,9 @@ def test_every_block_does_what_the_tutorial_says(cluster: ProcessCluster, tmp_pa
         "PATH": f"{tmp_path / 'bin'}:{os.environ['PATH']}",
         "CORGI_CLUSTER": cluster.native,
     }
+    for block in blocks():
+        if module := MODULE.match(block["code"]):
+            (tmp_path / module[1]).write_text(block["code"], encoding="utf-8")
     output = ""
     commands = [words for block in blocks() if not block["skip"] for words in commands_of(block)]
     for words in commands:
@@ -72,18 +77,17 @@ def test_every_block_does_what_the_tutorial_says(cluster: ProcessCluster, tmp_pa
         output += done.stdout + done.stderr
     assert [node.node for node in cluster.nodes if not node.pid], "nothing was killed"
     for expected in (
+        "b'2 coffees, ready'",
+        "b'1 soup, ready'",
+        "the unicorn is dead",
+        "not on the menu",
+        "attempt 1: ConnectionError: the database is restarting",
+        "1 tea, ready",
+        "the dessert is cancelled",
+        "1 birthday cake",
         "published 27004 messages",
-        "stored at ",
-        "10000 more, errors: {}",
-        "Order(fruit='apples', pieces=3)",
-        "handled by the group: True",
-        "two phases: ",
-        "at least 10,000 bills: True",
+        "10000 bills",
         "published 1 message ",
-        "notified b'bob' b'welcome'",
-        "notified b'ada' b'hello'",
-        "attempt 1: ValueError: cannot render this message",
-        "reminder: b'your tea is ready'",
         "degraded, exit code 3",
         "no-quorum (number 11)",
     ):
@@ -91,6 +95,13 @@ def test_every_block_does_what_the_tutorial_says(cluster: ProcessCluster, tmp_pa
     assert (
         json.loads(next(line for line in output.splitlines() if line.startswith('{"topic": "flights"')))["offset"] == 0
     )
+
+    shop = [sys.executable, "examples/shop/shop.py"]
+    done = subprocess.run(
+        shop, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=4 * PATIENCE_S, check=False
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "exports: ['May: 100 invoices, 0 failed']" in done.stdout
 
 
 def test_skipped_blocks_are_few_and_listed() -> None:

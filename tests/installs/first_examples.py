@@ -41,8 +41,10 @@ def commands(block: str) -> list[list[str]]:
 
 
 def sdk(installation: Installation, servers: str) -> None:
-    save_first_program(installation, servers, "README.md", "example.py")
-    assert installation.run("python", "example.py") == "b'table-4' b'2 coffees'\n"
+    save_first_program(installation, servers, "README.md", "kitchen.py")
+    work, submit = commands(blocks("README.md", "sh", "## Run a job queue")[0])
+    with installation.start("python", "-m", *work):  # the light client has no script
+        assert installation.run(*submit) == "b'2 coffees, ready'\n"
 
 
 def dev_cluster(installation: Installation) -> None:
