@@ -31,7 +31,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.standby import is_primary_group_in
 from corgi.broker.service.steps import STEP
-from corgi.broker.service.waits import failure_of
+from corgi.broker.service.waits import end_of_iteration, failure_of
 from corgi.state.index import PartitionLog
 from corgi.state.retry_table import NO_RETRIES, RetryTable
 from corgi.state.settlement_records import SettledKey
@@ -86,6 +86,12 @@ class BatchWakeUps(Service):
     def leader_changed(self, group: PaxosGroup) -> None:
         if group.replica.leading:
             self._settled(group, [key for key, settled in group.machine.settled.items() if settled.tries.postponed])
+            self._start_wakers()
+
+    def applied(self, group: PaxosGroup) -> None:
+        """Start the wakers that ``_settled`` has asked for, which runs in another service's scope."""
+        if self._starting:
+            self._start_wakers()
 
     def _settled(self, group: PaxosGroup, keys: Collection[SettledKey]) -> None:
         for key in keys:
@@ -97,18 +103,15 @@ class BatchWakeUps(Service):
                 self._wakers[name].notify()
             elif name != topic.name and group.replica.leading:
                 self._starting[name] = None
-                self.wake()
 
     def topics_changed(self, names: Collection[str]) -> None:
         """A node may apply a partition's postponements before it knows the topic."""
         for name in names:
             if name.endswith(job_results.BATCHES_SUFFIX):
                 self._starting[name.removesuffix(job_results.BATCHES_SUFFIX)] = None
+        self._start_wakers()
 
-    def next_deadline(self) -> float | None:
-        return self.host.clock.now() if self._starting else None
-
-    def advance(self, now: float) -> None:
+    def _start_wakers(self) -> None:
         starting, self._starting = self._starting, {}
         for name in starting:
             if name not in self._wakers:
@@ -120,6 +123,7 @@ class BatchWakeUps(Service):
     async def _run(self, name: str) -> None:
         waker = self._wakers[name] = _Waker(self, name)
         try:
+            await end_of_iteration(self.host)  # the other services first learn of the change
             await waker.run()
         finally:
             del self._wakers[name]
