@@ -628,7 +628,7 @@ def reply(
     return StatusReply("c", NodeId(number), "corgi", 1.0, voting, peers, (group,), {})
 
 
-MONITORING_GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/operations/monitoring.md"
+STATUS_REFERENCE = Path(__file__).resolve().parents[2] / "docs/reference/status.md"
 
 
 @pytest.mark.parametrize(
@@ -648,7 +648,7 @@ def test_status_names_each_problem(replies: list[StatusReply], problem: str) -> 
     assert not told["healthy"]
     assert any(problem in words for words in told["problems"])
     assert [one["text"] for one in told["findings"] if one["severity"] == "problem"] == told["problems"]
-    assert all(f"`{one['code']}`" in MONITORING_GUIDE.read_text() for one in told["findings"])
+    assert all(f"`{one['code']}`" in STATUS_REFERENCE.read_text() for one in told["findings"])
 
 
 @pytest.mark.parametrize("level", [2, 3, 4])

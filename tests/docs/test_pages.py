@@ -91,15 +91,15 @@ def test_only_the_upgrade_guide_names_levels_and_releases() -> None:
     pages = [page for part in ("getting-started", "concepts", "guides") for page in (DOCS / part).rglob("*.md")]
     pages.remove(DOCS / "guides/operations/upgrading.md")
     found = [f"{page.name}: {mention}" for page in pages for mention in levels_and_releases(prose(page))]
-    assert not found, 'move these cases to "Older clients and nodes" in the upgrade guide'
+    assert not found, 'move these cases to "Older clients and nodes" in reference/releases.md'
 
 
-@pytest.mark.parametrize("name", ["monitoring.md", "troubleshooting.md"])
+@pytest.mark.parametrize("name", ["reference/status.md", "guides/operations/troubleshooting.md"])
 def test_every_finding_about_object_storage_is_explained(name: str) -> None:
     source = (ROOT / "src/corgi/client/admin/object_findings.py").read_text(encoding="utf-8")
     findings = re.findall(r'append\(\("([a-z-]+)"', source)
     assert "object-store-displaced" in findings
-    assert not [code for code in findings if f"`{code}`" not in read(f"guides/operations/{name}")]
+    assert not [code for code in findings if f"`{code}`" not in read(name)]
 
 
 @pytest.mark.parametrize("name", ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"])
