@@ -133,12 +133,13 @@ class IdentityProvider:
 
 
 @contextmanager
-def node_for(provider: IdentityProvider, folder: Path, settings: str = "") -> Iterator[ProcessCluster]:
+def node_for(provider: IdentityProvider, folder: Path, settings: str = "", **options: Any) -> Iterator[ProcessCluster]:
     """Run one node that requires a login: with the provider's tokens, or as the local user admin with PASSWORD."""
     (folder / "password").write_text(PASSWORD)
     local = f'first_admin = "admin"\nfirst_admin_password_file = "{folder}/password"\n{settings}'
     configuration = f'authentication = "audit"\nkafka_security = "sasl_plaintext"\n{local}{provider.configuration()}'
-    with ProcessCluster(folder / "cluster", nodes=1, groups=1, kafka_port=0, configuration=configuration) as cluster:
+    options |= {"nodes": 1, "groups": 1, "kafka_port": 0, "configuration": configuration}
+    with ProcessCluster(folder / "cluster", **options) as cluster:
         cluster.kill(1)  # the start of a local cluster needs a listener without a login
         config = cluster.nodes[0].config
         config.write_text(config.read_text().replace('"audit"', '"required"'))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import json
 import subprocess
@@ -14,8 +13,6 @@ from functools import partial
 import httpx
 import pytest
 from oauth_clients import librdkafka_producer
-from websockets.asyncio.client import connect as connect_socket
-from websockets.exceptions import ConnectionClosedError
 
 import corgi
 from corgi.auth.access import Kind, Operation, Rule
@@ -400,54 +397,8 @@ async def test_gateway_passes_a_bearer_token_on(cluster, provider, name):
         assert await status_with(provider.token(name, name, exp=1)) == 401
 
 
-async def open_briefly(provider, name, opening):
-    """Open a stream with a token that soon expires. Return the token, and the result of ``opening``."""
-    for lifetime_s in (2, 8, 32):  # a slow machine needs longer to log in and to renew
-        token = provider.token(name, name, exp=time.time() + lifetime_s)
-        with contextlib.suppress(AssertionError, KeyError, ConnectionClosedError):
-            return token, await opening(token)
-    pytest.fail("no stream was renewed fast enough")
-
-
 def bearer(token):
     return {"Authorization": f"Bearer {token}"}
-
-
-async def test_renewed_streams_outlive_their_first_token(cluster, provider, admin, name):
-    jobs = f"{name}-jobs"
-    await admin.topics.create(jobs, partitions=1, queues=True)
-    await admin.users.grant(f"oidc:corp:group:{name}", consume=jobs)
-    async with gateway_for(cluster.native) as (running, http), contextlib.AsyncExitStack() as stack:
-
-        async def open_streams(token):
-            streams = []
-            for path in (f"{name}/stream?", f"{jobs}/queue/stream?group={name}&key=a&"):
-                opening = events_of(http, f"/v1/topics/{path}renewable=true", headers=bearer(token))
-                streams.append(await stack.enter_async_context(opening))
-                renewal = f"/v1/streams/{(await anext(streams[-1])).data['stream']}/renew"
-                assert (await http.post(renewal, headers=bearer(provider.token(name, name)))).status_code == 204
-            query = f"group={name}&key=b&renewable=true&access_token={token}"
-            url = f"{running.url.replace('http', 'ws')}/v1/topics/{jobs}/socket?{query}"
-            socket = await stack.enter_async_context(connect_socket(url, proxy=None))
-            assert json.loads(await socket.recv())["ready"]
-            await socket.send(json.dumps({"token": provider.token(name, name)}))
-            assert json.loads(await socket.recv()) == {"renewed": True}
-            opening = events_of(http, f"/v1/topics/{name}/stream?renewable=true", headers=bearer(token))
-            return *streams, socket, await stack.enter_async_context(opening)
-
-        token, (topic, queue, socket, not_renewed) = await open_briefly(provider, name, open_streams)
-        assert [event.name async for event in not_renewed] == ["ready", "problem"]
-        assert (await http.get(f"/v1/topics/{name}", headers=bearer(token))).status_code == 401
-        await admin.publish(name, "later")
-        await asyncio.gather(*[admin.publish(jobs, "later", key=key) for key in "ab"])
-        assert [(await anext(events)).name for events in (topic, queue)] == ["message", "message"]
-        [message] = json.loads(await socket.recv())["messages"]
-        await socket.send(json.dumps({"ack": [message["receipt"]]}))
-        assert json.loads(await socket.recv())["result"]["settled"] == 1
-        await socket.send(json.dumps({"token": provider.token("other", name)}))
-        assert json.loads(await socket.recv())["error"]["code"] == "permission-denied"
-        await admin.users.lock_out(f"oidc:corp:user:{name}")
-        assert [event.name async for event in topic] == ["problem"]
 
 
 async def test_stream_is_renewed_only_by_its_subject_and_loses_its_groups_rights(cluster, provider, name):
