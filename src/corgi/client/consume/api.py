@@ -354,6 +354,8 @@ class ConsumerApi(SubmitApi):
         A message is acknowledged when its handler returns. If the handler raises, the message is retried with
         backoff, and after the last attempt it is moved to the dead-letter topic `TOPIC.dead.GROUP`.
 
+        **Everyday options.**
+
         Args:
             handler: A coroutine function or a plain function. A plain function runs on the event loop and blocks it,
                 unless `threads` is set.
@@ -362,40 +364,49 @@ class ConsumerApi(SubmitApi):
             group: The consumer group.
             concurrency: The maximum number of handlers that run at once.
             threads: Call a plain function in a pool of `concurrency` threads, at most 512.
-            order: `"key"` handles one message per key at a time, in order. `"partition"` does so per partition, and
-                `"none"` keeps no order. Topics with queues support only `"key"`.
+            results: Store the handler's return value as the result of a submitted job, and publish the callbacks of
+                batches. A result is bytes, text or None, or what a given codec encodes, of at most 512 KiB.
+            attempts: The total number of attempts per message.
+            backoff: The delay before the second attempt. It doubles for each further attempt.
+            backoff_max: The upper bound of that delay.
+            handler_timeout: The time limit of each attempt. `message.extend()` restarts it.
             semantics: `"at_least_once"`; `"at_most_once"`, which acknowledges before the handler starts; or
                 `"exactly_once"`, which stores the handler's results atomically with the acknowledgement. The handler
                 returns results as `corgi.Message` or `(topic, value[, key])`, or takes a second argument `tx` and
                 calls `tx.publish`.
-            sharing: `"key"` lets several members work on one partition, each on some slices of its keys.
-            slices: The number of slices per partition with `sharing="key"`. 0 means 16.
             start: Where a new consumer group starts, as for `subscribe`. If omitted, it starts at the end of a plain
                 topic and at the oldest message of a topic with queues.
-            instance: A name that outlives the process. A new member with the same name takes over its partitions at
-                once.
-            mode: `"broadcast"` delivers every message to each `instance`.
-            attempts: The total number of attempts per message.
-            backoff: The delay before the second attempt. It doubles for each further attempt.
-            backoff_max: The upper bound of that delay.
-            retry: `"place"` holds back later messages of the same key during the backoff. `"topic"`, the default with
-                `order="none"`, moves the message to `TOPIC.retry.GROUP`.
-            handler_timeout: The time limit of each attempt. `message.extend()` restarts it.
-            session_timeout: How long the cluster waits for a heartbeat before it reassigns this member's messages.
-            rebalance_timeout: How long running handlers may continue after `stop` is set or their partition moves.
-            commit_interval: The longest time between an acknowledgement and its commit.
-            prefetch_bytes: How much to receive ahead of the handlers. 0 uses the client's setting.
-            read: `"uncommitted"` also delivers messages of open and aborted transactions, on plain topics.
             wait_for_topic: Wait until the topics exist, instead of raising `unknown-topic`. A new consumer group then
                 starts at the oldest message by default, so that it misses none.
-            retry_missing_outputs: An exactly-once result for a topic or partition that does not exist fails its
-                attempt. By default it ends the run, so that a missing topic does not make every message a dead letter.
             until_idle: End once the consumer group has nothing left in these topics, for tests and batch work. Such
                 runs of one client end together. A new consumer group starts at the oldest message by default. Retries
                 are waited for, but delayed messages are not.
-            results: Store the handler's return value as the result of a submitted job, and publish the callbacks of
-                batches. A result is bytes, text or None, or what a given codec encodes, of at most 512 KiB.
             stop: An event that starts a graceful shutdown.
+
+        **Only for plain topics.** Topics with queues refuse an `order` other than `"key"` and `retry="topic"`, and
+        ignore the rest.
+
+        Keyword Args:
+            order: `"key"` handles one message per key at a time, in order. `"partition"` does so per partition, and
+                `"none"` keeps no order.
+            retry: `"place"` holds back later messages of the same key during the backoff. `"topic"`, the default with
+                `order="none"`, moves the message to `TOPIC.retry.GROUP`.
+            sharing: `"key"` lets several members work on one partition, each on some slices of its keys.
+            slices: The number of slices per partition with `sharing="key"`. 0 means 16.
+            commit_interval: The longest time between an acknowledgement and its commit.
+            read: `"uncommitted"` also delivers messages of open and aborted transactions.
+
+        **Tuning and special cases.**
+
+        Keyword Args:
+            session_timeout: How long the cluster waits for a heartbeat before it reassigns this member's messages.
+            rebalance_timeout: How long running handlers may continue after `stop` is set or their partition moves.
+            prefetch_bytes: How much to receive ahead of the handlers. 0 uses the client's setting.
+            mode: `"broadcast"` delivers every message to each `instance`.
+            instance: A name that outlives the process. A new member with the same name takes over its partitions at
+                once.
+            retry_missing_outputs: An exactly-once result for a topic or partition that does not exist fails its
+                attempt. By default it ends the run, so that a missing topic does not make every message a dead letter.
             decode: A function that turns a stored message into the one that the handler receives.
 
         Returns:
