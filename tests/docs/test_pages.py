@@ -130,6 +130,17 @@ def test_commands_in_the_manual_use_existing_standard_names() -> None:
     assert not wrong
 
 
+def test_examples_give_each_topic_name_one_kind() -> None:
+    kinds: dict[str, set[str]] = {}
+    for page in MANUAL:
+        for name, options in re.findall(r'topics\.create\(\s*"([\w.-]+)"([^)]*)\)', prose(page)):
+            assert "queues=" not in options, f"{page.name}: create {name} with a kind"
+            kind = re.search(r'kind="(\w+)"', options)
+            kinds.setdefault(name, set()).add(kind[1] if kind else "stream")
+    assert kinds["kitchen"] == {"jobs"}
+    assert {name: found for name, found in kinds.items() if len(found) > 1} == {}
+
+
 def test_metrics_in_the_manual_exist() -> None:
     text = "".join(map(prose, MANUAL))
     prefix_list = re.compile(r"begin with `corgi_[^.]*")
