@@ -168,7 +168,7 @@ def with_other_names(text: str, groups: int, *, together: bool) -> str:
         wanted = 0 if together else position % groups
         candidates = (f"{name}{number}" for number in count())
         new = next(one for one in candidates if default_anchor(one, groups) == wanted)
-        text = re.sub(rf'(?<=["/]){re.escape(name)}(?=["./])', new, text)
+        text = re.sub(rf'(?<=["/])(?<!kind="){re.escape(name)}(?=["./])', new, text)
         text = re.sub(rf"(<!-- prints: .*?)\b{re.escape(name)}(?=[./@])", rf"\g<1>{new}", text)
     return text
 
