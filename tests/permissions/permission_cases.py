@@ -844,4 +844,5 @@ EXEMPT = {
     "POST /v1/streams/{stream:str}/renew": "only the subject of the stream may: see test_provider_logins.py",
     "corgi logout": "it works without the cluster",
     "corgi gateway": "it has no rights of its own",
+    "corgi worker": "it only connects, and the calls of the application's function have cases",
 }

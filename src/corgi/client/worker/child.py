@@ -16,7 +16,7 @@ import time
 
 import msgspec
 
-from corgi.client.worker.messages import CLOSE_S, Plan, Report
+from corgi.client.worker.messages import CLOSE_S, REPORT_DECODER, Plan, Report
 
 READ_BYTES = 65_536
 KILL_S = 1.0  # after the deadline at which a process ends itself, if it still can
@@ -62,7 +62,7 @@ class Child:
             while data := os.read(self._reports, READ_BYTES):
                 *lines, self._unread = (self._unread + data).split(b"\n")
                 if lines:
-                    self.report = msgspec.json.decode(lines[-1], type=Report)
+                    self.report = REPORT_DECODER.decode(lines[-1])
                     self._reported_at = time.monotonic()
         if code is not None:
             self.kill()

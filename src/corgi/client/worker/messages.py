@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, json
 
 from corgi.base.errors import Code
 
@@ -44,3 +44,7 @@ class Report(Struct, frozen=True, kw_only=True):
     memory_bytes: int = 0
     has_returned: bool = False
     mistake: tuple[Code, str, str] | None = None
+
+
+PLAN_DECODER = json.Decoder(Plan)
+REPORT_DECODER = json.Decoder(Report)

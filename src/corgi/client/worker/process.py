@@ -38,7 +38,7 @@ from corgi.client.corgi import Connecting, Corgi
 from corgi.client.transport.endpoint import build_endpoint, with_saved_login
 from corgi.client.worker import logs
 from corgi.client.worker.loading import Function, is_async, load
-from corgi.client.worker.messages import CLOSE_S, REPORT_S, Plan, Report
+from corgi.client.worker.messages import CLOSE_S, PLAN_DECODER, REPORT_S, Plan, Report
 from corgi.client.worker.runs import Runs
 
 CLEANUP_S = 5.0
@@ -233,7 +233,7 @@ class Process:
 def main(lifeline: int, reports: int) -> int:
     """Read the plan from the lifeline, and run it."""
     with open(lifeline, "rb", closefd=False) as pipe:
-        plan = msgspec.json.decode(pipe.readline(), type=Plan)
+        plan = PLAN_DECODER.decode(pipe.readline())
     os.set_inheritable(lifeline, False)
     os.set_inheritable(reports, False)
     _die_with(lifeline)
