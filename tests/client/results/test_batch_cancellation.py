@@ -7,7 +7,9 @@ from msgspec.structs import replace
 
 import corgi
 from corgi.base import records
+from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.steering import batch_cancellation
+from corgi.broker.service import end_notices
 from corgi.broker.service.end_notices import EndNotices
 from corgi.client.results.batch_cancellation import cancel_members
 from corgi.testing.embedded import Broker
@@ -94,6 +96,40 @@ async def test_jobs_of_a_cancelled_batch_can_be_cancelled_after_cleanup(virtual_
     await mq.batch(batch.id).cancel_jobs()
     assert (await drain(mq), await stored(mq, "exports")) == ([], [])
     assert (await failure_of(batch)).state == "cancelled"
+
+
+async def test_callback_and_jobs_are_cancelled_without_the_saved_copy(virtual_cluster, monkeypatch):
+    """A full disk may refuse that copy."""
+
+    async def refuse(*_):
+        pass
+
+    monkeypatch.setattr(end_notices._Writer, "_store", refuse)
+    mq = await with_exports(virtual_cluster)
+    batch = mq.batch((await mq.submit_batch(TOPIC, [b"page"] * 3, then=THEN)).id)
+    assert await batch.cancel(jobs=True)
+    await asyncio.sleep(600)
+    assert not await batch.cancel(jobs=True)
+    assert (await drain(mq), await stored(mq, "exports")) == ([], [])
+
+
+async def test_job_that_fails_during_the_cancellation_keeps_its_error(virtual_cluster, monkeypatch):
+    async def copies_of(copies, *_):
+        await copies._host.services.sleeps.sleep(1)
+        return {}
+
+    async def handle(message):
+        await asyncio.sleep(1)
+        message.reject("broken file")
+
+    monkeypatch.setattr(JobCopies, "copies_of", copies_of)
+    mq = await with_exports(virtual_cluster, partitions=1)
+    batch = await mq.submit_batch(TOPIC, [b"page"])
+    async with working(mq, handle):
+        await asyncio.sleep(0.5)
+        await batch.cancel_jobs()
+    endings = [one.value for one in await stored(mq, "jobs.results") if one.key.endswith(b"/ending")]
+    assert [b"broken file" in value for value in endings] == [True]
 
 
 @pytest.mark.parametrize("settings", [{}, SETTLED])

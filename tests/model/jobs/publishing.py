@@ -372,27 +372,30 @@ class RepeatBatch(Step):
 
 
 class CancelBatch(Step):
-    """Drop the callback, and leave the jobs."""
+    """Drop the callback, and cancel the jobs only if ``jobs`` is set."""
 
     calls = ("JobBatch.cancel",)
     weights = (0, 0, 1)
     can_overlap = False
 
     batch: int
+    jobs: bool = False
 
     @classmethod
     def draw(cls, chance, state, run):
-        return cls(pick(chance, state.batches))
+        return cls(pick(chance, state.batches), chance.random() < 0.5)
 
     def applies(self, state):
         return self.batch in state.batches and not state.batches[self.batch].has_ended
 
     def apply(self, state):
         del state.batches[self.batch]
+        if self.jobs:
+            CancelBatchJobs(self.batch).apply(state)
         return True
 
     async def perform(self, run, state):
-        return await run.batches[self.batch].cancel()
+        return await run.batches[self.batch].cancel(jobs=self.jobs)
 
 
 class CancelBatchJobs(Step):

@@ -56,7 +56,7 @@ R = TypeVar("R")
 class JobBatch(SubmittedJob[BatchResult], Generic[R]):
     """A batch from `Corgi.submit_batch` or `Corgi.batch`. It is a job itself, which succeeds when its jobs have ended.
 
-    Its progress is `{"ended": ..., "total": ...}`. `cancel` drops its callback, and leaves its jobs.
+    Its progress is `{"ended": ..., "total": ...}`.
     """
 
     def __init__(
@@ -76,14 +76,28 @@ class JobBatch(SubmittedJob[BatchResult], Generic[R]):
         """Wait until all jobs have ended and the callback is published. The rest is as for `SubmittedJob.result`."""
         return await super().result(timeout)
 
+    async def cancel(self, *, jobs: bool = False) -> bool:
+        """Drop the callback, with the right to publish. Return False if the batch has ended.
+
+        Args:
+            jobs: Also cancel the jobs, as `cancel_jobs` does. Otherwise they still run.
+        """
+        if not jobs:
+            return await super().cancel()
+        shell = self._watch.shell
+        self._members = self._members or await read_members(shell, self._address)  # before cleanup can delete them
+        was_open = await super().cancel()
+        await cancel_members(shell, self._members)
+        return was_open
+
     async def cancel_jobs(self) -> None:
         """Cancel all its jobs that have not ended, with the right to publish. None of them starts afterwards.
 
-        Running jobs are notified, as for `mq.jobs.cancel`. The callback follows, unless `cancel` was called first.
+        Running jobs are notified, as for `mq.jobs.cancel`. The callback follows, and reports them as failed.
 
         Raises:
-            CorgiError: `result-expired` if the batch is no longer stored. After any other error, some jobs may be
-                cancelled, and you can call this again.
+            CorgiError: `result-expired` if the batch is no longer stored, or `unsupported-version` if the cluster has
+                not been upgraded. After any other error, some jobs may be cancelled, and you can call this again.
         """
         shell = self._watch.shell
         await cancel_members(shell, self._members or await read_members(shell, self._address))

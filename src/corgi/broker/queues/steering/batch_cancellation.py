@@ -125,13 +125,10 @@ class BatchCancellations(Service):
 
     async def _withhold(self, part: Partition, reader: JobReader, tokens: Tokens, withholding: ExitStack) -> Tokens:
         """Withhold the messages that may still run and have these tokens, and return them."""
-        consumers = self._consumers(part)
-        continuing = continuing_jobs(consumers)
         undecided = self._led.undecided(part)
         committed = [offset for offset in tokens if offset < part.log.end and not contains(undecided, offset)]
-        unfinished = [offset for offset in committed if offset in continuing or not consumers.dispatch.is_gone(offset)]
         found = {}
-        for offset in unfinished:
+        for offset in _unfinished(self._consumers(part), committed):
             job = await reader.record_at(offset)
             if job is not None and _token_of(job) == tokens[offset]:
                 found[offset] = tokens[offset]
@@ -161,7 +158,7 @@ class BatchCancellations(Service):
         part = consumers.part
         for some in _in_steps(offsets, RANGES_MAX):
             running = frozenset(some if are_running else ())
-            tokens = {offset: jobs[offset] for offset in some}
+            tokens = {offset: jobs[offset] for offset in _unfinished(consumers, some)}  # others keep their endings
             await self._notices.write_for_submitted(part.group, part.log, tokens, CANCELLED, running)
             await self._settle(consumers, some, by)
 
@@ -179,6 +176,12 @@ class BatchCancellations(Service):
                     raise
                 if not any(map(dispatch.is_gone, offsets)):
                     raise CorgiError("unsettled", "a transaction is acknowledging one of the jobs") from error
+
+
+def _unfinished(consumers: GroupConsumers, offsets: Iterable[Offset]) -> list[Offset]:
+    """Return the jobs that are open, or that still run after their acknowledgement."""
+    continuing = continuing_jobs(consumers)
+    return [offset for offset in offsets if offset in continuing or not consumers.dispatch.is_gone(offset)]
 
 
 def _token_of(job: RecordFields) -> bytes | None:

@@ -24,14 +24,22 @@ class JobBatch(Generic[R]):
         """Wait until all jobs have ended and the callback is published. The rest is as for `SubmittedJob.result`."""
         return self._thread.call(lambda: self._batch.result(timeout))
 
+    def cancel(self, *, jobs: bool = False) -> bool:
+        """Drop the callback, with the right to publish. Return False if the batch has ended.
+
+        Args:
+            jobs: Also cancel the jobs, as `cancel_jobs` does. Otherwise they still run.
+        """
+        return self._thread.call(lambda: self._batch.cancel(jobs=jobs))
+
     def cancel_jobs(self) -> None:
         """Cancel all its jobs that have not ended, with the right to publish. None of them starts afterwards.
 
-        Running jobs are notified, as for `mq.jobs.cancel`. The callback follows, unless `cancel` was called first.
+        Running jobs are notified, as for `mq.jobs.cancel`. The callback follows, and reports them as failed.
 
         Raises:
-            CorgiError: `result-expired` if the batch is no longer stored. After any other error, some jobs may be
-                cancelled, and you can call this again.
+            CorgiError: `result-expired` if the batch is no longer stored, or `unsupported-version` if the cluster has
+                not been upgraded. After any other error, some jobs may be cancelled, and you can call this again.
         """
         self._thread.call(self._batch.cancel_jobs)
 
@@ -79,7 +87,3 @@ class JobBatch(Generic[R]):
             CorgiError: `timeout`, during iteration.
         """
         return self._thread.iterate(self._batch.follow(timeout), 1)
-
-    def cancel(self) -> bool:
-        """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended."""
-        return self._thread.call(self._batch.cancel)
