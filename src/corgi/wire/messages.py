@@ -89,6 +89,7 @@ class Produce(WireRequest, frozen=True, array_like=True, gc=False):
         admitted: ``max_bytes`` does not apply to transactional batches, because their transaction has already written
             to the topic or consumes from it.
         results: The memory limit does not apply to transactional batches, because their transaction drains a backlog.
+        grows: ``max_bytes`` also applies to tombstones and retries, because their transaction has other messages too.
     """
 
     TYPE: ClassVar[int] = 2
@@ -98,6 +99,7 @@ class Produce(WireRequest, frozen=True, array_like=True, gc=False):
     placed: bool = False
     admitted: bool = False
     results: bool = False
+    grows: bool = False
 
     def check(self) -> None:
         if not 0 <= self.acks <= ACKS_MAX:

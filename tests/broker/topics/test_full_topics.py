@@ -348,7 +348,47 @@ async def test_large_results_for_another_topic_are_admitted_or_refused_whole(vir
     assert len(await values(mq)) == (0 if is_full else 6)
 
 
-async def test_large_results_pass_a_node_near_its_memory_limit(virtual_cluster, monkeypatch):
+@pytest.mark.parametrize("partition", [0, 1])
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_tombstone_does_not_admit_its_transaction(virtual_cluster, is_full, partition):
+    mq = await limited(virtual_cluster, partitions=2, cleanup="compact")
+    source = await create_apart(mq, "source", queues=True)
+    await mq.publish("full", bytes(LIMIT * is_full), key="key", partition=1)
+    await asyncio.sleep(0.5)
+    await mq.publish(source, b"input", key="key")
+
+    async def split(_, results):
+        for _ in range(3):  # the first batch has only tombstones
+            results.publish("full", None, key=b"old", headers={"padding": bytes(400_000)}, partition=partition)
+        for number in range(6):
+            results.publish("full", bytes(400_000), key=b"%d" % number, partition=1)
+
+    worker = asyncio.create_task(mq.run(split, source, group="workers", semantics="exactly_once"))
+    await asyncio.sleep(5)
+    worker.cancel()
+    assert (await values(mq)).count(bytes(400_000)) == (0 if is_full else 6)
+
+
+async def test_full_topic_accepts_a_large_transaction_of_tombstones(virtual_cluster):
+    mq = await limited(virtual_cluster, cleanup="compact")
+    source = await create_apart(mq, "source", queues=True)
+    await mq.publish("full", bytes(LIMIT), key="key")
+    await asyncio.sleep(0.5)
+    await mq.publish(source, b"input", key="key")
+
+    async def delete(_, results):
+        for number in range(6):
+            results.publish("full", None, key=b"%d" % number, headers={"padding": bytes(400_000)})
+
+    worker = asyncio.create_task(mq.run(delete, source, group="workers", semantics="exactly_once"))
+    await asyncio.sleep(1)
+    worker.cancel()
+    assert (await values(mq)).count(None) == 6
+
+
+@pytest.mark.parametrize(("bytes_max", "stored"), [(3_000_000, 6), (2_000_000, 0)])
+async def test_results_up_to_a_size_pass_a_node_near_its_memory_limit(virtual_cluster, monkeypatch, bytes_max, stored):
+    monkeypatch.setattr("corgi.client.publish.transactions.COMMAND_BYTES_MAX", bytes_max)
     mq = await limited(virtual_cluster)
     source = await create_apart(mq, "source", queues=True)
     await mq.publish(source, b"input", key="key")
@@ -366,7 +406,7 @@ async def test_large_results_pass_a_node_near_its_memory_limit(virtual_cluster, 
     worker = asyncio.create_task(mq.run(split, source, group="workers", semantics="exactly_once"))
     await asyncio.sleep(0.5)
     worker.cancel()
-    assert len(await values(mq)) == 6
+    assert len(await values(mq)) == stored
 
 
 async def test_batch_is_not_refused_for_the_size_of_its_own_jobs(virtual_cluster):

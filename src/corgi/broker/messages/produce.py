@@ -470,7 +470,7 @@ class Produces(Service):
         producer = None if log is None else log.producers.get(header.producer_id)
         is_next = producer is not None and producer.next_sequence == header.base_sequence
         lowest = self.breaks.lowest.get((request.client, topic, route.partition, header.producer_id), inf)
-        if lowest < header.base_sequence and not is_next:
+        if request.message.grows or (lowest < header.base_sequence and not is_next):
             route.check_size()
         else:
             check_capacity(route, batch)

@@ -11,8 +11,9 @@ from math import inf
 from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, BatchHeader, check_batch, parse_header
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
+from corgi.base.full_topics import is_needed_to_shrink
 from corgi.base.ids import TopicId
-from corgi.base.job_headers import RETRY_OF, check_job_headers
+from corgi.base.job_headers import check_job_headers
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.base.records import iter_batch, read_batch
 from corgi.base.setting_values import UNLIMITED
@@ -87,7 +88,7 @@ def check_capacity(route: PartitionRoute, batch: memoryview) -> None:
     try:
         route.check_size()
     except CorgiError:
-        if not _is_needed_to_shrink(route, batch):
+        if not is_needed_to_shrink(batch, compacted=route.keyed, queues=route.queues is not None):
             raise
 
 
@@ -109,15 +110,6 @@ def untimely(timestamps: Iterable[int], bounds: TimestampBounds) -> list[int]:
     first = -inf if bounds.before_ms == UNLIMITED else now_ms - bounds.before_ms
     last = inf if bounds.after_ms == UNLIMITED else now_ms + bounds.after_ms
     return [i for i, time_ms in enumerate(timestamps) if time_ms != NO_TIMESTAMP and not first <= time_ms <= last]
-
-
-def _is_needed_to_shrink(route: PartitionRoute, batch: memoryview) -> bool:
-    """Return whether a batch has only tombstones of a compacted topic, or only retries that workers wait to store."""
-    if route.keyed:
-        return all(record.value is None for record in iter_batch(batch, checked=True))
-    if route.queues is not None:
-        return all(RETRY_OF in dict(record.headers) for record in iter_batch(batch, checked=True))
-    return False
 
 
 def _check_timestamps(timestamps: list[int], bounds: TimestampBounds) -> None:

@@ -13,11 +13,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Coroutine, Iterable, Sequence
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from corgi.auth.tokens import generated_name_prefix
 from corgi.base.errors import CorgiError
+from corgi.base.full_topics import is_needed_to_shrink
 from corgi.base.ids import NodeId, TopicId
+from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.records import restamped
 from corgi.client.core.batch import SEQUENCE_MAX
 from corgi.client.core.routing import NO_NODE
@@ -331,9 +334,11 @@ class TwoPhases:
         """Append the batches, concurrently for different partitions. The transaction consumes from ``inputs``.
 
         A topic's ``max_bytes`` applies only to its first batch, and not at all to an input. Otherwise the transaction
-        could wait for space that its own batches or its own input take.
+        could wait for space that its own batches or its own input take. For the same reason, results of up to one
+        command's size pass a node near its memory limit.
         """
         stored: list[Stored] = [(-1, -1)] * len(parts)
+        drains = bool(inputs) and sum([len(part.batch) for part in parts]) <= COMMAND_BYTES_MAX
         firsts: dict[TopicId, int] = {}
         others: dict[PartitionKey, list[int]] = {}
         for number, part in enumerate(parts):
@@ -347,8 +352,9 @@ class TwoPhases:
                 part = parts[number]
                 body = identity.stamp(part, transactional=True)
                 batches = ((*part.place, len(body)),)
+                grows = not admitted and self._grows(part.topic, parts)
                 message = m.Produce(
-                    ACKS_QUORUM, int(timeout_s * 1000), batches, admitted=admitted, results=bool(inputs)
+                    ACKS_QUORUM, int(timeout_s * 1000), batches, admitted=admitted, results=drains, grows=grows
                 )
                 reply = await ask_for(
                     self._shell, message, m.ProduceReply, group=part.group, payload=[body], timeout_s=timeout_s
@@ -359,6 +365,15 @@ class TwoPhases:
         await _run_all([store([number], admitted=False) for number in firsts.values()])
         await _run_all([store(numbers, admitted=True) for numbers in others.values()])
         return stored
+
+    def _grows(self, topic: TopicId, parts: Sequence[Part]) -> bool:
+        """Return whether a full topic would refuse any of its batches."""
+        for route in self._shell.core.routing.topics.values():
+            if route.topic == topic:
+                settings = route.info.settings
+                is_exempt = partial(is_needed_to_shrink, compacted=settings.compacted, queues=settings.queues)
+                return not all(is_exempt(part.batch) for part in parts if part.topic == topic)
+        return True
 
     def _ended(self, identity: Identity, transaction: _TransactionId, refused: CorgiError | None) -> CorgiError:
         """Return why the transaction ended. If its record could not be read, the next ``begin`` checks it."""

@@ -1,0 +1,14 @@
+"""The batches that a topic accepts although it has reached ``max_bytes`` (ADR 64)."""
+
+from __future__ import annotations
+
+from corgi.base.command import Buffer
+from corgi.base.job_headers import RETRY_OF
+from corgi.base.records import iter_batch
+
+
+def is_needed_to_shrink(batch: Buffer, *, compacted: bool, queues: bool) -> bool:
+    """Return whether a batch has only tombstones of a compacted topic, or only retries that workers wait to store."""
+    if compacted:
+        return all(record.value is None for record in iter_batch(batch, checked=True))
+    return queues and all(RETRY_OF in dict(record.headers) for record in iter_batch(batch, checked=True))
