@@ -116,3 +116,32 @@ async def test_invalid_id_stores_nothing(virtual_cluster):
     for options in ({"dedup_id": ""}, {"dedup_id": 7}, {"dedup_for": "31d"}, {"dedup_id": None, "dedup_for": "1m"}):
         assert (await error_of(submit(mq, **options))).code == "invalid-argument"
     assert await values(mq) == []
+
+
+def dedup_id_of(message):
+    """The recipe of the guide."""
+    return message.job_id or f"{message.topic}/{message.partition}@{message.offset}"
+
+
+@pytest.mark.parametrize("source", ["callback", "job", "plain"])
+async def test_recipe_survives_a_redelivery(virtual_cluster, source):
+    mq = await connected(virtual_cluster, partitions=1)
+    is_queue = source in ("callback", "job")
+    await mq.topics.create("stage", **({"kind": "jobs", "results": "1h"} if is_queue else {}))
+    if source == "callback":
+        await mq.submit_batch(TOPIC, [b"first"], then=corgi.Message(topic="stage", value=b""))
+        await mq.run(upper, TOPIC, group=GROUP, results=True, until_idle=True)
+    else:
+        await (mq.submit if is_queue else mq.publish)("stage", b"")
+    batches = []
+
+    async def fan_out(message):
+        batches.append((await mq.submit_batch(TOPIC, [b"second"], dedup_id=dedup_id_of(message))).id)
+        if message.attempt == 1:
+            raise OSError
+
+    options = {"results": True} if is_queue else {"start": "earliest"}
+    worker = asyncio.create_task(mq.run(fan_out, "stage", group=GROUP, **options))
+    await asyncio.sleep(10)
+    assert worker.cancel(), worker.result()
+    assert batches == batches[:1] * 2 != []

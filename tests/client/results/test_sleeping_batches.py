@@ -6,11 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import corgi
 from corgi.base import awaited_jobs, levels
 from corgi.base.awaited_jobs import BLOCK, awaited_key, decode_awaited, encode_awaited
 from corgi.broker.queues.job_counts import JobCensus
+from corgi.broker.trace.submitted_jobs import Ending
 from corgi.client.consume.handlers import batch_callbacks
 from corgi.client.consume.handlers.batch_callbacks import BatchCallbacks
+from corgi.client.results import batch_states
+from corgi.client.results.watch import ask_about
 from corgi.client.transport.requests import route_of
 from corgi.state.settled import PIECE, Settled, with_ranges
 from results_support import GROUP, TOPIC, connected, stored, upper, working
@@ -245,3 +249,128 @@ def test_blocks_agree_with_the_settled_set(awaited, done, floor):
 def test_record_of_a_scattered_batch_is_cut():
     offsets = range(0, 2 * awaited_jobs.BLOCKS_MAX * BLOCK, BLOCK)
     assert len(decode_awaited(encode_awaited({0: offsets}))) == awaited_jobs.BLOCKS_MAX
+
+
+@pytest.fixture
+def no_history(monkeypatch):
+    """A busy cluster, whose traces no longer tell how a job has ended."""
+    monkeypatch.setattr("corgi.broker.trace.submitted_jobs._ending_of", lambda *_: Ending("result_expired"))
+
+
+@pytest.fixture
+def asked(monkeypatch):
+    """The offset of each job that a batch asks about."""
+    offsets = []
+
+    async def counting(shell, topic, partition, queries, *arguments, **options):
+        offsets.extend([query.offset for query in queries])
+        return await ask_about(shell, topic, partition, queries, *arguments, **options)
+
+    monkeypatch.setattr(batch_states, "ask_about", counting)
+    return offsets
+
+
+async def test_steady_progress_does_not_hide_later_jobs(virtual_cluster, no_history, monkeypatch):
+    monkeypatch.setattr(batch_states, "JOBS_MAX", 4)
+    monkeypatch.setattr(batch_states, "REQUESTS_MAX", 1)
+    mq = await connected(virtual_cluster, partitions=1, results="1m")
+    batch = await mq.submit_batch(TOPIC, [("slow", b"x")] * 30 + [(None, b"x")] * 10)
+
+    async def handle(message):
+        await asyncio.sleep(4 if message.key else 0)
+
+    async with working(mq, handle):
+        await asyncio.sleep(15)
+        assert (await batch.status()).progress == {"ended": 13, "total": 40}
+        assert (await batch.result("3m")).failed == {}
+
+
+async def test_success_of_a_retried_job_outlasts_its_result(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1, results="20s", cleanup="settled", cleanup_groups=[GROUP])
+    await mq.queues.pause(TOPIC, group=GROUP, key="slow")
+    batch = await mq.submit_batch(TOPIC, [("broken", b"x"), ("slow", b"x")])
+    async with working(mq, lambda message: message.reject()):
+        await asyncio.sleep(3)
+    await mq.dead_letters(TOPIC, group=GROUP).retry()
+    async with working(mq, upper):
+        await asyncio.sleep(120)
+        await mq.queues.resume(TOPIC, group=GROUP, key="slow")
+        assert (await batch.result()).failed == {}
+
+
+async def test_many_failed_jobs_are_checked_less_often(virtual_cluster, asked, monkeypatch):
+    monkeypatch.setattr(batch_callbacks, "FAILED_JOB_S", 30)
+    mq = await connected(virtual_cluster, partitions=1)
+    batch = await mq.submit_batch(TOPIC, [("broken", b"x")] + [("slow", b"x")] * 20)
+
+    async def handle(message):
+        if message.key == b"broken":
+            message.reject()
+        else:
+            await asyncio.sleep(4)
+
+    async with working(mq, handle):
+        await asyncio.sleep(3)
+        asked.clear()
+        await asyncio.sleep(60)
+        assert asked.count(0) == 1
+        assert (await batch.result()).failed == {0: "dead"}
+
+
+async def test_shortened_retention_wakes_the_batch(virtual_cluster, no_history, turns):
+    mq = await connected(virtual_cluster, partitions=1)
+    await mq.queues.pause(TOPIC, group=GROUP, key="a")
+    batch = await mq.submit_batch(TOPIC, [("a", b"x"), ("b", b"x")])
+    async with working(mq, upper):
+        await asyncio.sleep(3)
+        await mq.topics.alter(TOPIC + ".results", retention_ms=30_000)
+        await asyncio.sleep(150)
+        assert len(turns) < 20
+        await mq.queues.resume(TOPIC, group=GROUP, key="a")
+        assert (await batch.result("5s")).failed == {}
+
+
+async def test_refused_saves_leave_slots_for_callbacks(virtual_cluster, monkeypatch):
+    monkeypatch.setattr(batch_callbacks, "CONCURRENCY", 6)
+    mq = await connected(virtual_cluster, partitions=1)
+    last = await asleep(mq, "last")
+    await mq.queues.pause(TOPIC, group=GROUP, key="a")
+    batches = [await mq.submit_batch(TOPIC, [("a", b"x")]) for _ in range(20)]
+    [node] = nodes_of(virtual_cluster)
+    memory = node.services.router.memory
+
+    def refuse(*_):
+        raise corgi.CorgiError("overloaded", "near its memory limit")
+
+    monkeypatch.setattr(type(memory), "check", refuse)
+    monkeypatch.setattr(memory, "full_nodes", {0})
+    async with working(mq, upper):
+        await asyncio.sleep(12)
+        await mq.queues.resume(TOPIC, group=GROUP, key="last")
+        assert (await last.result("2s")).failed == {}
+        memory.full_nodes.clear()
+        await mq.queues.resume(TOPIC, group=GROUP, key="a")
+        for batch in batches:
+            assert (await batch.result("12s")).failed == {}
+
+
+async def test_partition_without_a_leader_leaves_slots_for_callbacks(virtual_cluster, monkeypatch):
+    monkeypatch.setattr(batch_callbacks, "CONCURRENCY", 6)
+    mq = await connected(virtual_cluster, partitions=2)
+    route = await route_of(mq._shell, TOPIC)
+    keys = {route.keyed[b"%d" % key]: str(key) for key in range(20)}
+    last = await asleep(mq, keys[0])
+    for _ in range(20):
+        await mq.submit_batch(TOPIC, [(keys[1], b"x")])
+
+    async def unanswered(shell, topic, partition, *arguments, **options):
+        if partition == 1:
+            await asyncio.sleep(shell.options.request_timeout_s)
+            raise corgi.CorgiError("no-quorum")
+        return await ask_about(shell, topic, partition, *arguments, **options)
+
+    monkeypatch.setattr(batch_states, "ask_about", unanswered)
+    async with working(mq, upper):
+        await asyncio.sleep(12)
+        await mq.queues.resume(TOPIC, group=GROUP, key=keys[0])
+        assert (await last.result("2s")).failed == {}

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple, cast
 
 from corgi.base import job_results
 from corgi.client.results.batch_format import STATES, SUCCEEDED, UNFINISHED, Members
+from corgi.client.results.outages import Outages
 from corgi.client.results.watch import ask_about
 from corgi.client.transport.shell import Shell
 from corgi.wire.outcome_messages import JOBS_MAX
@@ -23,6 +25,10 @@ class _Member(NamedTuple):
     offset: int
 
 
+def count_failed(states: bytes) -> int:
+    return len(states) - states.count(UNFINISHED) - states.count(SUCCEEDED)
+
+
 class BatchStates:
     """The states of a batch's jobs, starting from those that were ``saved``.
 
@@ -32,21 +38,33 @@ class BatchStates:
         has_copies: Whether one of those is the copy of a dead letter.
     """
 
-    def __init__(self, shell: Shell, members: Members, saved: bytes) -> None:
+    def __init__(self, shell: Shell, outages: Outages, members: Members, saved: bytes) -> None:
         self.states = bytearray(saved)
         self.unfinished: dict[int, list[int]] = {}
         self.has_copies = False
         self._shell = shell
+        self._outages = outages
         self._members = members
 
-    async def update(self, *, thorough: bool) -> None:
-        """Ask about the unfinished jobs. If none is left, ask again about the failed ones, which may have run since.
+    async def update(self, *, thorough: bool, with_failed: bool) -> None:
+        """Ask about the unfinished jobs. If none is left, or ``with_failed``, also about failed ones, which may rerun.
 
         Unless it is ``thorough``, this stops in each partition where most jobs are unfinished, as later ones will be.
         """
+        saved = bytes(self.states)
         await self._ask_about(lambda state: state == UNFINISHED, thorough=thorough)
         if not self.unfinished and self.states.count(SUCCEEDED) < len(self.states):
             await self._ask_about(lambda state: state != SUCCEEDED, thorough=True)
+        elif with_failed and count_failed(saved):
+            await self._revise_failed(saved)
+
+    async def _revise_failed(self, saved: bytes) -> None:
+        """Record the new endings of failed jobs. One that is open or in doubt keeps its earlier ending."""
+        revised = BatchStates(self._shell, self._outages, self._members, saved)
+        await revised._ask_about(lambda state: state not in (UNFINISHED, SUCCEEDED), thorough=True)
+        for position, state in enumerate(revised.states):
+            if state != UNFINISHED:
+                self.states[position] = state
 
     async def _ask_about(self, is_wanted: Callable[[int], bool], *, thorough: bool) -> None:
         wanted: dict[int, deque[_Member]] = {}
@@ -80,7 +98,8 @@ class BatchStates:
     async def _ask(self, partition: int, jobs: list[_Member]) -> list[int]:
         """Record the states of these jobs, and return the offsets of those that are unfinished."""
         queries = [self._members.query(*job) for job in jobs]
-        reply = await ask_about(self._shell, self._members.topic, partition, queries, WAIT_S, values=False)
+        request = partial(ask_about, self._shell, self._members.topic, partition, queries, WAIT_S, values=False)
+        reply = await self._outages.send(self._members.topic, partition, request)
         unfinished = dict(enumerate([job.offset for job in jobs]))
         for report in reply.reports:
             position, offset = jobs[report.index]

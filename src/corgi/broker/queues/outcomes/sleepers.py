@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf
 from typing import NamedTuple
 
 from corgi.base.awaited_jobs import Awaited, Block
@@ -13,11 +14,12 @@ BatchPosition = tuple[int, int]  # the partition and the offset in ``TOPIC.batch
 
 
 class Sleeper(NamedTuple):
-    """A postponed batch. ``due_at`` is the earliest time to wake it for its callback."""
+    """A postponed batch. ``due_at`` is the earliest time to wake it, and ``saved_ms`` the time of its record."""
 
     awaited: Awaited
     since: float
     due_at: float
+    saved_ms: float
 
 
 class Sleepers:
@@ -25,7 +27,7 @@ class Sleepers:
 
     Attributes:
         blocks: By partition and number, the blocks with awaited jobs, and the batches that wait for them.
-        due: The batches whose jobs have all ended.
+        due: The batches whose jobs have all ended, or that must save their outcomes again.
         advanced: The batches of which only some jobs have ended, or whose jobs are unknown. The oldest come first.
     """
 
@@ -36,11 +38,13 @@ class Sleepers:
         self._sleepers: dict[BatchPosition, Sleeper] = {}
         self._ended: dict[Block, int] = {}
         self._changed: dict[BatchPosition, None] = {}
+        self._oldest_ms = inf  # no batch outside ``due`` was saved earlier
 
     def add(self, batch: BatchPosition, sleeper: Sleeper) -> None:
         self.remove(batch)
         self._sleepers[batch] = sleeper
         self._changed[batch] = None
+        self._oldest_ms = min(self._oldest_ms, sleeper.saved_ms)
         for partition, number in sleeper.awaited:
             self.blocks.setdefault(partition, {}).setdefault(number, {})[batch] = None
 
@@ -65,6 +69,18 @@ class Sleepers:
             self._ended[partition, number] = bits
             self._changed.update(self.blocks[partition][number])
 
+    def note_outdated(self, before_ms: float) -> Iterator[None]:
+        """Add the batches that were saved before this time to ``due``, with a step for each batch that is compared."""
+        if self._oldest_ms >= before_ms:
+            return
+        self._oldest_ms = inf
+        for batch, sleeper in self._sleepers.items():
+            if sleeper.saved_ms < before_ms:
+                self.due[batch] = sleeper
+            else:
+                self._oldest_ms = min(self._oldest_ms, sleeper.saved_ms)
+            yield
+
     def classify(self) -> Iterator[None]:
         """Update ``due`` and ``advanced``, with a step for each batch that may have changed."""
         changed, self._changed = self._changed, {}
@@ -79,12 +95,12 @@ class Sleepers:
             yield
 
     def to_wake(self, now: float, advanced_max: int) -> list[BatchPosition]:
-        """Return the batches whose callbacks are due, and up to ``advanced_max`` that only have progress."""
+        """Return the batches that are due, and up to ``advanced_max`` that only have progress."""
         batches = [batch for batch, sleeper in self.due.items() if sleeper.due_at <= now]
         limit = len(batches) + advanced_max
         for batch, sleeper in self.advanced.items():
             if len(batches) >= limit:
                 break
-            if sleeper.since + PROGRESS_S <= now:
+            if sleeper.since + PROGRESS_S <= now and batch not in self.due:
                 batches.append(batch)
         return batches

@@ -1,7 +1,8 @@
 """Waking the batches whose jobs have ended, on the leaders of ``TOPIC.batches``, with or without workers (ADR 66).
 
 A worker records which jobs a batch waits for (``base/awaited_jobs``), and postpones the batch. The leader compares that
-record with the settled sets of the jobs' partitions, and ends the postponement.
+record with the settled sets of the jobs' partitions, and ends the postponement. It also does so once the record has
+lasted for half of the results' retention, which may have been shortened since the worker chose the postponement.
 
 Invariant: everything here is derived from the retry table, those records and the settled sets. So no order of events
 loses a wake-up, and a new leader continues without the workers. A wake-up decides nothing: the worker checks the jobs.
@@ -10,12 +11,15 @@ loses a wake-up, and a new leader continues without the workers. A wake-up decid
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from itertools import chain
+from math import inf
 
 import msgspec
 
 from corgi.base import job_results, levels
 from corgi.base.awaited_jobs import BLOCK, awaited_key, decode_awaited, decode_bits, encode_bits
 from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.setting_values import UNLIMITED
 from corgi.base.settlements import Cause
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -161,7 +165,7 @@ class _Waker:
                 await self._follow_table(log.partition, _table_of(group, log))
                 await failure_of(self._read_records(group, log))
             await self._compare_jobs()
-            for _ in self._sleepers.classify():
+            for _ in chain(self._sleepers.classify(), self._sleepers.note_outdated(self._outdated_before_ms())):
                 await self._count_item()
             await self._wake_batches(own)
             await sleeps.sleep(ROUND_S + self._items * ITEM_PAUSE_S)
@@ -180,6 +184,12 @@ class _Waker:
             if log is not None and group.level >= levels.SLEEPING_BATCHES and _table_of(group, log).postponed:
                 logs.append((group, log))
         return logs
+
+    def _outdated_before_ms(self) -> float:
+        results = self._host.meta.topics.get(self._name + job_results.RESULTS_SUFFIX)
+        if results is None or results.settings.retention_ms == UNLIMITED:
+            return -inf
+        return self._host.wall_ms() - results.settings.retention_ms / 2
 
     async def _count_item(self) -> None:
         self._items += 1
@@ -213,9 +223,11 @@ class _Waker:
             records = await self._service.records.read(group.id, results, keys, REPLY_BYTES_MAX)
             now = self._host.clock.now()
             for offset, record in zip(offsets, records, strict=False):
-                age_s = 0 if record is None else (self._host.wall_ms() - record.timestamp) / 1000
+                saved_ms = self._host.wall_ms() if record is None else record.timestamp
+                age_s = (self._host.wall_ms() - saved_ms) / 1000
+                due_at = now + min(age_s / 2, REPEAT_MAX_S)
                 awaited = decode_awaited(None if record is None else record.value)
-                self._sleepers.add((log.partition, offset), Sleeper(awaited, now, now + min(age_s / 2, REPEAT_MAX_S)))
+                self._sleepers.add((log.partition, offset), Sleeper(awaited, now, due_at, saved_ms))
                 del unread[offset]
                 for partition, _ in awaited:
                     self._compared.pop(partition, None)

@@ -10,6 +10,7 @@ when one of those ends (``broker/queues/outcomes/wake_ups``). So an open batch h
 from __future__ import annotations
 
 import asyncio
+import struct
 import zlib
 from collections.abc import Mapping
 from functools import partial
@@ -34,7 +35,8 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.publish.publishing import Publisher
 from corgi.client.results import batch_format
 from corgi.client.results.batch_format import UNFINISHED, BatchJob, BatchOutcome
-from corgi.client.results.batch_states import BatchStates
+from corgi.client.results.batch_states import BatchStates, count_failed
+from corgi.client.results.outages import Outages
 from corgi.client.results.snapshots import submitted_id
 from corgi.client.results.submitting import route_with_results
 from corgi.client.results.watch import is_outage
@@ -43,11 +45,20 @@ from corgi.client.transport.shell import Shell
 from corgi.wire.lookup_messages import KeyRecord
 
 CONCURRENCY = 32
-PAUSE_S = 0.5  # during an outage
 SLEEP_S = (1.0, 3600.0)  # the limits for half of the results' retention, after which a batch saves its outcomes again
-RESAVE_S = 10.0  # sooner than that, unchanged outcomes are saved again only if their retention requires it
+THOROUGH_S = 10.0  # between two checks of all unfinished jobs, unless the results' retention requires less
+FAILED_JOB_S = 0.005  # more for each failed job, between two checks of those; this keeps their cost at 5 % of a core
 ATTEMPTS = 100  # for a callback that cannot be published: about 45 minutes
 _STATES_SUFFIX = b"/states"  # of the key of the saved outcomes
+_CHECKS = "corgi-batch-checks"  # their header with ``_Checks``, which workers of 0.7.0 ignore and omit
+_TIMES = struct.Struct(">dd")
+
+
+class _Checks(NamedTuple):
+    """When a batch has last asked about all its unfinished jobs, and about its failed ones, in seconds since 1970."""
+
+    unfinished_at: float
+    failed_at: float
 
 
 class _Ended(NamedTuple):
@@ -69,6 +80,7 @@ class BatchCallbacks(ResultRunner):
         self._session_ms = session_ms
         self._publisher = Publisher(shell)
         self._polls = BatchPolls()
+        self._outages = Outages()
 
     async def serve(self) -> None:
         """Run until cancelled."""
@@ -101,7 +113,7 @@ class BatchCallbacks(ResultRunner):
                 raise Rejected(error.message) from error
             if not is_outage(error):
                 raise
-            message.postpone(PAUSE_S)
+            message.postpone(self._polls.pause_s(self._loop.time(), 0))
             return None
 
     async def _look_up(self, message: Delivered[bytes], suffix: bytes) -> KeyRecord | None:
@@ -113,23 +125,32 @@ class BatchCallbacks(ResultRunner):
         saved = await self._look_up(message, _STATES_SUFFIX)
         before = b"" if saved is None else batch_format.decompress(saved.value or b"", job_results.BATCH_JOBS_MAX)
         sleep_s = await self._sleep_s(message)
-        age_s = self._shell.wall() - (saved or message).timestamp / 1000
-        is_stale = age_s >= min(RESAVE_S, sleep_s / 2)
-        jobs = BatchStates(self._shell, job.members, before)
-        await jobs.update(thorough=is_stale)
+        checks = _checks_of(message, saved)
+        failed_age_s = abs(self._shell.wall() - checks.failed_at)  # another worker's clock may be ahead
+        with_failed = failed_age_s >= min(THOROUGH_S + count_failed(before) * FAILED_JOB_S, sleep_s / 2)
+        thorough = with_failed or abs(self._shell.wall() - checks.unfinished_at) >= THOROUGH_S
+        jobs = BatchStates(self._shell, self._outages, job.members, before)
+        await jobs.update(thorough=thorough, with_failed=with_failed)
         states = bytes(jobs.states)
         ended = len(states) - states.count(UNFINISHED)
         if ended != len(before) - before.count(UNFINISHED):
             message.progress({"ended": ended, "total": len(states)})
         if not jobs.unfinished:
             return _Ended(job, states)
+        if thorough:
+            checks = checks._replace(unfinished_at=self._shell.wall())
+        if with_failed:
+            checks = checks._replace(failed_at=self._shell.wall())
+        else:
+            sleep_s -= failed_age_s
         records = {_key(message, _STATES_SUFFIX): zlib.compress(states)}
         if self._shell.core.routing.level >= levels.SLEEPING_BATCHES:
             records[awaited_key(message.offset)] = encode_awaited(jobs.unfinished)
         else:
             sleep_s = min(sleep_s, self._polls.pause_s(self._loop.time(), len(states)))
-        if is_stale or states != before or jobs.has_copies:
-            await self._save(message, records)
+        if thorough or states != before or jobs.has_copies:
+            save = partial(self._save, message, records, checks)
+            await self._outages.send(self._targets[message.topic].name, message.partition, save)
         message.postpone(sleep_s)
         return None
 
@@ -141,10 +162,12 @@ class BatchCallbacks(ResultRunner):
         half_s = longest_s if retention_ms == UNLIMITED else retention_ms / 2000
         return min(max(half_s, shortest_s), longest_s) * (1 - self._shell.chance() / 4)
 
-    async def _save(self, message: Delivered[bytes], records: Mapping[bytes, bytes]) -> None:
+    async def _save(self, message: Delivered[bytes], records: Mapping[bytes, bytes], checks: _Checks) -> None:
         results = self._targets[message.topic].name
-        publish = partial(self._publisher.publish, results, partition=message.partition)
-        saving = [publish(value, key=key) for key, value in records.items()]
+        timeout_s = self._shell.options.request_timeout_s
+        publish = partial(self._publisher.publish, results, partition=message.partition, timeout=timeout_s)
+        headers = {_CHECKS: _TIMES.pack(*checks)}
+        saving = [publish(value, key=key, headers=headers) for key, value in records.items()]
         for outcome in await asyncio.gather(*saving, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
@@ -166,6 +189,13 @@ class BatchCallbacks(ResultRunner):
             await self._source.commit(message, (outcome, *callbacks))
         except CorgiError as error:  # one batch must not stop the worker
             self._refuse(message, Rejected(error.message) if error.code == "invalid-argument" else error)
+
+
+def _checks_of(message: Delivered[bytes], saved: KeyRecord | None) -> _Checks:
+    if saved is None:
+        return _Checks(message.timestamp / 1000, message.timestamp / 1000)
+    header = dict(saved.headers).get(_CHECKS) or b""
+    return _Checks(*_TIMES.unpack(header)) if len(header) == _TIMES.size else _Checks(0.0, 0.0)
 
 
 def _key(message: Delivered[bytes], suffix: bytes) -> bytes:
