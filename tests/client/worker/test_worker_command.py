@@ -8,6 +8,7 @@ import pytest
 
 from corgi import CorgiError
 from corgi.cli.main import main
+from corgi.client.transport.command_options import selected_settings
 from corgi.client.worker import supervisor
 from corgi.client.worker.loading import is_async, load
 from corgi.client.worker.sources import SourceFiles
@@ -56,10 +57,22 @@ def test_connection_comes_from_options_variables_and_profile(calls, tmp_path, mo
     monkeypatch.setenv("CORGI_PASSWORD", "of the variable")
     main(["worker", "app:serve"])
     main(["--user", "bob", "-c", "127.0.0.1:2", "worker", "app:serve", "--password=of the option"])
-    assert [plan.connection for plan, _ in calls] == [
+    assert [selected_settings(plan.cluster, plan.connection) for plan, _ in calls] == [
         {"servers": "127.0.0.1:1", "user": "anna", "password": "of the variable"},
         {"servers": "127.0.0.1:2", "user": "bob", "password": "of the option"},
     ]
+
+
+def test_host_name_is_not_resolved_at_the_start(calls, monkeypatch):
+    monkeypatch.delattr("socket.getaddrinfo")
+    assert main(["worker", "app:serve", "--cluster", "later"]) == 0
+    assert selected_settings("later", {}, checks_hosts=False)["servers"] == "later:7450"
+
+
+@pytest.mark.parametrize("words", ["app:serve --pasword secret", "--pasword=secret app:serve", "app:serve -psecret"])
+def test_value_of_an_unknown_option_is_not_shown(capsys, words):
+    assert main(["worker", *words.split()]) == 2
+    assert "secret" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

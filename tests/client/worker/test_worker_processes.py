@@ -19,8 +19,10 @@ from waiting import PATIENCE_S, eventually_sync
 pytestmark = pytest.mark.long
 
 GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "operations" / "workers.md"
+EXECUTE = "import os, signal, sys; signal.signal(signal.SIGHUP, signal.SIG_DFL); os.execv(sys.argv[1], sys.argv[1:])"
+WITH_HANGUP = (sys.executable, "-c", EXECUTE)  # the tests may run under nohup
 APPLICATION = """
-import asyncio, ctypes, logging, os, subprocess, sys, threading
+import asyncio, atexit, ctypes, logging, os, signal, subprocess, sys, threading
 
 TOPIC = os.environ["TOPIC"]
 log = logging.getLogger("app")
@@ -30,10 +32,25 @@ def plain(mq):
         log.info("working")
         threading.Event().wait()
 
+    atexit.register(log.info, "finalized", extra={"order": 7})
     try:
         mq.run(handle, TOPIC, group="workers")
     finally:
         log.info("cleaned up")
+
+async def offloads(mq):
+    async def handle(job):
+        await asyncio.to_thread(lambda: (log.info("working"), threading.Event().wait()))
+
+    atexit.register(log.info, "finalized", extra={"order": 7})
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, log.info, "cleaned up")
+    await mq.run(handle, TOPIC, group="workers")
+
+async def leaves_a_thread(mq):
+    import __main__
+    __main__.EXIT_S = 0.5
+    threading.Thread(target=threading.Event().wait, name="uploader").start()
+    await offloads(mq)
 
 async def holds_the_gil(mq):
     helper = subprocess.Popen([sys.executable, "-Sc", "import signal; signal.pause()"])
@@ -131,16 +148,42 @@ def test_program_of_the_guide_replaces_a_killed_process(start, client, tmp_path)
     worker.stop()
 
 
-def test_stop_returns_the_job_of_a_thread_that_never_ends(start, client, name):
+@pytest.mark.parametrize("function", ["app:plain", "app:offloads"])
+def test_stop_returns_the_job_of_a_thread_that_never_ends(start, client, name, function):
     client.topics.create(name, queues=True)
     client.publish(name, b"", key="k")
-    worker = start("app:plain", "--grace", "0s", "--slow-after", "1ms")
+    worker = start(function, "--grace", "0s", "--slow-after", "1ms")
     worker.wait_for("working")
     assert worker.wait_for("job-slow")["key"] == "k"
     worker.stop()
     assert worker.events("cleaned up")
+    assert worker.events("finalized")[0]["order"] == 7
     with client.receiver(name, group="workers") as receiver:
         assert [job.attempt for job in receiver.receive(timeout=PATIENCE_S)] == [1]
+
+
+def test_forced_exit_names_the_threads(start, client, name):
+    client.topics.create(name, queues=True)
+    client.publish(name, b"", key="k")
+    worker = start("app:leaves_a_thread", "--grace", "0s")
+    worker.wait_for("working")
+    worker.process.terminate()
+    worker.output()
+    assert worker.process.returncode == 1
+    assert "uploader" in worker.wait_for("exit-forced")["threads"]
+
+
+def test_replacement_reads_the_profile_again(start, client, name, servers, tmp_path):
+    client.topics.create(name, queues=True)
+    profile = tmp_path / "profile.toml"
+    profile.write_text(f'servers = "{servers}"')
+    worker = start("app:plain", "--profile", str(profile), prefix=WITH_HANGUP)
+    process = worker.wait_for("connected")["pid"]
+    profile.write_text("broken")
+    os.kill(process, signal.SIGKILL)
+    assert worker.wait_for("start-failed")["code"] == "invalid-configuration"
+    worker.process.send_signal(signal.SIGHUP)
+    assert worker.wait_for("stopped")["exit_code"] == 0
 
 
 def test_failed_function_lets_its_jobs_finish_and_is_restarted(start, client, name):

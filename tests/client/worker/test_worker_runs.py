@@ -2,12 +2,16 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 
 import pytest
 from tests.client.consume.runner_variants import MemoryStore
 from worker_plans import events, plan
 
+from corgi import CorgiError
 from corgi.client.consume.handlers.supervision import SupervisedRun
+from corgi.client.consume.handlers.threads import ExitRequest
+from corgi.client.worker.messages import MEMORY
 from corgi.client.worker.runs import Runs
 from waiting import eventually
 
@@ -114,3 +118,52 @@ async def test_each_job_is_logged_with_its_outcome(mq, supervise, caplog):
     outcomes = {name: name for name in ("done", "rejected", "postponed", "abandoned")}
     outcomes |= dict.fromkeys(("raises", "retries", "times out"), "failed")
     assert {one["key"]: one["outcome"] for one in events(caplog, "job-ended")} == outcomes
+
+
+@pytest.mark.parametrize("method", ["run", "run_batches"])
+@pytest.mark.parametrize(("cause", "expected"), [("exit", [1, 2]), (MEMORY, [1, 2]), ("stop", [1, 1, 1])])
+async def test_job_that_ends_its_process_uses_attempts(mq, supervise, method, cause, expected):
+    await mq.topics.create("jobs", queues=True, partitions=1)
+    await mq.publish("jobs", b"", key="k")
+    attempts = []
+
+    async def handle(jobs):
+        attempts.append((jobs[0] if method == "run_batches" else jobs).attempt)
+        if cause == "exit":
+            raise ExitRequest(LookupError())  # SystemExit would end the test's event loop
+        runs.stop(cause)
+        await asyncio.Event().wait()
+
+    for _ in range(3):
+        runs = supervise(grace_s=1)
+        with suppress(LookupError):
+            await getattr(mq, method)(handle, "jobs", group="g", attempts=2, until_idle=True)
+    assert attempts == expected
+
+
+async def test_waiting_or_failed_run_is_unready(mq, supervise, caplog):
+    runs = supervise()
+    await publish(mq, b"a")
+    running = [asyncio.create_task(mq.run(ignore, "jobs", group="g"))]
+    await eventually(lambda: not runs.unready)
+    with pytest.raises(CorgiError):
+        await mq.run(ignore, "later", group="g2")
+    assert runs.unready == "run-failed"
+    assert "unknown-topic" in caplog.text
+    running.append(asyncio.create_task(mq.run(ignore, "later", group="g2", wait_for_topic=True)))
+    await asyncio.sleep(5)
+    assert runs.unready == "waiting-for-topic"
+    await mq.topics.create("later")
+    await eventually(lambda: not runs.unready)
+    runs.stop()
+    await asyncio.gather(*running)
+
+
+async def test_loop_around_a_run_does_not_spin_at_a_stop(mq, supervise, caplog):
+    await publish(mq, b"a")
+    supervise().stop()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(5):
+            for _ in range(20):
+                await mq.run(ignore, "jobs", group="g")
+    assert len(events(caplog, "run-started")) <= 5

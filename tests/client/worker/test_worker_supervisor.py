@@ -128,14 +128,21 @@ async def test_later_mistake_leaves_the_others_running(command, caplog):
     await command.stop()
 
 
-async def test_process_above_the_memory_limit_is_replaced_after_it_has_stopped(command):
+async def test_process_above_the_memory_limit_is_replaced_after_it_has_stopped(command, caplog):
     await command.start(processes=2, memory_bytes_max=100)
     await command.report(0, memory_bytes=100)
     await command.report(1, memory_bytes=101)
     assert [child.stop_reason for child in command.children] == ["", "memory"]
-    await command.report(1, code=0)
+    assert "idle process" in events(caplog, "memory-limit")[0]["hint"]
+    await command.report(1, code=0, has_returned=True)
     assert len(command.children) == 3
     await command.stop()
+
+
+async def test_forced_exit_after_a_return_fails_the_command(command):
+    await command.start()
+    await command.report(0, code=1, has_returned=True)
+    assert await command.exit_code == 1
 
 
 async def test_only_a_stuck_process_fails_the_liveness_probe(command, caplog):

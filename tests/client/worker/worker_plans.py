@@ -4,6 +4,7 @@ from corgi.client.worker.messages import Plan
 
 DEFAULTS = {
     "function": "app:serve",
+    "cluster": None,
     "connection": {},
     "processes": 1,
     "grace_s": 30.0,

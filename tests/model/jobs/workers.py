@@ -63,7 +63,8 @@ class Consumer:
                 await self._read()
             else:
                 await self._call_handlers()
-            if self._step.kind == "threads" and not all(one.message.cancelled for one in self._attempts.values()):
+            messages = [attempt.message for attempt in self._attempts.values()]
+            if self._step.kind == "threads" and not all(one.cancelled or one.abandoned for one in messages):
                 raise Mismatch("a thread is not told that its worker has given up its job")
             self._leave()
         except* corgi.CorgiError:

@@ -40,8 +40,8 @@ class Delivered(Message[V], Generic[V], gc=False):
 
     Attributes:
         attempt: The number of this delivery attempt, starting at 1.
-        cancelled: Whether an operator has cancelled the job, or the worker has abandoned this attempt. A handler in a
-            thread should check this, and return. That return is not an acknowledgement.
+        cancelled: Whether an operator has cancelled the job, or a stopping worker has abandoned this attempt. A
+            handler in a thread should check this and `abandoned`, and return. That return is not an acknowledgement.
     """
 
     attempt: int = 1
@@ -53,9 +53,10 @@ class Delivered(Message[V], Generic[V], gc=False):
 
     @property
     def abandoned(self) -> bool:
-        """Whether `cancelled` is set because the worker has given up this attempt, so that the job may run again.
+        """Whether the worker has given up this attempt, so that the job may run again.
 
-        That happens when the worker stops, the handler times out, or the lease is lost.
+        That happens when the worker stops, the handler times out, or the lease is lost. Only a stop also sets
+        `cancelled`.
         """
         return self.verdict is ABANDONED
 
@@ -179,7 +180,7 @@ class BlockingDelivered(Message[V], Generic[V]):
 
     @property
     def cancelled(self) -> bool:
-        """Whether an operator has cancelled the job, or the worker has abandoned this attempt."""
+        """Whether an operator has cancelled the job, or a stopping worker has abandoned this attempt."""
         return bool(self.inner.cancelled)
 
     @property

@@ -98,7 +98,7 @@ async def run_handler(
         results=results,
     )
     execute = run.on_patterns if has_patterns else partial(run.on_topics, start=start, waits=wait_for_topic)
-    with supervised:
+    async with supervised:
         if idle_runs is None:
             return await execute(supervised.stop)
         watched = IdleRun(run)
@@ -139,7 +139,7 @@ async def run_in_store(
     batch_max = between(batch, "batch", 1, BATCH_MAX)
     run_options = _run_options(options, store.concurrency, handler_timeout)
     policy = RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance)
-    with SupervisedRun(shell.loop, options.member.group, options.required, stop) as supervised:
+    async with SupervisedRun(shell.loop, options.member.group, options.required, stop) as supervised:
         await required_routes(shell, options)
         failures = FailureHandler(shell, options.member.group, policy)
         runner = HandlerRunner(shell, replace(run_options, supervised=supervised), failures)

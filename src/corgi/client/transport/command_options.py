@@ -61,11 +61,13 @@ def take_options(words: Sequence[str], flags: set[str], given: dict[str, str]) -
     return rest
 
 
-def selected_settings(cluster: str | None, given: Mapping[str, str], default_profile: str | None = None) -> Settings:
+def selected_settings(
+    cluster: str | None, given: Mapping[str, str], default_profile: str | None = None, *, checks_hosts: bool = True
+) -> Settings:
     """Merge ``--cluster``, the other connection options and the environment.
 
     Options override variables, which override the profile. Raises CorgiError "invalid-argument" for an unknown name; it
-    never falls back to the default cluster.
+    never falls back to the default cluster. Without ``checks_hosts``, such a name is a host that may resolve later.
     """
     from corgi.client.transport import endpoint
     from corgi.client.transport.profiles import load_profile
@@ -81,11 +83,11 @@ def selected_settings(cluster: str | None, given: Mapping[str, str], default_pro
     if cluster is not None and "://" in cluster:
         layers.append(endpoint.parse_servers(cluster))
     elif cluster is not None:
-        layers.insert(-1, _selected(cluster))
+        layers.insert(-1, _selected(cluster, checks_hosts=checks_hosts))
     return endpoint.merge([*layers, options])
 
 
-def _selected(cluster: str) -> Settings:
+def _selected(cluster: str, *, checks_hosts: bool) -> Settings:
     """Resolve addresses or a name. A name in clusters.toml takes precedence over a host name."""
     from corgi.client.transport.profiles import find_cluster, known_names_hint
 
@@ -94,8 +96,13 @@ def _selected(cluster: str) -> Settings:
         raise CorgiError("invalid-argument", "the cluster address is empty", hint="use --cluster HOST:PORT")
     if "@" in cluster:
         raise CorgiError("invalid-argument", "credentials in --cluster need a URL: corgis://USER:PASSWORD@HOST:PORT")
-    if len(parts) == 1 and ":" not in cluster:
-        return find_cluster(parts[0]) or {"servers": _host(parts[0], known_names_hint())}
+    is_name = len(parts) == 1 and ":" not in cluster
+    if is_name and (named := find_cluster(parts[0])):
+        return named
+    if not checks_hosts:
+        parts = [part if ":" in part else f"{part}:{NATIVE_PORT}" for part in parts]
+    elif is_name:
+        return {"servers": _host(parts[0], known_names_hint())}
     return {"servers": ",".join(str(parse_address(p, what="--cluster")) if ":" in p else _host(p) for p in parts)}
 
 

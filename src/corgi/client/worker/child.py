@@ -44,9 +44,12 @@ class Child:
             self._reports, reports = os.pipe()
             own_ends.callback(os.close, self._reports)
             other_ends.callback(os.close, reports)
+            requests, self._requests = os.pipe()
+            own_ends.callback(os.close, self._requests)
+            other_ends.callback(os.close, requests)
             os.write(holder, msgspec.json.encode(plan) + b"\n")  # a write after the start would count as the pipe's end
             os.set_blocking(self._reports, False)
-            self._process = _spawn(plan, lifeline, reports)
+            self._process = _spawn(plan, (lifeline, reports, requests))
             self._resources = own_ends.pop_all()
         self.pid = self._process.pid
 
@@ -73,7 +76,8 @@ class Child:
         """Ask it to stop gracefully, and kill it if that takes too long."""
         if not self.stop_reason:
             self.stop_reason = reason
-            self._process.terminate()
+            with contextlib.suppress(BrokenPipeError):  # it has ended
+                os.write(self._requests, reason.encode())
             timer = asyncio.get_running_loop().call_later(self._plan.grace_s + CLOSE_S + KILL_S, self.kill)
             self._resources.callback(timer.cancel)
 
@@ -83,11 +87,11 @@ class Child:
             os.killpg(self.pid, signal.SIGKILL)
 
 
-def _spawn(plan: Plan, lifeline: int, reports: int) -> subprocess.Popen[bytes]:
+def _spawn(plan: Plan, pipes: tuple[int, ...]) -> subprocess.Popen[bytes]:
     flags: list[str] = getattr(subprocess, "_args_from_interpreter_flags", list)()  # such as -O, -I and -W
     if os.getcwd() not in sys.path:
         flags.append("-P")  # a file such as queue.py in the application's folder must not replace a module of the SDK
     if plan.reload:
         flags.append("-B")  # cached bytecode would hide a second change within the same second
-    line = [sys.executable, *flags, "-m", "corgi.client.worker.process", str(lifeline), str(reports)]
-    return subprocess.Popen(line, pass_fds=(lifeline, reports), start_new_session=True)
+    line = [sys.executable, *flags, "-m", "corgi.client.worker.process", *map(str, pipes)]
+    return subprocess.Popen(line, pass_fds=pipes, start_new_session=True)

@@ -87,10 +87,11 @@ def worker(
     if module.endswith(".py") or not all(map(str.isidentifier, [*module.split("."), *name.split(".")])):
         hint = "for the function serve in shop/workers.py, write shop.workers:serve"
         raise CorgiError("invalid-argument", f"{function!r} is not MODULE:FUNCTION", hint=hint)
-    connection = selected_settings(cluster, connection_options or {})
-    build_endpoint(connection)  # reports a mistake before any process starts
+    connection = dict(connection_options or {})
+    build_endpoint(selected_settings(cluster, connection, checks_hosts=False))  # reports a mistake before any start
     plan = Plan(
         function=function,
+        cluster=cluster,
         connection=connection,
         processes=between(processes, "--processes", 1, PROCESSES_MAX),
         grace_s=seconds(grace, "--grace", zero=True),
@@ -109,7 +110,11 @@ def main(words: Sequence[str]) -> int:
     """Run the command with the words after ``worker``, and return its exit code."""
     try:
         given: dict[str, str] = {}
-        options = vars(_parser().parse_args(take_options(words, set(FLAGS), given)))
+        parsed, unknown = _parser().parse_known_args(take_options(words, set(FLAGS), given))
+        if unknown:  # a value is never shown, because it may be a password
+            what = f"option {unknown[0].partition('=')[0]}" if unknown[0].startswith("--") else "argument"
+            raise CorgiError("invalid-argument", f"unrecognized {what}")
+        options = vars(parsed)
         return worker(options.pop("function"), **options, connection_options=given)
     except SystemExit:  # argparse has printed the help
         return 0

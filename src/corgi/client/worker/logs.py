@@ -13,13 +13,21 @@ from corgi.client.worker.messages import Plan
 
 logger = logging.getLogger("corgi.worker")
 KEY_BYTES_MAX = 200
+_RESERVED = {*vars(logging.makeLogRecord({})), "asctime", "facts", "time", "monotonic_s", "level", "event"}
+
+
+class _JsonFormatter(JsonFormatter):
+    """Adds the fields that an application passes as ``extra``."""
+
+    def _facts(self, record: logging.LogRecord) -> dict[str, Any]:
+        return {name: value for name, value in vars(record).items() if name not in _RESERVED} | super()._facts(record)
 
 
 def configure(plan: Plan) -> None:
     """Send all records to stderr."""
     handler = logging.StreamHandler()
     common = {"pid": os.getpid()}
-    handler.setFormatter(JsonFormatter(common) if plan.log_format == "json" else TextFormatter(common))
+    handler.setFormatter(_JsonFormatter(common) if plan.log_format == "json" else TextFormatter(common))
     logging.basicConfig(handlers=[handler], level=plan.log_level.upper())
     logging.captureWarnings(True)
 

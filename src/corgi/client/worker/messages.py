@@ -1,4 +1,4 @@
-"""What the supervisor and its processes send each other, as lines of JSON through two pipes."""
+"""The messages in the pipes between the supervisor and a process: a plan, reports, and the reason for a stop."""
 
 from __future__ import annotations
 
@@ -8,12 +8,17 @@ from corgi.base.errors import Code
 
 REPORT_S = 0.25  # between the reports of a process
 CLOSE_S = 15.0  # after the grace period, for returning jobs, the application's cleanup and closing the client
+MEMORY = "memory"  # the reason for a stop at --memory-limit
 
 
 class Plan(Struct, frozen=True, kw_only=True):
-    """The validated options. They may contain credentials, so they are not passed as arguments."""
+    """The validated options. They may contain credentials, so they are not passed as arguments.
+
+    ``cluster`` and ``connection`` are as given. Each process reads the profile, so it sees a rotated password.
+    """
 
     function: str
+    cluster: str | None
     connection: dict[str, str]
     processes: int
     grace_s: float

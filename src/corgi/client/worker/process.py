@@ -5,7 +5,10 @@ that both work while the application blocks. A stop has these steps:
 
 1. Every run takes no more jobs, and its handlers have the grace period to finish.
 2. Once no run is left, the function has ``CLEANUP_S`` to return. It is then cancelled or interrupted.
-3. The client is closed, and the process exits. It does not wait for threads for more than ``EXIT_S``.
+3. The client is closed, and the interpreter exits without waiting for abandoned calls in threads. The application's own
+   threads have until the stop's deadline, or ``EXIT_S`` if they may be working on a job that has been returned.
+
+The application may replace the handler of SIGTERM, so a stop does not depend on it.
 """
 
 from __future__ import annotations
@@ -33,8 +36,10 @@ from corgi.base.exit_codes import Exit
 from corgi.client.blocking import corgi as blocking
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.handlers.supervision import SupervisedRun
+from corgi.client.consume.handlers.threads import DaemonPool
 from corgi.client.core.options import ClientOptions
 from corgi.client.corgi import Connecting, Corgi
+from corgi.client.transport.command_options import selected_settings
 from corgi.client.transport.endpoint import build_endpoint, with_saved_login
 from corgi.client.worker import logs
 from corgi.client.worker.loading import Function, is_async, load
@@ -45,17 +50,21 @@ CLEANUP_S = 5.0
 EXIT_S = 3.0
 RECONNECT_S = 1.0
 POLL_S = 0.02
+EXECUTOR_THREADS = min(32, (os.cpu_count() or 1) + 4)  # asyncio's default
+_INTERRUPT = signal.SIGURG  # applications hardly use it
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _MAXRSS_UNIT_BYTES = 1 if sys.platform == "darwin" else 1024
 
 
 class Process:
-    """``lifeline`` is the pipe that ends when the supervisor does, and ``reports`` the pipe to it."""
+    """Its pipes: ``lifeline`` ends with the supervisor, ``reports`` leads to it, and ``requests`` brings a stop."""
 
-    def __init__(self, plan: Plan, lifeline: int, reports: int) -> None:
+    def __init__(self, plan: Plan, lifeline: int, reports: int, requests: int) -> None:
         self._plan = plan
         self._lifeline = lifeline
         self._reports = reports
+        self._requests = requests
+        self._settings: dict[str, str] = {}
         self._runs = Runs(plan)
         self._mq: Corgi | None = None
         self._aborting: asyncio.Task[None] | None = None
@@ -70,23 +79,25 @@ class Process:
         self._interrupt: Callable[[], object] | None = None  # ends the function, for as long as it runs
         self._interrupt_at = inf
         self._exit_at = inf
-        self._code = Exit.FAILURE
 
     def run(self) -> int:
         """Call the function, and return the exit code."""
+        code = Exit.FAILURE
         SupervisedRun.supervision = self._runs
         threading.Thread(target=self._watch, name="corgi-worker", daemon=True).start()
         try:
+            self._settings = selected_settings(self._plan.cluster, self._plan.connection, checks_hosts=False)
             function = load(self._plan.function)
             self._handle_signals()
-            self._code = asyncio.run(self._call_async(function)) if is_async(function) else self._call_plain(function)
+            code = asyncio.run(self._call_async(function)) if is_async(function) else self._call_plain(function)
         except CorgiError as error:
             self._mistake = (error.code, error.message.encode(errors="backslashreplace").decode(), error.hint)
         except (asyncio.CancelledError, KeyboardInterrupt):  # stopped before it had connected
-            self._code = Exit.OK
+            code = Exit.OK
         self._report()
-        self._exit_at = min(self._exit_at, time.monotonic() + EXIT_S)
-        return self._code
+        if self._mq is None:
+            self._exit_within(EXIT_S)
+        return code
 
     async def _call_async(self, function: Function) -> Exit:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
@@ -114,6 +125,7 @@ class Process:
             code = self._ended(error)
         else:
             code = self._ended(None)
+        self._stop_runs()
         if not thread.loop.is_closed():  # the function may have closed the client
             thread.call(lambda: self._close(mq))
         return code
@@ -130,8 +142,8 @@ class Process:
     async def _connect(self) -> Corgi:
         """Wait for the cluster for as long as it takes. Raises permanent errors, such as a refused login."""
         self._loop = asyncio.get_running_loop()
-        settings = self._plan.connection
-        endpoint = with_saved_login(build_endpoint(settings), settings)
+        self._loop.set_default_executor(DaemonPool(EXECUTOR_THREADS, "asyncio"))
+        endpoint = with_saved_login(build_endpoint(self._settings), self._settings)
         while self._mq is None:
             try:
                 self._mq = await Connecting(ClientOptions(), endpoint)
@@ -141,6 +153,7 @@ class Process:
                 self._unready = error.code
                 logs.event(logging.WARNING, "waiting-for-cluster", reason=error.message)
                 await asyncio.sleep(RECONNECT_S)
+        self._report()
         logs.event(logging.INFO, "connected", cluster=endpoint.servers)
         return self._mq
 
@@ -150,40 +163,54 @@ class Process:
         while self._runs.is_draining:  # noqa: ASYNC110 - they may belong to other event loops
             await asyncio.sleep(POLL_S)
         await mq.close()
+        if self._runs.has_interrupted:
+            self._exit_within(EXIT_S)
 
     # Stopping
 
     def _handle_signals(self) -> None:
         """A forked child, as in a ``multiprocessing`` pool, gets the usual handlers back."""
         usual = {number: signal.signal(number, self._on_signal) for number in _SIGNALS}
+        signal.signal(_INTERRUPT, self._on_interrupt)
         os.register_at_fork(after_in_child=lambda: [signal.signal(*pair) for pair in usual.items()])
 
     def _on_signal(self, *_: object) -> None:
-        """Repetitions are harmless, because systemd signals this process as well as the supervisor."""
-        now = time.monotonic()
-        if not self._is_stopping:
-            self._is_stopping = True
-            self._interrupt_at = now + CLEANUP_S if self._runs.active else now
-            self._stop_runs()
-        if now >= self._interrupt_at and (interrupt := self._interrupt) is not None:
+        self._stop("signal")
+
+    def _on_interrupt(self, *_: object) -> None:
+        if time.monotonic() >= self._interrupt_at and (interrupt := self._interrupt) is not None:
             self._interrupt = None
             interrupt()
 
-    def _stop_runs(self) -> None:
-        self._exit_at = min(self._exit_at, time.monotonic() + self._plan.grace_s + CLOSE_S)
-        self._runs.stop()
+    def _stop(self, reason: str) -> None:
+        """Repetitions are harmless, because systemd signals this process as well as the supervisor."""
+        if not self._is_stopping:
+            self._is_stopping = True
+            may_return = self._runs.active or signal.getsignal(signal.SIGTERM) != self._on_signal
+            self._interrupt_at = time.monotonic() + (CLEANUP_S if may_return else 0)
+            self._stop_runs(reason)
+
+    def _stop_runs(self, reason: str = "") -> None:
+        self._exit_within(self._plan.grace_s + CLOSE_S)
+        self._runs.stop(reason)
+
+    def _exit_within(self, delay_s: float) -> None:
+        self._exit_at = min(self._exit_at, time.monotonic() + delay_s)
 
     # The second thread
 
     def _watch(self) -> None:
-        while not select.select([self._lifeline], [], [], REPORT_S)[0]:
+        while self._lifeline not in (ready := select.select([self._lifeline, self._requests], [], [], REPORT_S)[0]):
+            if ready:
+                self._stop(os.read(self._requests, select.PIPE_BUF).decode())
+                os.kill(os.getpid(), signal.SIGTERM)  # for the application's own handler, or to end an import
             now = time.monotonic()
             if now >= self._exit_at:
-                os._exit(self._code)
+                _force_exit()
             if self._runs.is_draining:
                 self._interrupt_at = max(self._interrupt_at, now + CLEANUP_S)
             if now >= self._interrupt_at and self._interrupt is not None:
-                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+                signal.pthread_kill(threading.main_thread().ident or 0, _INTERRUPT)
             self._runs.log_slow_jobs(now)
             self._report()
             self._ping(now)
@@ -206,7 +233,7 @@ class Process:
         """A client never switches to another cluster. Closing it ends the function, and the next process connects."""
         error = mq.connection_error
         if error is None:
-            self._unready = "" if self._runs.active else "no-run"
+            self._unready = self._runs.unready
             return
         self._unready = error.code
         if error.code == "wrong-cluster" and self._aborting is None:
@@ -230,18 +257,18 @@ class Process:
         )
 
 
-def main(lifeline: int, reports: int) -> int:
+def main(lifeline: int, reports: int, requests: int) -> int:
     """Read the plan from the lifeline, and run it."""
     with open(lifeline, "rb", closefd=False) as pipe:
         plan = PLAN_DECODER.decode(pipe.readline())
-    os.set_inheritable(lifeline, False)
-    os.set_inheritable(reports, False)
+    for descriptor in (lifeline, reports, requests):
+        os.set_inheritable(descriptor, False)
     _die_with(lifeline)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # a handler's ``print`` appears at once, also in a container's log
     sys.argv[1:] = []
     logs.configure(plan)
-    return Process(plan, lifeline, reports).run()
+    return Process(plan, lifeline, reports, requests).run()
 
 
 def _die_with(lifeline: int) -> None:
@@ -251,6 +278,14 @@ def _die_with(lifeline: int) -> None:
             fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpid())
             fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
+
+
+def _force_exit() -> None:
+    names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
+    try:
+        logs.event(logging.ERROR, "exit-forced", threads=",".join(names))
+    finally:
+        os._exit(Exit.FAILURE)
 
 
 def _raise_interrupt() -> None:

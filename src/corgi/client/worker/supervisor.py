@@ -20,7 +20,7 @@ from corgi.client.core.backoff import Backoff
 from corgi.client.worker import logs
 from corgi.client.worker.child import Child
 from corgi.client.worker.health import Status, serving
-from corgi.client.worker.messages import Plan
+from corgi.client.worker.messages import MEMORY, Plan
 from corgi.client.worker.sources import SourceFiles
 
 POLL_S = 0.1
@@ -37,7 +37,8 @@ def supervise(plan: Plan, health: tuple[str, int] | None) -> int:
 
     async def run() -> int:
         supervisor = Supervisor(plan)
-        for number in (signal.SIGTERM, signal.SIGINT):
+        hangup = [] if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else [signal.SIGHUP]  # nohup ignores it
+        for number in (signal.SIGTERM, signal.SIGINT, *hangup):
             asyncio.get_running_loop().add_signal_handler(number, supervisor.on_signal, number)
         return await supervisor.run(health)
 
@@ -120,18 +121,23 @@ class Supervisor:
         is_clean = code in (0, -signal.SIGTERM)  # it handles the signal only once it has loaded the function
         ending: dict[str, Any] = {"exit_code": code} if code >= 0 else {"signal": -code}
         logs.event(logging.INFO if is_clean else logging.ERROR, "process-ended", slot=slot, process=child.pid, **ending)
-        if self._stopped_at is not None and not is_clean:
+        is_done = child.report.has_returned and not child.stop_reason
+        if not is_clean and (is_done or self._stopped_at is not None):
             self._code = self._code or Exit.FAILURE
-        return not child.report.has_returned
+        return not is_done
 
     async def _watch(self, child: Child) -> int:
         limit, was_stuck = self._plan.memory_bytes_max, False
+        hint = {"hint": "it had just started; --memory-limit may be below the size of an idle process"}
         while (code := child.poll()) is None:
             self._has_connected |= child.report.has_connected
             used = child.report.memory_bytes
             if limit is not None and used > limit and not child.stop_reason:
-                logs.event(logging.WARNING, "memory-limit", process=child.pid, used_bytes=used, limit_bytes=limit)
-                child.stop("memory")
+                facts: dict[str, Any] = {"used_bytes": used, "limit_bytes": limit, **hint}
+                logs.event(logging.WARNING, "memory-limit", process=child.pid, **facts)
+                child.stop(MEMORY)
+            if not child.report.unready:
+                hint = {}
             if (is_stuck := self._is_stuck(child)) and not was_stuck:
                 logs.event(logging.ERROR, "process-stuck", process=child.pid, seconds=round(child.blocked_s, 1))
             was_stuck = is_stuck
@@ -164,7 +170,7 @@ class Supervisor:
         if self._stopped_at is None:
             logs.event(logging.INFO, "stopping", signal=number.name, grace_s=self._plan.grace_s)
             self._stop()
-        elif self._loop.time() - self._stopped_at >= SAME_SIGNAL_S:
+        elif number != signal.SIGHUP and self._loop.time() - self._stopped_at >= SAME_SIGNAL_S:
             self._code = 128 + number
             for child in self._children.values():
                 child.kill()

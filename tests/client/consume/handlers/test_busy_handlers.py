@@ -45,10 +45,10 @@ async def test_abandoned_tells_a_timeout_from_a_cancellation(mq, method, cause):
     run, job = await start(mq, method, stop=stop, handler_timeout="3s", attempts=1)
     if cause == "operator":
         await mq.jobs.cancel(f"jobs/{job.partition}@{job.offset}", group="g")
-    await eventually(lambda: job.cancelled)
+    await eventually(lambda: job.cancelled or job.abandoned)
     stop.set()
     assert (await run).failed == (cause == "timeout")
-    assert job.abandoned == (cause == "timeout")
+    assert (job.cancelled, job.abandoned) == (cause == "operator", cause == "timeout")
 
 
 @pytest.mark.parametrize(

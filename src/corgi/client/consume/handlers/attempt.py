@@ -35,11 +35,14 @@ def was_interrupted(error: BaseException | None) -> bool:
     return isinstance(error, asyncio.CancelledError) or is_timeout
 
 
-def abandon(copy: Delivered[Any]) -> None:
-    """Ask a thread to return. Call this only once its outcome is ignored, or its return would acknowledge the job."""
+def abandon(copy: Delivered[Any], *, is_stop: bool) -> None:
+    """Ask a thread to return. Call this only once its outcome is ignored, or its return would acknowledge the job.
+
+    Only a stop sets ``cancelled``. Handlers may record that as an operator's decision, and skip the next attempt.
+    """
     if not copy.cancelled:
         copy.verdict = ABANDONED  # first, because a thread reads it after it has seen ``cancelled``
-        copy.cancelled = True
+        copy.cancelled = is_stop
 
 
 class Attempt:

@@ -24,7 +24,6 @@ from corgi.client.consume.delivered import BlockingDelivered, Delivered, blockin
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease, abandon, was_interrupted
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
-from corgi.client.consume.handlers.threads import ends_run
 from corgi.client.consume.retry_policy import Rejected, reason_text
 from corgi.client.consume.source import BatchSource, Supply
 from corgi.client.trace.context import follow_trace
@@ -193,10 +192,8 @@ class BatchRunner(HandlerRunner):
             screened = suspects or self._decode is not None or self._monitor.attempts
             if jobs := self._screen(attempt.batch, copies) if screened else list(copies):
                 await self._call(attempt, jobs, None)
-        except BaseException as raised:
-            if ends_run(raised):
-                raise
-            error = raised
+        except BaseException as raised:  # noqa: BLE001 - whatever the application raises
+            error = self._handler_error(raised)
         finally:
             attempt.lease, attempt.copies = None, []
         self._check_blocking(attempt)
@@ -208,10 +205,13 @@ class BatchRunner(HandlerRunner):
             for copy in copies:
                 verdict, copy.verdict = copy.verdict, SETTLED  # see ``HandlerRunner._attempt``
                 if verdict is not ACKNOWLEDGED and was_interrupted(error):
-                    abandon(copy)
-            interrupted = attempt.revoked or self._is_cancelled()
-            self._settle_each(outcomes, None if error is None else _Raised(error, interrupted))
+                    abandon(copy, is_stop=self._is_cancelled())
+            self._settle_each(outcomes, None if error is None else self._raised(attempt, error))
         self.notify()  # successors may be ready
+
+    def _raised(self, attempt: Attempt, error: BaseException) -> _Raised:
+        failure = self._failure(attempt, error)
+        return _Raised(error if failure is None else failure, interrupted=failure is None)
 
     def _screen(self, messages: Sequence[Delivered[Any]], copies: list[Delivered[Any]]) -> list[Delivered[Any]]:
         """Decode the copies, and return those that the handler receives. The others have their verdict already."""

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.runner import HandlerRunner, decoded_value
-from corgi.client.consume.handlers.threads import ends_run
 from corgi.client.trace.context import current_trace, follow
 
 if TYPE_CHECKING:
@@ -84,11 +83,9 @@ class QuickRunner(HandlerRunner):
                 if decode is not None:
                     copy.value = decoded_value(decode, job)
                 await handler(copy)
-            except BaseException as raised:
-                if ends_run(raised):
-                    attempt.copy = None
-                    raise
-                error = raised
+            except BaseException as raised:  # noqa: BLE001 - whatever the application raises
+                attempt.copy = None
+                error = self._handler_error(raised)
                 break
             if attempt.has_resumed or copy.verdict is not None or clock() > until or is_cancelling():
                 break

@@ -18,7 +18,6 @@ from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.progress import ProgressWriter
 from corgi.client.consume.handlers.results import Results
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions
-from corgi.client.consume.handlers.threads import ends_run
 from corgi.client.consume.result_records import result_record
 from corgi.client.consume.retry_policy import Postponed, Rejected, error_text
 from corgi.client.consume.source import Source
@@ -79,10 +78,8 @@ class ResultRunner(HandlerRunner):
             result = self._result(message, token, returned)
         except CorgiError as error:  # another attempt would return the same
             self._refuse(message, Rejected(error.message))
-        except BaseException as error:  # a codec runs the application's code
-            if ends_run(error):
-                raise
-            self._refuse(message, Rejected(f"cannot encode the result: {error_text(error)}"))
+        except BaseException as error:  # noqa: BLE001 - a codec runs the application's code
+            self._refuse(message, Rejected(f"cannot encode the result: {error_text(self._handler_error(error))}"))
         else:
             if self._source.holds(message):
                 message.held.ack_with_result(message, result)

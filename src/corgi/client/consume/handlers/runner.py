@@ -103,7 +103,8 @@ class HandlerRunner:
         self._passes_results = False
         self._plain_await = False  # the common case: a coroutine function of one argument, without a timeout
         self._threads: HandlerThreads | None = None
-        self._report = options.supervised.job_reporter if options.supervised else None
+        self._supervised = options.supervised if SupervisedRun.supervision else None
+        self._report = self._supervised.job_reporter if self._supervised else None
         self._clock = shell.precise_time
         self._gate = StartGate(shell.loop, self._clock)
         self._monitor = BlockingMonitor(options.session_s, self._clock)
@@ -198,7 +199,7 @@ class HandlerRunner:
         )
         count = min(options.concurrency, THREADS_MAX) if options.threads else options.concurrency
         if options.threads:
-            self._threads = HandlerThreads(self._loop, handler, count)
+            self._threads = HandlerThreads(self._loop, handler, count, daemon=self._supervised is not None)
         for _ in range(count):
             attempt = Attempt(
                 self._loop,
@@ -208,12 +209,12 @@ class HandlerRunner:
                 at_most_once=self._at_most_once,
             )
             self._workers[attempt] = self._loop.create_task(self._worker(attempt))
-        if options.supervised is not None:
-            options.supervised.attempts.extend(self._workers)
+        if self._supervised is not None:
+            self._supervised.attempts.extend(self._workers)
 
     def _grace_s(self) -> float:
         """Return how long the running handlers may continue. A stop of the whole process has its own limit."""
-        supervised = self._options.supervised
+        supervised = self._supervised
         if supervised is None or supervised.grace_s is None:
             return self._options.shutdown_s
         return supervised.grace_s
@@ -225,6 +226,8 @@ class HandlerRunner:
     async def _shut_down(self) -> None:
         self._cancelling = True
         self._ended.set()
+        if self._supervised is not None and self.running:
+            self._supervised.has_interrupted = True
         try:
             while running := [task for task in self._workers.values() if not task.done()]:
                 for task in running:
@@ -307,10 +310,8 @@ class HandlerRunner:
             if self._decode is not None:
                 copy.value = decoded_value(self._decode, message)
             returned = await (self._handler(copy) if self._plain_await else self._call(attempt, copy, results))
-        except BaseException as raised:
-            if ends_run(raised):
-                raise
-            error = raised
+        except BaseException as raised:  # noqa: BLE001 - whatever the application raises
+            error = self._handler_error(raised)
         finally:
             attempt.copy = None
         succeeded = self._finish(attempt, message, copy, error, acknowledges=results is None)
@@ -339,7 +340,7 @@ class HandlerRunner:
             is_left_running = was_interrupted(error)
             error = self._apply_verdict(attempt, message, verdict, error)
             if is_left_running and error is not None and not self._at_most_once:  # else no attempt would do the rest
-                abandon(copy)
+                abandon(copy, is_stop=self._is_cancelled())
         if error is None:
             self._handled += 1
             if self._monitor.attempts:
@@ -352,10 +353,8 @@ class HandlerRunner:
         """Acknowledge a message atomically with what its handler has published and returned."""
         try:
             results.add(returned)  # a generator runs the application's code
-        except BaseException as error:
-            if ends_run(error):
-                raise
-            self._refuse(message, error)
+        except BaseException as error:  # noqa: BLE001 - whatever the application raises
+            self._refuse(message, self._handler_error(error))
             return
         try:
             records = await placed(self._shell, self._placement, results, message)
@@ -409,10 +408,29 @@ class HandlerRunner:
         elif verdict is not None:
             error = verdict
         assert error is not None
-        interrupted = attempt.revoked or self._is_cancelled() or isinstance(error, AttemptWithdrawn)
-        if error is verdict or not interrupted:
-            self._fail(message, error)
+        if (failure := error if error is verdict else self._failure(attempt, error)) is not None:
+            self._fail(message, failure)
         return error
+
+    def _failure(self, attempt: Attempt, error: BaseException) -> BaseException | None:
+        """Return what fails an attempt that has ended with ``error``, or None if its messages lose no attempt."""
+        if attempt.revoked or isinstance(error, AttemptWithdrawn):
+            return None
+        if self._is_cancelled():
+            return self._supervised.failure if self._supervised else None
+        return error
+
+    def _handler_error(self, error: BaseException) -> BaseException:
+        """Return the exception that fails a handler's attempt. Raise one that only ends the run.
+
+        A supervised process is restarted, so its exit must also use an attempt, or the job would repeat for ever.
+        """
+        if not ends_run(error):
+            return error
+        if self._supervised is None or isinstance(error, GeneratorExit):
+            raise error
+        self.abort(error)
+        return error.error if isinstance(error, ExitRequest) else error
 
     async def _call(self, attempt: Attempt, copy: object, results: Results | None) -> object:
         """Call the handler with a copy, or with the copies of a batch, within the timeout."""

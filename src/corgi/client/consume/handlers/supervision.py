@@ -16,6 +16,7 @@ from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.retry_policy import Postponed, Rejected
 
+LATE_START_S = 1.0  # delays a run during a stop, where it returns at once, so that a loop around it cannot spin
 # The handler's messages, the outcome and the duration in seconds.
 Reporter = Callable[[Sequence[Delivered[Any]], str, float], None]
 
@@ -24,22 +25,25 @@ class Supervision(Protocol):
     """Receives the events of all runs, each in the thread of its event loop."""
 
     reports_jobs: bool
+    is_stopping: bool
 
     def run_started(self, run: SupervisedRun) -> None: ...
 
-    def run_ended(self, run: SupervisedRun) -> None: ...
+    def run_ended(self, run: SupervisedRun, error: BaseException | None) -> None: ...
 
     def job_ended(self, run: SupervisedRun, jobs: Sequence[Delivered[Any]], outcome: str, seconds: float) -> None: ...
 
 
 class SupervisedRun:
-    """One call of ``mq.run``, ``run_batches`` or ``run_in``. It is known to the supervision during a ``with`` block.
+    """One call of ``mq.run``, ``run_batches`` or ``run_in``. The supervision knows it during ``async with``.
 
     Attributes:
         supervision: That of this process, if any.
         stop: The event that ends the run: the application's own, if it has passed one.
         grace_s: How long running handlers may continue, once the supervision has stopped the run.
-        attempts: Those of the run's workers. Any thread may read them.
+        failure: What fails the attempts that this stop interrupts. With None, their jobs lose no attempt.
+        has_interrupted: Whether handlers were still running when the run ended.
+        attempts: Those of the run's workers, once it has found its topics. Any thread may read them.
     """
 
     supervision: ClassVar[Supervision | None] = None
@@ -52,16 +56,20 @@ class SupervisedRun:
         self.topics = topics
         self.stop = stop or asyncio.Event()
         self.grace_s: float | None = None
+        self.failure: Exception | None = None
+        self.has_interrupted = False
         self.attempts: list[Attempt] = []
 
-    def __enter__(self) -> Self:
+    async def __aenter__(self) -> Self:
         if self.supervision is not None:
+            if self.supervision.is_stopping:
+                await asyncio.sleep(LATE_START_S)
             self.supervision.run_started(self)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self.supervision is not None:
-            self.supervision.run_ended(self)
+            self.supervision.run_ended(self, None if isinstance(error, asyncio.CancelledError) else error)
         self.attempts = []
 
     @property
@@ -71,9 +79,10 @@ class SupervisedRun:
             return None
         return partial(self.supervision.job_ended, self)
 
-    def stop_within(self, grace_s: float) -> None:
+    def stop_within(self, grace_s: float, failure: Exception | None) -> None:
         """Start a graceful shutdown. Any thread, and a signal handler, may call this."""
         self.grace_s = grace_s
+        self.failure = failure
         with suppress(RuntimeError):  # the loop has been closed
             self.loop.call_soon_threadsafe(self.stop.set)
 

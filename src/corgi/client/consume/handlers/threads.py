@@ -7,12 +7,15 @@ message is marked, its result is ignored, and a spare thread takes its place.
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import logging
+import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
-from functools import wraps
+from functools import partial, wraps
+from queue import SimpleQueue
 from typing import Any, ParamSpec, TypeVar
 
 logger = logging.getLogger("corgi.client")
@@ -54,14 +57,66 @@ def future_safe(function: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-class HandlerThreads:
-    """Calls one handler in threads, which are started on demand."""
+class _Call(Future[Any]):
+    is_abandoned = False
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, handler: Callable[..., Any], concurrency: int) -> None:
+    def cancel(self) -> bool:
+        self.is_abandoned = True
+        return super().cancel()
+
+    def run(self, function: Callable[[], object]) -> None:
+        if self.set_running_or_notify_cancel():
+            try:
+                self.set_result(function())
+            except BaseException as error:  # noqa: BLE001 - the caller gets it
+                self.set_exception(error)
+
+
+class DaemonPool(ThreadPoolExecutor):
+    """An executor whose abandoned calls delay neither ``shutdown`` nor the interpreter's exit.
+
+    It uses none of its base class, which asyncio requires of a default executor.
+    """
+
+    def __init__(self, size: int, name: str) -> None:
+        self._size = size
+        self._name = name
+        self._started = 0
+        self._calls: set[_Call] = set()  # the unfinished ones
+        self._waiting: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        if self._started <= len(self._calls) and self._started < self._size:
+            threading.Thread(target=self._serve, name=f"{self._name}_{self._started}", daemon=True).start()
+            self._started += 1
+        call = _Call()
+        self._calls.add(call)
+        call.add_done_callback(self._calls.discard)
+        self._waiting.put(partial(call.run, partial(function, *args, **kwargs)))
+        return call
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        for _ in range(self._started):
+            self._waiting.put(None)
+        if wait:
+            concurrent.futures.wait([call for call in self._calls.copy() if not call.is_abandoned])
+
+    def _serve(self) -> None:
+        while run := self._waiting.get():
+            run()
+            del run  # an idle thread must not keep a message
+
+
+class HandlerThreads:
+    """Calls one handler in threads, which are started on demand. With ``daemon``, an exit does not wait for them."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, handler: Callable[..., Any], concurrency: int, *, daemon: bool
+    ) -> None:
         self._loop = loop
         self._handler = future_safe(handler)
         self._size = concurrency + SPARE_THREADS
-        self._pool = ThreadPoolExecutor(self._size, thread_name_prefix="corgi-handler")
+        self._pool = (DaemonPool if daemon else ThreadPoolExecutor)(self._size, "corgi-handler")
         self._busy = 0
         self._freed = asyncio.Event()
         self._warned = False
