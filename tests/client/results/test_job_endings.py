@@ -8,6 +8,7 @@ import corgi
 from corgi.base import levels
 from corgi.base.job_results import Ending
 from corgi.broker.queues.lookup import Lookup
+from corgi.broker.service.job_reader import JobReader
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
 
 pytestmark = pytest.mark.long
@@ -455,3 +456,17 @@ async def test_request_raises_the_error_of_its_handler(virtual_cluster):
     async with working(mq, lambda message: message.reject("unknown item")):
         failure = await error_of(mq.request(TOPIC, b"x"))
     assert (failure.state, failure.error) == ("dead", "Rejected: unknown item")
+
+
+async def test_purge_of_jobs_that_are_slow_to_read_does_not_time_out(virtual_cluster, monkeypatch):
+    load = JobReader._load
+
+    async def load_slowly(reader, offset):
+        await reader._host.services.sleeps.sleep(1)
+        await load(reader, offset)
+
+    mq = await connected(virtual_cluster, partitions=1)
+    jobs = [await mq.submit(TOPIC, b"x") for _ in range(45)]
+    monkeypatch.setattr(JobReader, "_load", load_slowly)
+    await mq.queues.purge_all(TOPIC, group=GROUP)
+    assert {(await job.status()).state for job in jobs} == {"purged"}

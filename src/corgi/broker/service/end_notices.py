@@ -24,7 +24,7 @@ from corgi.broker.service.batch_cache import FEW_RECORDS, BatchCache
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.job_reader import JobReader, TimerReader
-from corgi.broker.service.waits import submit
+from corgi.broker.service.waits import Deadline, submit
 from corgi.delivery.ports import ReadValue
 from corgi.state.catalog import Catalog
 from corgi.state.index import PartitionLog
@@ -36,6 +36,7 @@ COMMAND_NOTICES_MAX = 200
 COMMAND_BYTES = MIB  # a command is closed once its notices reach this size
 PORTION_MESSAGES_MAX = 5_000
 PORTION_BYTES = 16 * MIB
+PORTION_S = 2.0  # well within a request's timeout, also if each job needs a read of its own
 SUBMIT_S = 5.0
 
 Ranges = Sequence[tuple[Offset, Offset]]
@@ -142,7 +143,7 @@ class EndNotices:
         offsets = list(islice(unsettled, PORTION_MESSAGES_MAX))
         following = next(unsettled, None)
         writer = _Writer(self._host, log.topic, group, reason, bulk=False)
-        stop = await self._copy_messages(home, log, offsets, writer, bytes_max=PORTION_BYTES)
+        stop = await self._copy_messages(home, log, offsets, writer, is_portion=True)
         if stop is None:
             stop = following
         if stop is None:
@@ -190,13 +191,14 @@ class EndNotices:
         offsets: Sequence[int],
         writer: _Writer,
         *,
-        bytes_max: int | None = None,
+        is_portion: bool = False,
         running: Container[int] = (),
     ) -> int | None:
-        """Return the first offset that was left out because of ``bytes_max``, if any."""
+        """Return the first offset that was left out because the portion is complete, if any."""
+        deadline = Deadline(self._host, PORTION_S)
         reader = JobReader(self._host, self._read, home, log, self._opened if len(offsets) <= FEW_RECORDS else None)
         for offset in offsets:
-            if bytes_max is not None and writer.total_bytes >= bytes_max:
+            if is_portion and writer.total_bytes and (writer.total_bytes >= PORTION_BYTES or deadline.passed):
                 await writer.flush()
                 return offset
             job = await reader.record_at(Offset(offset))
