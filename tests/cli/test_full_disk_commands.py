@@ -141,6 +141,7 @@ EXEMPT = {
     "it needs the names of pods, and makes the requests of node drain and node remove": (
         "kubernetes after-upgrade", "kubernetes before-upgrade",
     ),
+    "it only calls mq.run, which tests/client/test_full_disk_consumers.py covers": ("worker",),
     "tests/gateway/test_full_disk_protocols.py runs the gateway": ("gateway",),
 }  # fmt: skip
 

@@ -281,3 +281,15 @@ def test_retry_waits_for_the_round_of_its_key_while_other_keys_take_turns():
 
 def test_stopped_worker_notifies_its_threads():
     JobRun.check(StartWorker(1, "threads"), Publish(2), StopWorker(1))
+
+
+def test_request_that_a_queue_limit_drops_is_reported_as_expired():
+    JobRun.check(
+        Publish(2),
+        StartWorker(4),
+        Alter("queue_messages_max", 1),
+        Request(33),
+        PublishMany(36),
+        seed=27,
+        features=["priorities", "quick_handlers", "results", "small_batches"],
+    )

@@ -7,6 +7,7 @@ from enum import IntEnum
 NO_ATTEMPTS_LEFT = "no attempts are left; the last consumer died or lost its session while it held the message"
 LEASE_EXPIRED = "the consumer did not settle the message before its lease expired"
 NEVER_ACKNOWLEDGED = "not acknowledged within the delivery limit"  # the same, in a share group
+QUEUE_LIMIT_EXCEEDED = "its queue exceeded queue_messages_max or queue_age_ms"  # clients compare this text
 
 
 class Verdict(IntEnum):

@@ -77,5 +77,5 @@ def hang_after_the_write(monkeypatch):
         written.append(True)
         await Future()
 
-    monkeypatch.setattr(Cancellations, "_stop_worker", hang)
+    monkeypatch.setattr(Cancellations, "stop_workers", hang)
     return written

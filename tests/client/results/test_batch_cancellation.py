@@ -185,6 +185,26 @@ async def test_other_keys_are_served_during_a_cancellation(virtual_cluster, monk
     assert worker.result().handled == 1
 
 
+async def test_withheld_jobs_without_keys_wait_as_one_queue(virtual_cluster, monkeypatch):
+    async def count_timers(host):
+        await host.services.sleeps.sleep(2)
+        [part] = [part for part in host.services.led_partitions.partitions.values() if part.log.end > 1_000]
+        timers.append(len(part.works[GROUP].dispatch._queues.timers))
+
+    timers = []
+    mq = await with_exports(virtual_cluster, partitions=1)
+    batch = await mq.submit_batch(TOPIC, [b"page"] * 1_000)
+    later = await mq.submit(TOPIC, b"later")
+    monkeypatch.setattr(batch_cancellation, "STEP_JOBS", 1_000)
+    during_notices(monkeypatch, count_timers)
+    cancelling = asyncio.create_task(batch.cancel_jobs())
+    await asyncio.sleep(0.5)
+    async with working(mq, upper) as worker:
+        await cancelling
+        assert await later.result("1s") == b"LATER"
+    assert (timers, worker.result().handled) == ([1], 1)
+
+
 @pytest.mark.virtual_cluster(nodes=3)
 async def test_cancellation_continues_after_a_failover(virtual_cluster, monkeypatch):
     async def die(host):

@@ -33,6 +33,7 @@ from corgi.state.timer_keys import public_id
 from corgi.state.topics import Topic
 
 COMMAND_NOTICES_MAX = 200
+COMMAND_ENDINGS_MAX = 2_000  # for jobs that need not be read
 COMMAND_BYTES = MIB  # a command is closed once its notices reach this size
 PORTION_MESSAGES_MAX = 5_000
 PORTION_BYTES = 16 * MIB
@@ -129,7 +130,7 @@ class EndNotices:
             await self._copy_messages(home, log, sorted(tokens), writer, running=running)
             return
         remaining = iter(tokens.values())
-        while some := list(islice(remaining, COMMAND_NOTICES_MAX)):
+        while some := list(islice(remaining, COMMAND_ENDINGS_MAX)):
             writer.add_endings(some, log.partition, reason)
             await writer.flush()
 
@@ -283,7 +284,10 @@ class _Writer:
                 await self._store(self._results, partition, records)
 
     async def _store(self, target: Topic, partition: int, records: list[RecordFields]) -> None:
-        batches = dead_letters.encode_letters(records, target.settings.max_batch_bytes, PORTABLE_CODEC)
+        batches: list[bytes] = []
+        for first in range(0, len(records), COMMAND_NOTICES_MAX):  # a lookup by key decodes a whole batch
+            some = records[first : first + COMMAND_NOTICES_MAX]
+            batches += dead_letters.encode_letters(some, target.settings.max_batch_bytes, PORTABLE_CODEC)
         body = encode_data([(target.topic, partition, batch) for batch in batches])
         home = target.group_of(partition)
         outcome = await submit(self._host, home, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=Unfenced.COPY)

@@ -21,7 +21,15 @@ from corgi.base.job_results import token_of
 from corgi.base.murmur2 import slice_of
 from corgi.base.offset_ranges import contains
 from corgi.base.queue_controls import Controls
-from corgi.base.settlements import BROKER_NAMES, Cause, Verdict, retry_kind, settled_kind, shown_name
+from corgi.base.settlements import (
+    BROKER_NAMES,
+    QUEUE_LIMIT_EXCEEDED,
+    Cause,
+    Verdict,
+    retry_kind,
+    settled_kind,
+    shown_name,
+)
 from corgi.base.trace_records import DEAD, DROPPED, CommitDetail, FailedAttempt
 from corgi.broker.trace.outcomes import Outcome
 from corgi.state.settlement_records import Settlement, lease_runs
@@ -32,7 +40,7 @@ EVENTS_MAX = 1_000  # of one message; the oldest are omitted
 PASSED = "the committed offset moved past the message; no acknowledgement is recorded"
 _FILTERED = "it does not match the consumer group's filter"
 _EXPLANATIONS: dict[int, str] = {
-    Cause.LIMITS: "its queue exceeded queue_messages_max or queue_age_ms",
+    Cause.LIMITS: QUEUE_LIMIT_EXCEEDED,
     Cause.RETENTION: "retention deleted it before it was acknowledged",
     Cause.EXPIRY: "no worker received it before its expiry time",
     Cause.NOTHING_TO_DELIVER: "there was nothing to deliver",

@@ -269,6 +269,10 @@ class Turns:
         if len(queue.known) < limit and queue.more:
             self._scanner.look_up(queue, max(limit, KNOWN_MAX))
         due = self._queues.due.get(queue.name, ())
+        if not due and self._awaits_bulk_settlement(queue):
+            self._wait(queue, queue.head, self._withheld.until_ms(queue, queue.head))
+            self._queues.rest(queue)
+            return []
         available = len(due) + len(queue.known)
         if not queue.more and queue.reader is None:  # leave the other workers their share of a short backlog
             limit = min(limit, -(-available // max(self._host.takers, 1)))
@@ -278,6 +282,11 @@ class Turns:
         self.spare = max(self.spare, available - len(given))
         self._queues.rest(queue)
         return given
+
+    def _awaits_bulk_settlement(self, queue: Queue) -> bool:
+        """Return whether its next message is one of many that are being settled, each of which would get a timer."""
+        settling = self._withheld.settling
+        return len(settling) > STEP_QUEUES and bool(queue.known) and queue.head in settling
 
     def _file_retries(self, queue: Queue) -> None:
         """Make singles of a queue's next messages that were delivered before, as a new leader finds them.

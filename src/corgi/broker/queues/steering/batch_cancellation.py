@@ -1,6 +1,6 @@
 """Cancelling the jobs that a batch has in one partition.
 
-1. The leader reads the open jobs, and withholds those that have the batch's tokens. Other jobs are delivered meanwhile.
+1. The leader reads the open jobs, and withholds those that have the batch's tokens. Other keys are served meanwhile.
 2. It takes the prefetched ones back from the workers.
 3. It settles the running jobs and notifies their workers, as ``cancellation`` does. Then it settles the waiting ones.
    The end notices precede each settlement.
@@ -155,11 +155,13 @@ class BatchCancellations(Service):
     async def _end(
         self, consumers: GroupConsumers, jobs: Tokens, offsets: list[Offset], by: str, *, are_running: bool
     ) -> None:
+        """Write all notices first. A settlement wakes the batch, whose worker then keeps this node busy."""
         part = consumers.part
         for some in _in_steps(offsets, RANGES_MAX):
             running = frozenset(some if are_running else ())
             tokens = {offset: jobs[offset] for offset in _unfinished(consumers, some)}  # others keep their endings
             await self._notices.write_for_submitted(part.group, part.log, tokens, CANCELLED, running)
+        for some in _in_steps(offsets, RANGES_MAX):
             await self._settle(consumers, some, by)
 
     async def _settle(self, consumers: GroupConsumers, offsets: Sequence[Offset], by: str) -> None:
