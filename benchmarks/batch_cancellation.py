@@ -27,7 +27,7 @@ from corgi.server.local import LocalCluster, LocalOptions
 TOPIC = "pages"
 PAGE = bytes(100)
 HANDLER_S = 0.1
-KEYS = {"one key": "customer", "no keys": None}
+KEYS = {"no keys": None, "one key": "customer"}
 COLUMNS = ("jobs with", "cancellation, s", "starts during it", "starts after it", "slowest request, s", "callback, s")
 
 

@@ -160,7 +160,8 @@ async def test_worker_on_a_narrow_link_keeps_its_session(virtual_cluster, queues
     async with asyncio.timeout(60):
         await mq.run(handle, "t", group="app", stop=stop, **{} if queues else {"start": "earliest"})
     assert link.carried < 2.5 * 200 * 20_000
-    assert link.carried - carried[150] < 1.2 * 50 * 20_000
+    before_last_50 = list(carried.values())[150]  # redeliveries take turns with new messages
+    assert link.carried - before_last_50 < 1.2 * 50 * 20_000
 
 
 async def test_first_deliveries_over_a_narrow_link_do_not_outlast_the_session(virtual_cluster, monkeypatch):
