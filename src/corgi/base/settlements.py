@@ -7,7 +7,9 @@ from enum import IntEnum
 NO_ATTEMPTS_LEFT = "no attempts are left; the last consumer died or lost its session while it held the message"
 LEASE_EXPIRED = "the consumer did not settle the message before its lease expired"
 NEVER_ACKNOWLEDGED = "not acknowledged within the delivery limit"  # the same, in a share group
-QUEUE_LIMIT_EXCEEDED = "its queue exceeded queue_messages_max or queue_age_ms"  # clients compare this text
+# Why a job has expired, if it was by its own expiry time. Clients compare these texts.
+NOT_RECEIVED_IN_TIME = "no worker received it before its expiry time"
+NOT_STARTED_IN_TIME = "no worker started it before its expiry time"
 
 
 class Verdict(IntEnum):

@@ -6,8 +6,10 @@ import pytest
 
 import corgi
 from corgi.base import levels
+from corgi.base.errors import NOT_LEADER
 from corgi.base.job_results import Ending
 from corgi.broker.queues.lookup import Lookup
+from corgi.broker.queues.settlement.expiry import Expiry
 from corgi.broker.service.job_reader import JobReader
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
 
@@ -470,3 +472,15 @@ async def test_purge_of_jobs_that_are_slow_to_read_does_not_time_out(virtual_clu
     monkeypatch.setattr(JobReader, "_load", load_slowly)
     await mq.queues.purge_all(TOPIC, group=GROUP)
     assert {(await job.status()).state for job in jobs} == {"purged"}
+
+
+async def test_failed_expiry_is_forgotten_with_its_partition(virtual_cluster, monkeypatch):
+    monkeypatch.setattr(Expiry, "_drop", lambda expiry, work, offsets: expiry._written(work, offsets, NOT_LEADER))
+    mq = await connected(virtual_cluster, partitions=1)
+    job = await mq.submit(TOPIC, b"x", expires="100ms")
+    await error_of(job.result("2s"))
+    expiry = virtual_cluster.nodes.process_of(1).node.services.expiry
+    assert expiry._writing
+    await mq.topics.delete(TOPIC)
+    await asyncio.sleep(2)
+    assert (expiry._writing, expiry._failed, expiry._notified) == (set(), [], {})

@@ -23,7 +23,7 @@ from corgi.base.offset_ranges import contains
 from corgi.base.queue_controls import Controls
 from corgi.base.settlements import (
     BROKER_NAMES,
-    QUEUE_LIMIT_EXCEEDED,
+    NOT_RECEIVED_IN_TIME,
     Cause,
     Verdict,
     retry_kind,
@@ -40,9 +40,9 @@ EVENTS_MAX = 1_000  # of one message; the oldest are omitted
 PASSED = "the committed offset moved past the message; no acknowledgement is recorded"
 _FILTERED = "it does not match the consumer group's filter"
 _EXPLANATIONS: dict[int, str] = {
-    Cause.LIMITS: QUEUE_LIMIT_EXCEEDED,
+    Cause.LIMITS: "its queue exceeded queue_messages_max or queue_age_ms",
     Cause.RETENTION: "retention deleted it before it was acknowledged",
-    Cause.EXPIRY: "no worker received it before its expiry time",
+    Cause.EXPIRY: NOT_RECEIVED_IN_TIME,
     Cause.NOTHING_TO_DELIVER: "there was nothing to deliver",
     Cause.RESET: "the consumer group was reset past the message",
 }

@@ -36,6 +36,7 @@ from corgi.base.job_results import (
 from corgi.base.limits import CLOCK_STEP_MS, MIB
 from corgi.base.origin_headers import is_named
 from corgi.base.setting_values import UNLIMITED
+from corgi.base.settlements import NOT_STARTED_IN_TIME
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.queues.outcomes.holders import Holders
@@ -312,7 +313,7 @@ class Inquiry:
     def _take_result(self, index: int, record: KeyRecord) -> None:
         kind = dict(record.headers).get(KIND)
         if kind == NOT_STARTED:
-            self._end(index, "expired", error="no worker started it before its expiry time")
+            self._end(index, "expired", error=NOT_STARTED_IN_TIME)
         else:
             self._end(index, "succeeded", value=None if kind == NO_VALUE else record.value)
 

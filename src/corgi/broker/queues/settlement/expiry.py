@@ -14,9 +14,9 @@ from functools import partial
 from corgi.base.end_notices import EXPIRED
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED
 from corgi.base.ids import Offset
-from corgi.base.settlements import Cause
+from corgi.base.settlements import NOT_RECEIVED_IN_TIME, Cause
 from corgi.broker.queues.led_partitions import LedPartitions
-from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
@@ -25,7 +25,7 @@ from corgi.state.settled import ranges_of
 from corgi.state.settlement_records import Settlement
 
 COMMAND_MESSAGES_MAX = 2_000
-REASON = b"expired: no worker received it before its expiry time"
+REASON = f"expired: {NOT_RECEIVED_IN_TIME}".encode()
 
 
 class Expiry:
@@ -41,6 +41,7 @@ class Expiry:
         self._failed: list[GroupConsumers] = []  # they continue at the next tick
         led.when_expired.append(self._write)
         led.when_ticked.append(self._tick)
+        led.when_ended.append(self._ended)
 
     def _write(self, work: GroupConsumers) -> None:
         expired = work.dispatch.expired.offsets
@@ -99,6 +100,12 @@ class Expiry:
             work.dispatch.expired.recorded(len(offsets))
             work.wake_consumers()
             self._host.later(partial(self._write, work))
+
+    def _ended(self, part: Partition, *_: object) -> None:
+        """Forget its failed writes now, because a node without partitions has no ticks."""
+        for work in [work for work in self._failed if work.part is part]:
+            self._failed.remove(work)
+            self._written(work, (), 0)
 
     def _tick(self, _now: float) -> None:
         failed, self._failed = self._failed, []
