@@ -2,7 +2,7 @@
 
 import pytest
 
-from model.jobs.administration import Alter, Configure, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter
+from model.jobs.administration import Alter, Configure, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter, Trim
 from model.jobs.consuming import Finish, KillWorker, Poll, SetPrefetch, Settle, StartWorker, StopWorker
 from model.jobs.publishing import (
     FollowUp,
@@ -292,4 +292,21 @@ def test_request_that_a_queue_limit_drops_is_reported_as_expired():
         PublishMany(36),
         seed=27,
         features=["priorities", "quick_handlers", "results", "small_batches"],
+    )
+
+
+def test_request_that_a_trim_drops_is_reported_as_expired():
+    JobRun.check(StartWorker(23), Request(26), StopWorker(23), Trim(), seed=208559804, features=["results"])
+
+
+def test_retry_that_expires_is_not_starved():
+    JobRun.check(
+        StartWorker(3, slots=2),
+        Publish(6, expires=True),
+        Publish(7, key=None),
+        Wait(),
+        Publish(12, plan="keep postponing"),
+        Finish(6, verdict="retry"),
+        seed=208560016,
+        features=["expiry", "few_slots", "keyless", "priorities", "quick_handlers", "results"],
     )

@@ -360,7 +360,7 @@ class JobModel(State, kw_only=True):
             return
         for other, view in self.waiting(group):
             if self.partitions == 1 and other.priority == job.priority and other is not job:
-                if self.is_owed(other, group):
+                if self.is_owed(other, group) and not view.may_end:  # only the next listing shows whether it has ended
                     view.overtaken_by[job.number] = view.overtaken_by.get(job.number, 0) + 1
                 if view.overtaken_by.get(job.number, 0) > OVERTAKES_MAX:
                     raise Mismatch("a postponed job starves another", group, job.number, other.number)
