@@ -1,5 +1,7 @@
 """Steps with which an operator cancels, expedites, purges and repeats jobs."""
 
+from itertools import count
+
 from model.jobs.records import KEYS, MAIN, POLLER, TOPIC, Job, View
 from model.states import Refusal, either
 from model.steps import Step, pick
@@ -253,7 +255,9 @@ class RetryLetter(_LetterStep):
         return letters.retry(select)
 
     def _publish_copy(self, state, job):
-        copy = Job(FIRST_COPY + len(state.log), job.value, job.key, job.kind, job.priority, stored_at=state.step_began)
+        taken = {one.number for one in state.log}  # an aborted transaction shortens the log
+        number = next(one for one in count(FIRST_COPY + len(state.log)) if one not in taken)
+        copy = Job(number, job.value, job.key, job.kind, job.priority, stored_at=state.step_began)
         if state.is_request(job):
             copy.expires = job.expires
         if copy.expires <= state.now:
