@@ -11,14 +11,15 @@ Builder = Callable[[int], object]
 
 
 def bytes_of(build: Builder, count: int) -> int:
-    """Return the memory that the result of ``build`` keeps."""
+    """Return the memory that is freed with the result of ``build``. Other threads may allocate during the build."""
     tracemalloc.start()
     try:
         built = build(count)
         gc.collect()
         size = tracemalloc.get_traced_memory()[0]
         del built
-        return size
+        gc.collect()
+        return size - tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
 
@@ -42,4 +43,4 @@ def bytes_of(build: Builder, count: int) -> int:
 def test_further_item_costs_what_the_manual_says(build: Builder, count: int, bytes_max: float) -> None:
     build(10)  # imports and caches do not count
     small, large = (bytes_of(build, size) for size in (count, 3 * count))
-    assert (large - small) / (2 * count) <= bytes_max
+    assert 0 < (large - small) / (2 * count) <= bytes_max
