@@ -48,8 +48,9 @@ def test_unbuffered_output_is_complete_despite_signals() -> None:
 def test_help_lists_every_command() -> None:
     done = corgi("--help")
     assert done.returncode == 0
-    assert not [name for name in COMMANDS if f"\n  {name} " not in done.stdout]
-    assert "\n\nOperate a cluster:\n  status " in done.stdout
+    listed = done.stdout.partition("Commands:")[2].partition("\n\n")[0]
+    assert not [name for name in COMMANDS if f"\n  {name} " not in listed]
+    assert "\n Operate a cluster:\n  status " in listed
 
 
 @pytest.mark.parametrize("word", ["--help", "--version", "version"])

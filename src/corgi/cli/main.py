@@ -112,6 +112,7 @@ First steps:
   echo hello | corgi pub flights
   corgi sub flights --start earliest
 
+Commands:
 {commands}
 
 Use COMMAND --help for examples, and --output json for scripts. Data goes to stdout, messages to stderr.
@@ -257,8 +258,8 @@ def _print_help(stream: TextIO) -> int:
     sections = []
     for task, of_task in _BY_TASK.items():
         lines = [f"  {name:<14} {summary}" for name, (_, summary) in of_task.items()]
-        sections.append("\n".join([f"{task}:", *lines]))
-    commands = "\n\n".join(sections)
+        sections.append("\n".join([f" {task}:", *lines]))
+    commands = "\n".join(sections)  # scripts read the names from "Commands:" up to the next empty line
     stream.write(_ABOUT.format(commands=commands, options=connection_options.HELP) + "\n")
     return Exit.OK if stream is sys.stdout else Exit.USAGE
 
