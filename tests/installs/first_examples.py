@@ -111,9 +111,9 @@ def otel(installation: Installation, servers: str) -> None:
     fragment = blocks("docs/guides/traces.md", "python", "## OpenTelemetry")[0]
     body = (
         f"mq = await corgi.connect({servers!r})\n"
-        "await mq.topics.create('orders')\n"
+        "await mq.topics.create('tables', queues=True)\n"
         f"{fragment}"
-        "await mq.run(handler, 'orders', group='kitchen', start='earliest')\n"
+        "await mq.run(handler, 'tables', group='kitchen')\n"
     )
     program = f"import asyncio, corgi\nasync def main():\n{textwrap.indent(body, '    ')}asyncio.run(main())\n"
     installation.write("example.py", program)
