@@ -181,6 +181,7 @@ class Cluster:
         self.memory_groups = memory_groups
         self.accepting: set[NodeId] = set()  # nodes started with accept_lost_memory
         self.accept_lost_votes = False
+        self.warm_up_s = 0.0
         self.memory_lost: dict[NodeId, str] = {}  # the power loss recorded in each data folder
         self.random = random.Random(seed)
         self.nodes: dict[NodeId, Node] = {}
@@ -229,6 +230,7 @@ class Cluster:
             memory_lost=self.memory_lost.get(member, ""),
             accept_lost_memory=member in self.accepting,
             accept_lost_votes=self.accept_lost_votes,
+            warm_up_s=self.warm_up_s,
         )
         clock = WrongClock(self.clock, self.wrong_ms[member]) if member in self.wrong_ms else self.clock
         node = Node(options, clock, random.Random(self.random.random()), wal, Link(self, member))

@@ -92,3 +92,22 @@ def test_a_socket_that_closes_while_it_is_handed_over_keeps_no_descriptor(loop: 
             return sock.detach()
 
     assert importlib.import_module(loop).run(descriptor_afterwards()) == -1
+
+
+async def test_new_address_is_tried_while_the_old_one_is_silent(
+    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop = asyncio.get_running_loop()
+    connect, old_port = loop.sock_connect, 1
+
+    async def connect_unless_old(sock: socket.socket, address: tuple[str, int]) -> None:
+        if address[1] == old_port:
+            resolver.ports = [server.getsockname()[1]]
+            await asyncio.Event().wait()
+        await connect(sock, address)
+
+    monkeypatch.setattr(loop, "sock_connect", connect_unless_old)
+    monkeypatch.setattr(dialing, "STAGGER_S", 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        resolver.ports = [old_port]
+        assert await asyncio.wait_for(reached(Connector()), 5.0) == server.getsockname()[1]

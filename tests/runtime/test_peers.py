@@ -452,3 +452,17 @@ async def test_member_without_an_address_is_reported() -> None:
     with pytest.raises(CorgiError, match="address of node 2"):
         one.peers.start({})
     await one.close()
+
+
+async def test_moved_node_is_dialled_where_its_knock_came_from(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers_module, "WATCH_S", 0.05)
+    one, two = (Machine(options(node, (1, 2), level=levels.REPLICA_SETS)) for node in (1, 2))
+    stale = "127.0.0.2"  # nothing listens there
+    addresses = {NodeId(1): (HOST, await one.listen()), NodeId(2): (stale, await two.listen())}
+    try:
+        one.peers.start(addresses)
+        two.peers.start(addresses)
+        await eventually(lambda: one.up(2) and two.up(1))
+    finally:
+        await one.close()
+        await two.close()

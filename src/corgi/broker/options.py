@@ -44,6 +44,7 @@ class NodeOptions:
     groups: int = GROUPS_DEFAULT
     memory_groups: int = 0  # numbered after the durable groups
     suspicion_s: float = SUSPICION_S
+    warm_up_s: float = 0.0  # for how long after its start clients may be unable to reach the node
     idle_after_s: float = IDLE_AFTER_S
     recovering: bool = False
     memory_lost: str = ""  # the name of a power loss from which the memory groups have not recovered yet

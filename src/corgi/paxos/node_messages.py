@@ -248,7 +248,7 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         proven: The peers to which its data link has delivered a probe quickly.
         stalled_bytes: The most that one of its stalled links had delivered, which sets the size of probes.
         congested: Messages wait in a queue on one of its data links.
-        resting: It is impaired, or was recently, and should not be given leadership.
+        resting: It is impaired, was recently, or is warming up, and should not be given leadership.
         lag_ms: The time that it needs for the chosen values that it lacks, or -1 if unknown (``peers/lag``).
     """
 

@@ -81,7 +81,7 @@ class LinkTable(Protocol):
 
     def of_other_process(self, hello: PeerHello) -> list[PeerEnd]: ...
 
-    def on_knock(self, peer: NodeId, address: tuple[str, int]) -> None: ...
+    def on_knock(self, peer: NodeId, address: tuple[str, int], origin: str) -> None: ...
 
     def established(self, end: PeerEnd, hello: PeerHello, version: int) -> None: ...
 
@@ -153,7 +153,7 @@ class PeerEnd:
             elif self.up:
                 self._message(message, frame.payload)
             elif type(message) is Knock and self.hello is not None and self.purpose == KNOCK:
-                self._peers.on_knock(self.hello.node, (message.host, message.port))
+                self._peers.on_knock(self.hello.node, (message.host, message.port), self.connection.host)
                 self.connection.abort()
             elif type(message) is PeerHello and self.hello is None:
                 self._greet(message)

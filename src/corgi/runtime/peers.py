@@ -273,10 +273,12 @@ class Peers:
         severity = logging.INFO if error.code == "node-removed" else logging.WARNING  # how a node learns of its removal
         logger.log(severity, text, who, end.connection.remote, error.message, error.code)
 
-    def on_knock(self, peer: NodeId, address: tuple[str, int]) -> None:
-        """Handle a node's request to be dialled. Raises CorgiError to refuse it."""
+    def on_knock(self, peer: NodeId, address: tuple[str, int], origin: str) -> None:
+        """Handle a node's request to be dialled, sent from the IP address ``origin``. Raises CorgiError to refuse."""
         self.knocked(peer, address)
         self.dialer.learn_address(peer, KNOCK, address)
+        _, port = address
+        self.dialer.learn_address(peer, "origin", (origin, port))
 
     def has_data_link(self, peer: NodeId) -> bool:
         return peer in self._data

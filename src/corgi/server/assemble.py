@@ -121,6 +121,7 @@ def assemble(
         groups=folder.groups,
         memory_groups=folder.memory_groups,
         suspicion_s=config.suspicion_ms / 1000,
+        warm_up_s=config.warm_up_ms / 1000,
         level=folder.level,
         gone=folder.gone,
         recovering=folder.recovering,

@@ -111,6 +111,8 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
             Fixed like groups. A cluster created without them has 0; set that when one of its nodes rejoins.
         suspicion_ms: How long another node may be silent before it is suspected to have failed. A killed process is
             detected immediately. Idle nodes wait up to 150 ms longer.
+        warm_up_ms: For this long after its start, a node does not get its leadership back, and is not ready unless it
+            leads. If a restart can change its IP address, set this higher than the time for which DNS is cached.
         stop_timeout_ms: How long a stopping node waits to hand over leadership and finish pending writes.
         memory_limit_bytes: The memory that this node's process may use. Near it, new data is refused. With 0, the
             limit is that of the container, or else the machine's memory.
@@ -183,6 +185,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     groups: Annotated[int, Meta(ge=1, le=GROUPS_MAX)] | None = None
     memory_groups: Annotated[int, Meta(ge=0, le=MEMORY_GROUPS_MAX)] | None = None
     suspicion_ms: Annotated[int, Meta(ge=20, le=600_000)] = round(SUSPICION_S * 1000)
+    warm_up_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 0
     stop_timeout_ms: Annotated[int, Meta(ge=0, le=600_000)] = 5_000
     memory_limit_bytes: Annotated[int, Meta(ge=0, le=2**50)] = 0
     object_store: Annotated[str, Meta(pattern=LOCATION_PATTERN)] = ""

@@ -100,3 +100,61 @@ def test_node_that_waits_to_learn_of_an_administrator_is_not_ready() -> None:
     node = started().nodes[ONE]
     node.services.users.authority.configure(check({"node": 1, "data": "data", "authentication": "required"}).security)
     assert unready_reasons(node) == ["the node is waiting for the user directory"]
+
+
+def restart_without_link(cluster: Cluster, node: NodeId, peer: NodeId) -> None:
+    cluster.kill(node)
+    cluster.run(0.5)
+    cluster.start(node)
+    cluster.partition(node, peer)
+    cluster.run(1.0)
+
+
+def test_started_node_is_not_ready_until_every_live_replica_reaches_it() -> None:
+    cluster = started()
+    restart_without_link(cluster, TWO, ONE)
+    assert unready_reasons(cluster.nodes[TWO]) == ["the node has no link yet to node 1, which other nodes reach"]
+    assert not unready_reasons(cluster.nodes[ONE])
+    cluster.heal(TWO, ONE)
+    cluster.run(1.0)
+    assert not unready_reasons(cluster.nodes[TWO])
+    cluster.partition(TWO, ONE)
+    cluster.run(1.0)
+    assert not unready_reasons(cluster.nodes[TWO])
+
+
+def test_started_node_becomes_ready_while_a_peer_is_down() -> None:
+    cluster = started()
+    cluster.kill(ONE)
+    cluster.kill(TWO)
+    cluster.start(TWO)
+    cluster.run(1.0)
+    assert not unready_reasons(cluster.nodes[TWO])
+
+
+def test_node_neither_leads_nor_is_ready_during_its_warm_up() -> None:
+    cluster = started()
+    cluster.elect_leaders()
+    preferred = cluster.leader()
+    cluster.warm_up_s = 10.0
+    cluster.nodes[preferred].stop()
+    cluster.run(0.5)
+    cluster.kill(preferred)
+    node = cluster.start(preferred)
+    cluster.run(9.0, step=0.02)
+    assert not any(group.replica.leading for group in node.groups)
+    assert unready_reasons(node) == ["the node is warming up for another 1 s (warm_up_ms)"]
+    cluster.run(2.5, step=0.02)
+    assert cluster.leader() == preferred
+    assert not unready_reasons(node)
+
+
+def test_cluster_that_starts_as_a_whole_has_a_ready_node_during_the_warm_up() -> None:
+    cluster = started()
+    cluster.warm_up_s = 10.0
+    for node in cluster.members:
+        cluster.kill(node)
+    for node in cluster.members:
+        cluster.start(node)
+    cluster.run(2.0)
+    assert not all(map(unready_reasons, cluster.nodes.values()))

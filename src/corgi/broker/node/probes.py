@@ -21,6 +21,7 @@ from corgi.base.stop_check import (
 )
 from corgi.broker.groups.group import Group
 from corgi.broker.node.node import Node
+from corgi.broker.peers.failure_detector import NEVER
 
 
 def unready_reasons(node: Node) -> list[str]:
@@ -51,7 +52,38 @@ def unready_reasons(node: Node) -> list[str]:
     behind = [g.id for g in groups if g.id in lacking or _newest(node, g) - g.machine.applied > LAG_SLOTS_MAX]
     if behind:
         return [f"the node is catching up in Paxos group {', '.join(map(str, behind))}"]
-    return [] if lag.has_started else ["the node is catching up with what it has missed"]
+    if not lag.has_started:
+        return ["the node is catching up with what it has missed"]
+    return _reasons_after_start(node, groups)
+
+
+def _reasons_after_start(node: Node, groups: Sequence[Group]) -> list[str]:
+    """Return why others may not reach a node that has just started. Once it is ready, the next node may be stopped.
+
+    1. The node starts with a new IP address, and DNS caches still have the old one.
+    2. It dials one peer, and so has a majority. The other peer and the clients cannot dial it.
+    3. The first peer is stopped, which leaves no majority.
+
+    A node that leads needs no warm-up, because clients have no other choice, as when all nodes have started together.
+    """
+    unmet = {peer for peer, view in node.detector.peers.items() if view.heartbeat_at == NEVER}
+    for group in groups:
+        replicas = group.replica.replicas
+        for peer in sorted(unmet.intersection(replicas)):
+            if any(_reports_link(node, witness, peer) for witness in replicas):
+                return [f"the node has no link yet to node {peer}, which other nodes reach"]
+    left_s = node.election.progress.warm_at - node.clock.now()
+    if left_s > 0 and not any(group.replica.leading for group in groups):
+        return [f"the node is warming up for another {left_s:.0f} s (warm_up_ms)"]
+    return []
+
+
+def _reports_link(node: Node, witness: NodeId, peer: NodeId) -> bool:
+    """Return whether ``witness`` is a live peer whose link to its neighbour ``peer`` works."""
+    if not node.detector.linked(witness):
+        return False
+    vitals = node.detector.peers[witness].vitals
+    return vitals is not None and all(impairment.peer != peer for impairment in vitals.impairments)
 
 
 def unsafe_to_stop_reasons(node: Node) -> list[str]:

@@ -7,6 +7,7 @@ links, and reports its impairments in heartbeats. They have three effects:
   are stuck, or the link to it is stalled. The ordinary takeover and relay rules do the rest.
 - A node that is only slow hands its Paxos groups over.
 - A node *rests* after any of these, for longer after each relapse. Leadership is not returned to it meanwhile.
+  It also rests during its warm-up, in which clients may still have its old address.
 
 Invariant: each effect needs evidence that a majority without the impaired node or link does better. Safety does not
 depend on this module.
@@ -74,6 +75,7 @@ class Progress:
         self._rest_s = 0.0
         self._rest_until = float("-inf")
         self._was_unwell = False
+        self.warm_at = self._checked_at + ctx.options.warm_up_s
         self.lag = Lag(ctx, detector)
         self.machine = MachineReading()
         self.vitals = _NO_VITALS
@@ -142,7 +144,7 @@ class Progress:
         for peer, view in detector.peers.items():
             view.avoided = self._reason_to_avoid(peer, view, reports, stalls) if peer in reports else None
             cut_off |= view.avoided is Cause.LINK_STALLED and self._is_to_blame(peer, stalls)
-        resting = self._rests(now, unwell=cut_off or self.is_impaired)
+        resting = self._rests(now, unwell=cut_off or self.is_impaired) or now < self.warm_at
         if resting != self.vitals.resting:
             self.vitals = replace(self.vitals, resting=resting)
         self.is_waiting = bool(stalls) or self._stuck.is_any_late or self.vitals.congested

@@ -36,6 +36,7 @@ class Connector:
         targets = deque(await self._resolve(host, port))
         if (used := self._used.get((host, port))) is not None and used in targets:
             targets.rotate(-1 - targets.index(used))
+        known = set(targets)
         attempts: dict[asyncio.Task[None], tuple[Target, socket.socket]] = {}
         failure: BaseException = OSError(f"{host} has no address")
         try:
@@ -46,8 +47,10 @@ class Connector:
                 except OSError as error:  # for example, this machine has no IPv6
                     failure = error
                     continue
-                timeout = STAGGER_S if targets else None
-                done, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                done, _ = await asyncio.wait(attempts, timeout=STAGGER_S, return_when=asyncio.FIRST_COMPLETED)
+                if not done and not targets:  # an abandoned address never answers, and the name may have a new one
+                    targets.extend([target for target in await self._resolve(host, port) if target not in known])
+                    known.update(targets)
                 for task in done:
                     target, sock = attempts.pop(task)
                     if (refusal := task.exception()) is None:
