@@ -4,9 +4,9 @@ The node with the lower id dials, so reconnecting needs no coordination. From fe
 dialled asks for it with a knock, since the other node may have been down when it joined. A node without an incarnation
 (``paxos.founding``) dials only to ask its peers for theirs.
 
-A node may move. Its configured address, its address in `__meta` and the one from its last knock are tried in turn. So is
-the IP address that the knock came from, because DNS may still have the old one. A PeerHello names the node that it is
-meant for, so one that reaches another member cannot replace that member's link.
+A node may move. Its configured address, its address in `__meta` and the one from its last knock are tried in turn. So
+is the IP address that the knock came from, because DNS may still have the old one. A PeerHello names the node that it
+is meant for, so one that reaches another member cannot replace that member's link.
 """
 
 from __future__ import annotations
