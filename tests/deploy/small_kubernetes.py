@@ -186,8 +186,8 @@ class Kubernetes:
     # Helm
 
     def install(self, values: Mapping[str, Any], chart: Path = CHART) -> None:
-        self.values = dict(values)
-        manifests = render(values, chart)
+        self.values = {"dnsCacheSeconds": 0} | dict(values)  # names are not cached here
+        manifests = render(self.values, chart)
         self.run_hooks(manifests, "pre-install")
         self.apply(manifests)
 

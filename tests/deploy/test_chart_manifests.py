@@ -243,7 +243,7 @@ def test_every_pod_is_placed_and_unprivileged(full: Manifests) -> None:
     for template in templates(full).values():
         spec, selector = template["spec"], {"matchLabels": template["metadata"]["labels"]}
         assert all(spec[key] == PLACEMENT[key] for key in ("nodeSelector", "tolerations", "priorityClassName"))
-        assert template["metadata"]["annotations"] == PLACEMENT["podAnnotations"]
+        assert template["metadata"]["annotations"].items() >= PLACEMENT["podAnnotations"].items()
         [spread] = spec["topologySpreadConstraints"]
         assert (spread["maxSkew"], spread["whenUnsatisfiable"], spread["labelSelector"]) == (
             2,
@@ -271,6 +271,8 @@ def test_keys_reach_only_the_pods_that_need_them(full: Manifests) -> None:
     found = {name: whole_secrets(template) for name, template in templates(full).items()}
     assert (found.pop("mq"), found.pop("mq-gateway")) == ({"mq-tls", "mq-admin"}, {"mq-gateway-keys"})
     assert all(secrets == {"mq-admin"} for secrets in found.values())
+    checking = templates(render(SECURE))["mq-before-upgrade"]
+    assert whole_secrets(checking) == {"tls"}, "without cert-manager, the first hook checks the nodes' certificate"
 
 
 def test_the_chart_creates_a_gateway_key(full: Manifests, tmp_path: Path) -> None:
@@ -333,7 +335,7 @@ def test_backups_are_pruned_only_after_a_new_one(full: Manifests) -> None:
 
 
 def test_resizing_changes_no_pod_template(full: Manifests) -> None:
-    before, after = templates(full), templates(render(full_values() | {"nodes": 5}))
+    before, after = templates(full), templates(render(full_values() | {"nodes": 7}))
     assert {name for name in before if before[name] != after[name]} == {"mq-before-upgrade", "mq-after-upgrade"}
 
 
@@ -355,7 +357,7 @@ def test_a_release_of_0_3_0_keeps_its_immutable_fields(tmp_path: Path, reuse_val
 
 def test_configured_members_keep_the_plain_server() -> None:
     manifests = render(SECURE | {"config": {"members": "1=a.example:7450,2=b.example:7450"}})
-    assert [one["spec"]["containers"][0]["args"] for one in templates(manifests).values()] == [
-        ["server", "--bootstrap-if-empty"]
-    ]
+    server, hook = [one["spec"]["containers"][0]["args"] for one in templates(manifests).values()]
+    assert server == ["server", "--bootstrap-if-empty"]
+    assert {"before-upgrade", "--check-config", "--fixed-members"} <= set(hook)
     assert load(None, node_environment(manifests))[0].tls_cert == "/etc/corgi/node-$(CORGI_NODE).crt"

@@ -47,7 +47,7 @@ class Cluster:
 
     def __init__(self, *pods: int) -> None:
         self.members = {
-            node: ClusterNode(node, PODS.address(pod), "", True, False, 2, 0, 0, 0)
+            node: ClusterNode(node, f"mq-{pod}.example.com:7450", "", True, False, 2, 0, 0, 0, PODS.address(pod))
             for node, pod in enumerate(pods, 1)
             if pod
         }
@@ -55,7 +55,6 @@ class Cluster:
         self.errors: list[CorgiError] = []
         self.spooling = self.paused = False
         self.nodes = self
-        self.topics = SimpleNamespace(nodes=self.list)
 
     @contextlib.asynccontextmanager
     async def connect(self, _: str) -> AsyncIterator[Any]:
@@ -185,7 +184,7 @@ def test_a_joined_node_keeps_its_id_and_certificate(tmp_path: Path, stem: str) -
     assert (config.node, config.tls_cert, config.members[0].kafka) == (
         7,
         str(certificate),
-        f"default={PODS.host(2)}:9092",
+        f"{PODS.host(2)}:9092",
     )
 
 
@@ -358,7 +357,9 @@ def test_certificates_name_the_service_and_survive_renewal(tmp_path: Path, capsy
     assert main(["cluster", "tls", "renew", f"--ca={tmp_path}"]) == 0
     assert sorted(path.name for path in (tmp_path / "secret").iterdir()) == ["ca.crt", "tls.crt", "tls.key"]
     [certificate] = read_certificates(tmp_path / "secret" / "tls.crt")
-    assert hosts_of(certificate) == [f"*.{SERVICE}", "mq", "mq.prod", "mq.prod.svc", SERVICE, "mq.example.com"]
+    services = ["mq", "mq.prod", "mq.prod.svc", SERVICE]
+    ready = [name.replace("mq", "mq-ready") for name in services]
+    assert hosts_of(certificate) == [f"*.{SERVICE}", *services, *ready, "mq.example.com"]
     assert pod_config(tmp_path, 1, 1, tmp_path / "secret").current().tls.load().name == f"node-1.{cluster}"
 
 

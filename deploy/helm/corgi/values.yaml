@@ -9,6 +9,9 @@ nodes: 3
 # 32 hex digits, as `corgi kubernetes init` writes them. Required.
 clusterId: ""
 clusterDomain: cluster.local
+# How long clients may use a pod's old address. A restarted pod takes no leadership and is not ready until that has passed.
+# The default is the cache of CoreDNS. Java clients have a cache of their own, which adds 30.
+dnsCacheSeconds: 30
 # Listen on IPv6 instead of IPv4. Set it if the first address of a pod is an IPv6 address.
 ipv6: false
 
@@ -18,7 +21,7 @@ tls:
   # A cert-manager issuer, such as {name: corgi-ca, kind: Issuer}. It creates the Secrets of `tls` and `admin`.
   issuerRef: {}
 admin:
-  # The first user.
+  # The first user, whose name must be that of the certificate. Changing it later renames nobody.
   name: admin
   # A Secret with its certificate, as tls.crt and tls.key. Needed to change `nodes`, and for backups.
   secretName: ""
@@ -48,10 +51,30 @@ kafka:
   enabled: true
   port: 9092
 
+# An address for each pod, for clients outside Kubernetes. The chart creates the Services RELEASE-N-external.
+external:
+  # The host at which clients reach a pod. {pod} stands for its number, as in mq-{pod}.example.com.
+  host: ""
+  # SDK clients are given only this address, so it must then be reachable from inside Kubernetes too.
+  sdk: true
+  port: 7450
+  # Kafka clients inside Kubernetes keep their addresses.
+  kafka: true
+  kafkaPort: 9092
+  # Each further pod's ports are higher by this much. Set it if all pods share a host.
+  portStep: 0
+  # LoadBalancer; NodePort, whose node ports are the ports above; or ClusterIP, behind a TCP proxy of your own.
+  type: LoadBalancer
+  annotations: {}  # {pod} is replaced here too
+  sourceRanges: []  # for LoadBalancer
+
 # Further configuration keys, such as `suspicion_ms: 300`.
 config: {}
 # Further environment variables of the nodes and the Jobs, in Kubernetes' format.
 extraEnv: []
+
+# RollingUpdate restarts the pods in turn. With OnDelete, a pod gets its new values only when you delete it.
+updateStrategy: RollingUpdate
 
 storage:
   # Kubernetes cannot change these two in place. To grow the disks, follow "Grow the disks" in the Kubernetes guide.
@@ -81,19 +104,46 @@ serviceAccount:
 
 # Never schedule two nodes on one machine.
 requireSeparateMachines: true
-# The next five also exist under `gateway` and `jobs`. A constraint without a labelSelector selects these pods.
+# The next nine also exist under `gateway` and `jobs`. A constraint without a labelSelector selects these pods.
 nodeSelector: {}
 tolerations: []
+affinity: {}
 topologySpreadConstraints: []
 podAnnotations: {}
+podLabels: {}
 priorityClassName: ""
+extraVolumes: []
+extraVolumeMounts: []
+# Of all resources and pods.
+labels: {}
+# If set, these replace the security contexts of all pods and of all containers. By default they run as user 10001, and
+# meet the "restricted" level.
+podSecurityContext: {}
+securityContext: {}
 # Of the StatefulSet.
 annotations: {}
 service:
   annotations: {}
 
+# Admit only the release's own pods and these to the nodes. Both lists are as in a NetworkPolicy's `from`, and an empty one
+# means the pods of this namespace. The ports of `external` are open to all.
+networkPolicy:
+  enabled: false
+  clients: []
+  monitors: []
+
+# For the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  # A Secret whose key `token` holds the token of a user with the role monitor. Not needed with `insecure`.
+  tokenSecretName: ""
+  interval: ""
+  labels: {}
+
 # The pods of the upgrade hooks and the backups.
 jobs:
+  # Upgrade although a pod is down, or the new values fail their checks. Drains still happen. Set it for one upgrade only.
+  skipChecks: false
   # How long a hook waits for drains or joins. Give helm a --timeout that is at least as long.
   timeout: 1h
   resources:
@@ -102,9 +152,13 @@ jobs:
       memory: 256Mi
   nodeSelector: {}
   tolerations: []
+  affinity: {}
   topologySpreadConstraints: []
   podAnnotations: {}
+  podLabels: {}
   priorityClassName: ""
+  extraVolumes: []
+  extraVolumeMounts: []
 
 backup:
   # A cron expression, such as "0 2 * * *". Empty disables backups.
@@ -166,6 +220,10 @@ gateway:
       memory: 256Mi
   nodeSelector: {}
   tolerations: []
+  affinity: {}
   topologySpreadConstraints: []
   podAnnotations: {}
+  podLabels: {}
   priorityClassName: ""
+  extraVolumes: []
+  extraVolumeMounts: []

@@ -39,6 +39,7 @@ class ClusterNode(WireMessage, frozen=True, array_like=True, gc=False):
     connected: bool
     leaving: bool
     recorded: bool
+    peer: HostPort | None = None
 
 
 class GroupPlace(WireMessage, frozen=True, array_like=True, gc=False):

@@ -15,6 +15,20 @@ app.kubernetes.io/name: corgi-{{ index . 1 }}
 app.kubernetes.io/instance: {{ (first .).Release.Name }}
 {{- end }}
 
+{{/* Takes (list $ SELECTOR): the labels of a resource. A selector's labels cannot be overridden. */}}
+{{- define "corgi.labels" -}}
+{{- merge (last . | fromYaml) ((first .).Values.labels | default dict) | toJson }}
+{{- end }}
+
+{{/* Takes (list $ SETTINGS SELECTOR): the metadata of a pod. */}}
+{{- define "corgi.podMetadata" -}}
+{{- $settings := index . 1 -}}
+labels: {{ merge (last . | fromYaml) ($settings.podLabels | default dict) ((first .).Values.labels | default dict) | toJson }}
+{{- with $settings.podAnnotations }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
 {{- define "corgi.service" -}}
 {{ .Release.Name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
@@ -76,6 +90,11 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 
 {{/* The value of kafka_listen, or nothing. */}}
 {{- define "corgi.kafkaListen" -}}
+{{- include "corgi.internalKafkaListen" . }}
+{{- with (include "corgi.external" . | fromJson).kafkaPort }},external={{ include "corgi.wildcard" $ }}:{{ include "corgi.externalKafkaTarget" $ }}{{ end }}
+{{- end }}
+
+{{- define "corgi.internalKafkaListen" -}}
 {{- $kafka := .Values.kafka | default dict }}
 {{- if hasKey .Values.config "kafka_listen" }}{{ .Values.config.kafka_listen }}
 {{- else if and $kafka.enabled (not (hasKey .Values.config "members")) }}{{ include "corgi.wildcard" . }}:{{ int $kafka.port }}
@@ -85,10 +104,40 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 {{/* The nodes' ports, as a JSON object by name. */}}
 {{- define "corgi.ports" -}}
 {{- $ports := dict "native" 7450 "metrics" 9450 }}
-{{- range $index, $listener := compact (splitList "," (nospace (include "corgi.kafkaListen" .))) }}
+{{- range $index, $listener := compact (splitList "," (nospace (include "corgi.internalKafkaListen" .))) }}
 {{- $_ := set $ports (ternary "kafka" (printf "kafka-%d" (add1 $index)) (eq $index 0)) (splitList ":" $listener | last | int) }}
 {{- end }}
 {{- toJson $ports }}
+{{- end }}
+
+{{/* The value of members, as a JSON list. */}}
+{{- define "corgi.members" -}}
+{{- $members := list }}
+{{- $kafka := nospace (include "corgi.internalKafkaListen" .) }}
+{{- range $number := untilStep 1 (add1 .Values.nodes | int) 1 }}
+{{- $host := printf "%s-%d.%s" $.Release.Name $number (include "corgi.service" $) }}
+{{- $listeners := regexReplaceAll `(\[[^]]*\]|[^=,:]+):([0-9]+)` $kafka (printf "%s:${2}" $host) }}
+{{- $member := dict "node" $number "address" (printf "%s:7450" $host) "kafka" $listeners }}
+{{- $external := include "corgi.externalOfPod" (list $ $number) | fromJson }}
+{{- with $external.port }}{{ $_ := set $member "advertised" (printf "%s:%d" $external.host (int .)) }}{{ end }}
+{{- with $external.kafkaPort }}{{ $_ := set $member "kafka" (printf "%s,external=%s:%d" $listeners $external.host (int .)) }}{{ end }}
+{{- $members = append $members $member }}
+{{- end }}
+{{- toJson $members }}
+{{- end }}
+
+{{/* The settings of the Jobs' pods, as a JSON object. They follow the nodes by default, because an upgrade waits for them. */}}
+{{- define "corgi.jobSettings" -}}
+{{- $inherited := pick .Values "nodeSelector" "tolerations" }}
+{{- with (.Values.affinity).nodeAffinity }}{{ $_ := set $inherited "affinity" (dict "nodeAffinity" .) }}{{ end }}
+{{- merge (deepCopy (.Values.jobs | default dict)) $inherited | toJson }}
+{{- end }}
+
+{{/* The items of a list, to append to a list in YAML. */}}
+{{- define "corgi.items" -}}
+{{- range . }}
+- {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{/* Takes (list $ SETTINGS SELECTOR): what all pods have in common, and where they are scheduled. */}}
@@ -99,6 +148,9 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 automountServiceAccountToken: false
 enableServiceLinks: false
 imagePullSecrets: {{ toJson $.Values.imagePullSecrets }}
+{{- with $.Values.podSecurityContext }}
+securityContext: {{ toJson . }}
+{{- else }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -106,7 +158,8 @@ securityContext:
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile:
     type: RuntimeDefault
-{{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
+{{- end }}
+{{- range $key := list "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
 {{- with get $settings $key }}
 {{ $key }}: {{ toJson . }}
 {{- end }}
@@ -126,11 +179,15 @@ topologySpreadConstraints:
 {{- $ := first . -}}
 image: {{ $.Values.image | quote }}
 imagePullPolicy: {{ $.Values.imagePullPolicy }}
+{{- with $.Values.securityContext }}
+securityContext: {{ toJson . }}
+{{- else }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities:
     drop: [ALL]
+{{- end }}
 resources: {{ (last .).resources | default dict | toJson }}
 {{- end }}
 
@@ -152,9 +209,7 @@ changes, and no pod restarts.
 - {name: CORGI_CERT_FILE, value: /etc/corgi-admin/tls.crt}
 - {name: CORGI_KEY_FILE, value: /etc/corgi-admin/tls.key}
 {{- end }}
-{{- range .Values.extraEnv }}
-- {{ toJson . }}
-{{- end }}
+{{- include "corgi.items" .Values.extraEnv }}
 {{- end }}
 
 {{/* The mounts of the CA and the administrator's certificate. */}}
@@ -190,14 +245,35 @@ changes, and no pod restarts.
 {{- end }}
 {{- end }}
 
-{{/* The configuration of a node, for the server and the restore. `config` overrides the chart's keys. */}}
+{{/* The configuration of a pod's node, for the server and the restore. */}}
 {{- define "corgi.nodeEnv" -}}
+- name: CORGI_NODE
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+{{- if not (hasKey (include "corgi.nodeKeys" . | fromJson) "CORGI_MEMBERS") }}
+- name: CORGI_MEMBERS
+  valueFrom:
+    configMapKeyRef: {name: {{ .Release.Name }}, key: members}
+{{- end }}
+{{- include "corgi.variables" (include "corgi.nodeKeys" . | fromJson) }}
+{{- end }}
+
+{{/* Takes a dictionary of environment variables. */}}
+{{- define "corgi.variables" -}}
+{{- range $name, $value := . }}
+- {name: {{ $name }}, value: {{ quote $value }}}
+{{- end }}
+{{- end }}
+
+{{/* The variables that all nodes have in common, as a JSON object. `config` overrides the chart's keys. */}}
+{{- define "corgi.nodeKeys" -}}
 {{- $wildcard := include "corgi.wildcard" . }}
 {{- $keys := dict "data" "/var/lib/corgi/data" "log_format" "json" }}
 {{- $_ := set $keys "cluster_id" (required "clusterId is required" .Values.clusterId | toString) }}
 {{- $_ = set $keys "listen" (printf "%s:7450" $wildcard) }}
 {{- $_ = set $keys "metrics_listen" (printf "%s:9450" $wildcard) }}
-{{- with include "corgi.kafkaListen" . }}{{ $_ = set $keys "kafka_listen" . }}{{ end }}
+{{- with ternary .Values.dnsCacheSeconds 30 (hasKey .Values "dnsCacheSeconds") | int }}{{ $_ = set $keys "warm_up_ms" (mul 1000 (add . 5)) }}{{ end }}
 {{- with (.Values.objectStore).location }}{{ $_ = set $keys "object_store" . }}{{ end }}
 {{- if .Values.insecure }}
 {{- $_ = set $keys "listen_without_authentication" "allow anyone to read and write" }}
@@ -207,18 +283,22 @@ changes, and no pod restarts.
 {{- $_ = merge $keys (dict "authentication" "required" "first_admin" .Values.admin.name) }}
 {{- end }}
 {{- with include "corgi.identityProviders" . | fromJsonArray }}{{ $_ = set $keys "identity_providers" . }}{{ end }}
-{{- range $key, $value := .Values.config }}{{ $_ = set $keys (lower $key) $value }}{{ end -}}
-- name: CORGI_NODE
-  valueFrom:
-    fieldRef:
-      fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-{{- if not (hasKey $keys "members") }}
-- name: CORGI_MEMBERS
-  valueFrom:
-    configMapKeyRef: {name: {{ .Release.Name }}, key: members}
-{{- end }}
+{{- range $key, $value := .Values.config }}{{ $_ = set $keys (lower $key) $value }}{{ end }}
+{{- with include "corgi.kafkaListen" . }}{{ $_ = set $keys "kafka_listen" . }}{{ end }}
+{{- $variables := dict }}
 {{- range $key, $value := $keys }}
-- {name: CORGI_{{ upper $key }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}}
+{{- $_ = set $variables (print "CORGI_" (upper $key)) (ternary $value (toJson $value) (kindIs "string" $value)) }}
+{{- end }}
+{{- toJson $variables }}
+{{- end }}
+
+{{/* The variables with which a node reaches its object store. */}}
+{{- define "corgi.objectStoreEnv" -}}
+{{- with (.Values.objectStore).endpoint }}
+- {name: AWS_ENDPOINT_URL, value: {{ quote . }}}
+{{- end }}
+{{- with (.Values.objectStore).region }}
+- {name: AWS_REGION, value: {{ quote . }}}
 {{- end }}
 {{- end }}
 

@@ -1,5 +1,5 @@
 {{- with .Values.backup }}{{ if .schedule }}
-{{- $jobs := $.Values.jobs | default dict }}
+{{- $jobs := include "corgi.jobSettings" $ | fromJson }}
 {{- $selector := include "corgi.componentSelector" (list $ "backup") }}
 {{- $location := required "backup.location is required" .location }}
 {{- if not (or $.Values.insecure (include "corgi.adminSecret" $)) }}{{ fail "backups need admin.secretName" }}{{ end }}
@@ -12,7 +12,7 @@ apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: {{ $.Release.Name }}-backup
-  labels: {{- $selector | nindent 4 }}
+  labels: {{ include "corgi.labels" (list $ $selector) }}
 spec:
   schedule: {{ quote .schedule }}
   timeZone: {{ .timeZone | default "Etc/UTC" | quote }}
@@ -21,14 +21,9 @@ spec:
     spec:
       backoffLimit: 2
       template:
-        metadata:
-          labels: {{- $selector | nindent 12 }}
-          {{- with $jobs.podAnnotations }}
-          annotations: {{ toJson . }}
-          {{- end }}
+        metadata: {{- include "corgi.podMetadata" (list $ $jobs $selector) | nindent 10 }}
         spec:
-          {{- $placement := merge (deepCopy $jobs) (pick $.Values "nodeSelector" "tolerations") }}
-          {{- include "corgi.pod" (list $ $placement $selector) | nindent 10 }}
+          {{- include "corgi.pod" (list $ $jobs $selector) | nindent 10 }}
           {{- with include "corgi.serviceAccount" $ }}
           serviceAccountName: {{ quote . }}
           {{- end }}
@@ -50,6 +45,7 @@ spec:
             - name: backups
               persistentVolumeClaim: {claimName: {{ quote . }}}
             {{- end }}
+            {{- include "corgi.items" $jobs.extraVolumes | nindent 12 }}
 {{- end }}{{ end }}
 
 {{/* Takes (list $ NAME ARGUMENTS). */}}
@@ -70,4 +66,5 @@ volumeMounts:
   {{- if $.Values.backup.claimName }}
   - {name: backups, mountPath: /backups}
   {{- end }}
+  {{- include "corgi.items" ($.Values.jobs).extraVolumeMounts | nindent 2 }}
 {{- end }}

@@ -3,14 +3,27 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "corgi.selector" . | nindent 4 }}
+  labels: {{ include "corgi.labels" (list . (include "corgi.selector" .)) }}
 spec:
   secretName: {{ include "corgi.tlsSecret" . | quote }}
   issuerRef: {{ toJson .Values.tls.issuerRef }}
   # All nodes are known by this name, so it must never change.
   commonName: node-1.{{ .Values.clusterId }}
   {{- $names := include "corgi.serviceNames" (list . .Release.Name) | fromJsonArray }}
-  dnsNames: {{ prepend $names (printf "*.%s" (include "corgi.service" .)) | toJson }}
+  {{- $names = concat $names (include "corgi.serviceNames" (list . (print .Release.Name "-ready")) | fromJsonArray) }}
+  {{- $addresses := list }}
+  {{- /* Every possible pod, so that a new one finds its name in the certificate. */}}
+  {{- range $number := untilStep 1 10 1 }}
+  {{- with (include "corgi.externalOfPod" (list $ $number) | fromJson).host }}
+  {{- if regexMatch `^([0-9.]+|\[.*\])$` . }}{{ $addresses = append $addresses (trimAll "[]" .) }}
+  {{- else }}{{ $names = append $names . }}
+  {{- end }}
+  {{- end }}
+  {{- end }}
+  dnsNames: {{ prepend $names (printf "*.%s" (include "corgi.service" .)) | uniq | toJson }}
+  {{- with $addresses }}
+  ipAddresses: {{ uniq . | toJson }}
+  {{- end }}
   usages: [digital signature, server auth, client auth]
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
 ---
@@ -18,7 +31,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ .Release.Name }}-admin
-  labels: {{- include "corgi.selector" . | nindent 4 }}
+  labels: {{ include "corgi.labels" (list . (include "corgi.selector" .)) }}
 spec:
   secretName: {{ include "corgi.adminSecret" . | quote }}
   issuerRef: {{ toJson .Values.tls.issuerRef }}

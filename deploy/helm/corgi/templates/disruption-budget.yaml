@@ -3,7 +3,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "corgi.selector" . | nindent 4 }}
+  labels: {{ include "corgi.labels" (list . (include "corgi.selector" .)) }}
 spec:
   maxUnavailable: 1
   selector:

@@ -8,7 +8,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $name }}
-  labels: {{- include "corgi.componentSelector" (list . "gateway") | nindent 4 }}
+  labels: {{ include "corgi.labels" (list . (include "corgi.componentSelector" (list . "gateway"))) }}
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
 stringData:

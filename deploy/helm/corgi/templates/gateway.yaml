@@ -12,17 +12,13 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
-  labels: {{- $selector | nindent 4 }}
+  labels: {{ include "corgi.labels" (list $ $selector) }}
 spec:
   replicas: {{ dig "replicas" 1 . }}
   selector:
     matchLabels: {{- $selector | nindent 6 }}
   template:
-    metadata:
-      labels: {{- $selector | nindent 8 }}
-      {{- with .podAnnotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
+    metadata: {{- include "corgi.podMetadata" (list $ . $selector) | nindent 6 }}
     spec:
       {{- include "corgi.pod" (list $ . $selector) | nindent 6 }}
       containers:
@@ -75,6 +71,7 @@ spec:
             - {name: sign-in, mountPath: /etc/corgi-sign-in, readOnly: true}
             {{- end }}
             {{- include "corgi.identityCaMount" $ | nindent 12 }}
+            {{- include "corgi.items" .extraVolumeMounts | nindent 12 }}
           ports:
             - {name: {{ lower $scheme }}, containerPort: 7480}
           startupProbe:
@@ -109,12 +106,13 @@ spec:
             defaultMode: 0440
         {{- end }}
         {{- include "corgi.identityCaVolume" $ | nindent 8 }}
+        {{- include "corgi.items" .extraVolumes | nindent 8 }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels: {{- $selector | nindent 4 }}
+  labels: {{ include "corgi.labels" (list $ $selector) }}
   {{- with (.service).annotations }}
   annotations: {{ toJson . }}
   {{- end }}
@@ -129,7 +127,7 @@ apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
   name: {{ $name }}
-  labels: {{- $selector | nindent 4 }}
+  labels: {{ include "corgi.labels" (list $ $selector) }}
   {{- with $ingress.annotations }}
   annotations: {{ toJson . }}
   {{- end }}

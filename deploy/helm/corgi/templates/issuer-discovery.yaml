@@ -3,7 +3,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: "corgi:{{ $.Release.Namespace }}:{{ $.Release.Name }}:issuer-discovery"
-  labels: {{- include "corgi.selector" $ | nindent 4 }}
+  labels: {{ include "corgi.labels" (list $ (include "corgi.selector" $)) }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole

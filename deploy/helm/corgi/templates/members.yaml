@@ -1,17 +1,11 @@
-{{- $members := list }}
+{{- $members := include "corgi.members" . }}
 {{- $servers := list }}
-{{- $kafka := nospace (include "corgi.kafkaListen" .) }}
-{{- range $number := untilStep 1 (add1 .Values.nodes | int) 1 }}
-{{- $host := printf "%s-%d.%s" $.Release.Name $number (include "corgi.service" $) }}
-{{- $advertised := regexReplaceAll `(\[[^]]*\]|[^=,:]+):([0-9]+)` $kafka (printf "%s:${2}" $host) }}
-{{- $members = append $members (dict "node" $number "address" (printf "%s:7450" $host) "kafka" $advertised) }}
-{{- $servers = append $servers (printf "%s:7450" $host) }}
-{{- end -}}
+{{- range fromJsonArray $members }}{{ $servers = append $servers .address }}{{ end -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "corgi.selector" . | nindent 4 }}
+  labels: {{ include "corgi.labels" (list . (include "corgi.selector" .)) }}
 data:
-  members: {{ toJson $members | quote }}
+  members: {{ quote $members }}
   servers: {{ join "," $servers | quote }}

@@ -3,7 +3,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ include "corgi.serviceAccount" $ | quote }}
-  labels: {{- include "corgi.selector" $ | nindent 4 }}
+  labels: {{ include "corgi.labels" (list $ (include "corgi.selector" $)) }}
   annotations: {{ toJson . }}
 automountServiceAccountToken: false
 {{- end }}

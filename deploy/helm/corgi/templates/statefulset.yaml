@@ -7,11 +7,22 @@
 {{- fail "objectStore.location must be s3://BUCKET/PREFIX, or a folder below /objects with objectStore.claimName" }}
 {{- end }}
 {{- end }}
+{{- $settings := deepCopy (omit .Values "global") }}
+{{- if .Values.requireSeparateMachines }}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "corgi.selector" . | fromYaml)) }}
+{{- $terms := append (((.Values.affinity).podAntiAffinity).requiredDuringSchedulingIgnoredDuringExecution | default list) $term }}
+{{- $separate := dict "podAntiAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" $terms) }}
+{{- $_ := set $settings "affinity" (merge $separate ($settings.affinity | default dict)) }}
+{{- end }}
+{{- /* A node reads its external address from the ConfigMap when it starts, so a change must restart the pods. */}}
+{{- with include "corgi.external" . | fromJson }}
+{{- $_ := set $settings "podAnnotations" (merge (dict "corgi/external" (toJson .)) ($settings.podAnnotations | default dict)) }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "corgi.selector" . | nindent 4 }}
+  labels: {{ include "corgi.labels" (list . (include "corgi.selector" .)) }}
   {{- with .Values.annotations }}
   annotations: {{ toJson . }}
   {{- end }}
@@ -22,28 +33,19 @@ spec:
     start: 1  # the ordinal of a founding pod is its node id
   podManagementPolicy: Parallel  # no node is ready before a majority runs
   minReadySeconds: 5
+  {{- if eq (toString .Values.updateStrategy) "OnDelete" }}
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  {{- end }}
   selector:
     matchLabels: {{- include "corgi.selector" . | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "corgi.selector" . | nindent 8 }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
+    metadata: {{- include "corgi.podMetadata" (list . $settings (include "corgi.selector" .)) | nindent 6 }}
     spec:
-      {{- include "corgi.pod" (list . .Values (include "corgi.selector" .)) | nindent 6 }}
+      {{- include "corgi.pod" (list . $settings (include "corgi.selector" .)) | nindent 6 }}
       {{- with include "corgi.serviceAccount" . }}
       serviceAccountName: {{ quote . }}
       {{- end }}
       terminationGracePeriodSeconds: 30
-      {{- if .Values.requireSeparateMachines }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "corgi.selector" . | nindent 18 }}
-      {{- end }}
       {{- if $restore.location }}
       initContainers:
         - name: restore
@@ -55,14 +57,13 @@ spec:
           {{- end }}
           env:
             {{- include "corgi.nodeEnv" . | nindent 12 }}
-            {{- range .Values.extraEnv }}
-            - {{ toJson . }}
-            {{- end }}
+            {{- include "corgi.items" .Values.extraEnv | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/corgi}
             {{- if $restore.claimName }}
             - {name: backups, mountPath: /backups, readOnly: true}
             {{- end }}
+            {{- include "corgi.items" .Values.extraVolumeMounts | nindent 12 }}
       {{- end }}
       containers:
         - name: corgi
@@ -78,12 +79,7 @@ spec:
           {{- end }}
           env:
             {{- include "corgi.nodeEnv" . | nindent 12 }}
-            {{- with $objects.endpoint }}
-            - {name: AWS_ENDPOINT_URL, value: {{ quote . }}}
-            {{- end }}
-            {{- with $objects.region }}
-            - {name: AWS_REGION, value: {{ quote . }}}
-            {{- end }}
+            {{- include "corgi.objectStoreEnv" . | nindent 12 }}
             {{- include "corgi.clientEnv" . | nindent 12 }}
             {{- include "corgi.adminEnv" . | nindent 12 }}
           volumeMounts:
@@ -94,9 +90,13 @@ spec:
             {{- include "corgi.adminMounts" . | nindent 12 }}
             {{- include "corgi.identityCaMount" . | nindent 12 }}
             {{- include "corgi.apiServerMount" . | nindent 12 }}
+            {{- include "corgi.items" .Values.extraVolumeMounts | nindent 12 }}
           ports:
             {{- range $name, $port := include "corgi.ports" . | fromJson }}
             - {name: {{ $name }}, containerPort: {{ $port }}}
+            {{- end }}
+            {{- if (include "corgi.external" . | fromJson).kafkaPort }}
+            - {name: kafka-external, containerPort: {{ include "corgi.externalKafkaTarget" . }}}
             {{- end }}
           startupProbe:
             httpGet: {path: /livez, port: metrics, scheme: {{ $scheme }}}
@@ -127,6 +127,7 @@ spec:
         - name: objects
           persistentVolumeClaim: {claimName: {{ quote . }}}
         {{- end }}
+        {{- include "corgi.items" .Values.extraVolumes | nindent 8 }}
   volumeClaimTemplates:
     - metadata:
         name: data

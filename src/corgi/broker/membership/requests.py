@@ -442,7 +442,13 @@ class MembershipRequests(Service):
         known, movers = self._recorded(view), self._movers
         nodes = [
             ClusterNode(
-                node, *record.advertised, record.label, movers.is_reachable(node), record.leaving, bool(view.nodes)
+                node,
+                *record.advertised,
+                record.label,
+                movers.is_reachable(node),
+                record.leaving,
+                recorded=bool(view.nodes),
+                peer=(record.host, record.port),
             )
             for node, record in known.items()
         ]

@@ -46,12 +46,14 @@ class ClusterNode(msgspec.Struct, frozen=True):
     """A node, as returned by ``mq.nodes.list``.
 
     Attributes:
+        address: The address that it gives to clients.
         label: Its failure domain.
         leaving: Whether it is being drained.
         groups: The number of Paxos groups that it hosts.
         leads: The number of those that it leads.
         coming: The number of groups moving to it.
         going: The number of groups moving away from it.
+        peer_address: The address at which other nodes reach it. Nodes before 0.8.0 report ``address`` here.
     """
 
     node: int
@@ -63,6 +65,7 @@ class ClusterNode(msgspec.Struct, frozen=True):
     leads: int
     coming: int
     going: int
+    peer_address: str = ""
 
 
 class Move(msgspec.Struct, frozen=True):
@@ -183,6 +186,7 @@ class Nodes:
                 leads=sum(one.node == leader for _, _, leader in places),
                 coming=sum(one.node in wanted - present for present, wanted, _ in places),
                 going=sum(one.node in present - wanted for present, wanted, _ in places),
+                peer_address="{}:{}".format(*(one.peer or (one.host, one.port))),
             )
             for one in reply.nodes
         )

@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
+from typing import NamedTuple
 
 from corgi.base.address import NATIVE_PORT
 from corgi.base.errors import CorgiError
@@ -14,6 +15,7 @@ from corgi.server.cluster_folder import ADMIN, ClusterFolder
 from corgi.server.example import new_cluster_id
 from corgi.server.kubernetes.pods import Pods
 from corgi.server.machine_files import Site, write_files
+from corgi.tls.certificates import hosts_of, read_certificates
 
 SECRET_FOLDER = "secret"
 VALUES_FILE = "values.yaml"
@@ -21,35 +23,68 @@ RELEASE_MAX = 44  # a CronJob's name has at most 52 characters, and the chart ap
 _SHARED = "tls"  # the stem of the file names in a Secret of type kubernetes.io/tls
 
 
+class RunningCluster(NamedTuple):
+    """A release that has run without TLS. Its nodes expect each other under their default certificate names."""
+
+    cluster_id: str
+    node_ids: Sequence[int]
+
+
+def chart_pods(release: str, namespace: str, domain: str) -> Pods:
+    """Return the pods of a release. Raises CorgiError "invalid-argument"."""
+    if len(release) > RELEASE_MAX or "." in release + namespace:
+        what = f"a release and a namespace have no dot, and a release at most {RELEASE_MAX} characters"
+        raise CorgiError("invalid-argument", f"{what}, not {release!r} and {namespace!r}")
+    return Pods(f"{release}.{namespace}.svc.{domain}", 1)
+
+
 def create_chart_files(
-    path: Path, release: str, namespace: str, domain: str, extra_hosts: Sequence[str], valid: timedelta
+    path: Path, pods: Pods, extra_hosts: Sequence[str], valid: timedelta, running: RunningCluster | None = None
 ) -> str:
     """Write the nodes' Secret, the administrator's profile and the values to ``path``. Return the cluster id.
 
     If ``path`` is the folder of `corgi cluster init` for the same pods, its CA and cluster id are kept, and its nodes
     get new certificates under their old names. Raises CorgiError "invalid-argument" or "output-failed".
     """
-    if len(release) > RELEASE_MAX or "." in release + namespace:
-        what = f"a release and a namespace have no dot, and a release at most {RELEASE_MAX} characters"
-        raise CorgiError("invalid-argument", f"{what}, not {release!r} and {namespace!r}")
-    pods = Pods(f"{release}.{namespace}.svc.{domain}", 1)
-    hosts = [release, f"{release}.{namespace}", f"{release}.{namespace}.svc", pods.service, *extra_hosts]
-    if (path / "ca").is_dir():
+    if running is None and (path / "ca").is_dir():
         folder = ClusterFolder(path)
-        founders = _founders(folder, pods)
+        nodes: Sequence[int] = _founders(folder, pods)
     else:
-        folder = ClusterFolder.create(path, Site(cluster=new_cluster_id(), servers=f"{pods.service}:{NATIVE_PORT}"))
+        cluster_id, nodes = running or (new_cluster_id(), ())
+        folder = ClusterFolder.create(path, Site(cluster=cluster_id, servers=f"{pods.service}:{NATIVE_PORT}"))
         folder.issue_client(ADMIN, valid)
-        founders = []
+    _issue_nodes(folder, pods, nodes, extra_hosts, valid)
+    write_files(path, {VALUES_FILE: _values(folder.site.cluster, pods)})
+    return folder.site.cluster
+
+
+def add_hosts(path: Path, pods: Pods, extra_hosts: Sequence[str], valid: timedelta) -> str:
+    """Issue the nodes' certificates again, for their present hosts and these. Returns and raises as above."""
+    folder, secret = ClusterFolder(path), path / SECRET_FOLDER
+    present = hosts_of(read_certificates(secret / f"{_SHARED}.crt")[0])
+    if pods.service not in present:
+        what = f"{path} does not belong to the pods of {pods.service}"
+        raise CorgiError("invalid-argument", what, hint="check the release, --namespace and --dir")
+    nodes = [int(file.stem.removeprefix("node-")) for file in secret.glob("node-[0-9]*.crt")]
+    _issue_nodes(folder, pods, nodes, [*present, *extra_hosts], valid)
+    return folder.site.cluster
+
+
+def _issue_nodes(
+    folder: ClusterFolder, pods: Pods, nodes: Sequence[int], extra_hosts: Sequence[str], valid: timedelta
+) -> None:
+    """Write the shared certificate, and one for each of ``nodes``."""
+    hosts = [f"*.{pods.service}"]
+    for service in (pods.release, f"{pods.release}-ready"):
+        short = f"{service}.{pods.namespace}"
+        hosts += [service, short, f"{short}.svc", f"{short}.svc.{pods.domain}"]
+    hosts += extra_hosts
     cluster = bytes.fromhex(folder.site.cluster)
     # Pod 1 is never removed, so its name stays valid for joins however often the cluster shrinks.
-    files = folder.issue_node(SECRET_FOLDER, default_name(1, cluster), [f"*.{pods.service}", *hosts], valid, _SHARED)
-    for node in founders:
-        name = default_name(node, cluster)
-        files |= folder.issue_node(SECRET_FOLDER, name, [pods.host(node), *hosts], valid, f"node-{node}")
-    write_files(path / SECRET_FOLDER, files)
-    write_files(path, {VALUES_FILE: _values(folder.site.cluster, release, domain)})
-    return folder.site.cluster
+    files = folder.issue_node(SECRET_FOLDER, default_name(1, cluster), hosts, valid, _SHARED)
+    for node in nodes:
+        files |= folder.issue_node(SECRET_FOLDER, default_name(node, cluster), hosts, valid, f"node-{node}")
+    write_files(folder.path / SECRET_FOLDER, files)
 
 
 def _founders(folder: ClusterFolder, pods: Pods) -> list[int]:
@@ -57,7 +92,7 @@ def _founders(folder: ClusterFolder, pods: Pods) -> list[int]:
     hint = "choose another folder with --dir"
     if (folder.path / VALUES_FILE).exists():
         what = f"{folder.path} already has the files for the chart"
-        raise CorgiError("invalid-argument", what, hint=f"renew them with corgi cluster tls renew, or {hint}")
+        raise CorgiError("invalid-argument", what, hint=f"pass --add-hosts, run corgi cluster tls renew, or {hint}")
     numbers = [pods.number_of(address) for address in folder.site.servers.split(",")]
     if numbers != list(range(1, len(numbers) + 1)):
         what = f"{folder.path} belongs to the nodes {folder.site.servers}, not to the pods of {pods.service}"
@@ -65,8 +100,8 @@ def _founders(folder: ClusterFolder, pods: Pods) -> list[int]:
     return numbers
 
 
-def _values(cluster: str, release: str, domain: str) -> str:
+def _values(cluster: str, pods: Pods) -> str:
     return (
-        f"clusterId: {json.dumps(cluster)}\nclusterDomain: {domain}\n"
-        f"tls:\n  secretName: {release}-tls\nadmin:\n  secretName: {release}-admin\n"
+        f"clusterId: {json.dumps(cluster)}\nclusterDomain: {pods.domain}\n"
+        f"tls:\n  secretName: {pods.release}-tls\nadmin:\n  secretName: {pods.release}-admin\n"
     )

@@ -110,14 +110,15 @@ class PodSupervisor:
         nodes = await mq.nodes.list()
         if self._pod.has_history:
             return None  # the request waited for a founding in which this pod took part
-        ids = {pods.number_of(one.address): one.node for one in sorted(nodes, key=lambda one: one.node)}
+        ids = {pods.number_of(one.peer_address): one.node for one in sorted(nodes, key=lambda one: one.node)}
         if own in ids:
             token = await mq.nodes.replace(ids[own], valid=TOKEN_S)
         elif own == 1 or own - 1 in ids:
             token = await mq.nodes.invite(valid=TOKEN_S)
         else:
             raise CorgiError("unsettled", f"pod {pods.name(own - 1)} must join first")
-        return Admission(token, ",".join(one.address for one in nodes if one.address != pods.address(own)))
+        seeds = [one.peer_address for one in nodes if one.peer_address != pods.address(own)]
+        return Admission(token, ",".join(seeds))
 
     async def _confirm_removal(self, mq: Corgi) -> None:
         self._check_cluster(mq)

@@ -7,6 +7,7 @@ reused and node ids are not. A node is therefore matched to its pod by its addre
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +25,7 @@ from corgi.server.relocation import relocated
 from corgi.tls.certificates import name_of, read_certificates
 
 PODS_MAX = FOUNDERS_MAX  # any size must be able to found a cluster
+NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 _SERVICE = re.compile(r"[a-z]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)+", re.ASCII)
 
 
@@ -45,8 +47,20 @@ class Pods:
     def numbers(self) -> range:
         return range(1, self.count + 1)
 
+    @property
+    def release(self) -> str:
+        return self.service.split(".")[0]
+
+    @property
+    def namespace(self) -> str:
+        return self.service.split(".")[1]
+
+    @property
+    def domain(self) -> str:
+        return self.service.removeprefix(f"{self.release}.{self.namespace}.svc.")
+
     def name(self, number: int) -> str:
-        return f"{self.service.partition('.')[0]}-{number}"
+        return f"{self.release}-{number}"
 
     def host(self, number: int) -> str:
         return f"{self.name(number)}.{self.service}"
@@ -111,21 +125,24 @@ class PodConfig:
         stored = remembered(values)
         name = next(member.get("name") for member in stored["members"] if member["node"] == stored["node"])
         if name != self._shared_name():
-            values |= self._own_files(self.number)
-        return check(relocated(values, self.pods.address(self.number)))
+            by_id = {} if name else self._own_files(stored["node"])  # it joined before the cluster had TLS
+            values |= by_id or self._own_files(self.number)
+        values = relocated(values, self.pods.address(self.number))
+        listed = self._member(self.number)
+        advertised = {key: listed[key] for key in ("advertised", "kafka")}
+        members = [one | advertised if one["node"] == stored["node"] else one for one in values["members"]]
+        return check(values | {"members": members})
 
     def _without_identity(self) -> dict[str, Any]:
         return {key: value for key, value in self._values.items() if key not in ("node", "members")}
 
     def _member(self, number: int) -> dict[str, Any]:
-        """Return the entry of a founder. Its pod may be beyond the current size, so pod 1 serves as the pattern."""
-        first = self._listed.everyone[0]
-        return msgspec.structs.asdict(first) | {
-            "node": number,
-            "address": self.pods.address(number),
-            "kafka": first.kafka.replace(self.pods.host(1), self.pods.host(number)),
-            "name": "" if self._own_files(number) else self._shared_name(),
-        }
+        """Return the entry of a pod. For one beyond the current size, pod 1 serves as the pattern."""
+        name = "" if self._own_files(number) else self._shared_name()
+        if number in self.pods.numbers:
+            return msgspec.structs.asdict(self._listed.everyone[number - 1]) | {"name": name}
+        kafka = self._listed.everyone[0].kafka.replace(self.pods.host(1), self.pods.host(number))
+        return {"node": number, "address": self.pods.address(number), "kafka": kafka, "name": name}
 
     def _own_files(self, number: int) -> dict[str, str]:
         if self._listed.tls.mode == "off":

@@ -15,37 +15,35 @@ import socket
 from collections.abc import Awaitable, Callable, Sequence
 
 from corgi.base.errors import CorgiError
-from corgi.client.admin.health import linked_nodes
 from corgi.client.admin.nodes import ClusterNode
 from corgi.client.corgi import Corgi
 from corgi.server.kubernetes.members import Connect, ask_any, poll_delays
-from corgi.server.kubernetes.pods import PODS_MAX, Pods
-
-_NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+from corgi.server.kubernetes.pods import NO_SUCH_NAME, PODS_MAX, Pods
 
 Step = Callable[[Corgi], Awaitable[str]]  # does what it can, and returns what it is still waiting for, or ""
 
 
 class Resize:
-    """Brings a cluster to the size of ``pods``. ``report`` receives each new line of progress."""
+    """Brings a cluster to the size of ``pods``. ``report`` receives lines of progress."""
 
     def __init__(self, pods: Pods, connect: Connect, timeout_s: float, report: Callable[[str], None]) -> None:
         self._pods = pods
         self._connect = connect
         self._timeout_s = timeout_s
-        self._report = report
-        self._reported: set[str] = set()
+        self._say = report
 
-    async def prepare(self) -> None:
+    async def prepare(self, *, has_certificate: bool = False) -> None:
         """Return once the surplus pods can be deleted. Raises CorgiError "timeout", or the cluster's refusal.
 
         If no surplus pod exists, the cluster need not answer. An upgrade must be able to repair a broken cluster.
+        But if it answers, it must accept the administrator's certificate, or the pods' commands would be locked out.
         """
         try:
             if not await self._run(self._prepare):
                 return
         except CorgiError as error:
-            if not await self._has_surplus_pods():
+            is_refused = has_certificate and error.code == "authentication-failed"
+            if not is_refused and not await self._has_surplus_pods():
                 self._say(f"no pod will be deleted, so the upgrade continues without the cluster: {error.message}")
                 return
         await self._repeat(self._prepare)
@@ -57,10 +55,10 @@ class Resize:
 
     async def _prepare(self, mq: Corgi) -> str:
         nodes = await mq.nodes.list()
-        addresses = [one.address for one in nodes]
+        addresses = [one.peer_address for one in nodes]
         for one in nodes:
-            replaced = addresses.count(one.address) > 1
-            if one.leaving and not replaced and self._pods.number_of(one.address) in self._pods.numbers:
+            replaced = addresses.count(one.peer_address) > 1
+            if one.leaving and not replaced and self._pod_of(one) in self._pods.numbers:
                 await mq.nodes.drain(one.node, cancel=True)
                 self._say(f"cancelled the drain of {self._describe(one)}")
         return await self._drain(mq, self._surplus(nodes))
@@ -75,7 +73,7 @@ class Resize:
         return ""
 
     async def _await_joins(self, mq: Corgi) -> str:
-        present = {self._pods.number_of(one.address) for one in await mq.nodes.list()}
+        present = {self._pod_of(one) for one in await mq.nodes.list()}
         missing = [self._pods.name(number) for number in self._pods.numbers if number not in present]
         return f"pod {missing[0]} has not joined yet" if missing else ""
 
@@ -91,9 +89,15 @@ class Resize:
         if busy := [one for one in surplus if one.groups or one.coming or one in starting]:
             paused = ", and moves are paused: corgi cluster resume" if plan.paused else ""
             return f"{self._describe(busy[0])} still hosts {busy[0].groups} Paxos groups{paused}"
-        await linked_nodes(mq)
-        spooling = {reply.node for reply in await mq.status() if reply.counters.get("spool_bytes")}
-        return next((f"{self._describe(one)} has spooled messages" for one in surplus if one.node in spooling), "")
+        for one in surplus:
+            if one.connected and await self._is_spooling(one):
+                return f"{self._describe(one)} has spooled messages"
+        return ""
+
+    async def _is_spooling(self, node: ClusterNode) -> bool:
+        """Ask the pod itself, because the address that it advertises may be reachable only from outside."""
+        async with self._connect(node.peer_address) as mq:
+            return any(reply.counters.get("spool_bytes") for reply in await mq.status() if reply.node == node.node)
 
     async def _repeat(self, step: Step) -> None:
         loop = asyncio.get_running_loop()
@@ -103,7 +107,7 @@ class Resize:
                 waiting = await self._run(step)
             except CorgiError as error:
                 if error.code == "authentication-failed":
-                    hint = "resizing needs an administrator's certificate: check the chart's admin.secretName"
+                    hint = "the chart's admin.secretName must hold the certificate of an existing administrator"
                     raise CorgiError(error.code, error.message, hint=hint) from None
                 if not error.retryable:
                     raise
@@ -127,18 +131,16 @@ class Resize:
             try:
                 await asyncio.to_thread(socket.getaddrinfo, self._pods.host(number), None)
             except socket.gaierror as error:
-                if error.errno in _NO_SUCH_NAME:
+                if error.errno in NO_SUCH_NAME:
                     continue
             return True
         return False
 
     def _surplus(self, nodes: Sequence[ClusterNode]) -> list[ClusterNode]:
-        return [one for one in nodes if self._pods.number_of(one.address) > self._pods.count]
+        return [one for one in nodes if self._pod_of(one) > self._pods.count]
+
+    def _pod_of(self, node: ClusterNode) -> int:
+        return self._pods.number_of(node.peer_address)
 
     def _describe(self, node: ClusterNode) -> str:
-        return f"node {node.node} in pod {self._pods.name(self._pods.number_of(node.address))}"
-
-    def _say(self, line: str) -> None:
-        if line not in self._reported:
-            self._reported.add(line)
-            self._report(line)
+        return f"node {node.node} in pod {self._pods.name(self._pod_of(node))}"
