@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test everything long integration check fast newest pythons lint docs demo bench campaign model contract compat containers clients coverage format lock lowest wheels release clean
+.PHONY: help venv test everything long integration check fast newest pythons lint docs demo bench campaign model contract compat containers kubernetes clients coverage format lock lowest wheels release clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -103,6 +103,9 @@ compat: $(READY) ## Run the programs of earlier releases, if they are beside the
 
 containers: ## Build the image and run the systemd unit, without a container engine
 	sh tools/check-containers.sh $(ARGS)
+
+kubernetes: $(READY) ## Run the Helm chart on a real Kubernetes, without a container engine: make kubernetes ARGS="-k drain"
+	$(BIN)/python -m tools.kubernetes up $(BIN)/python -m pytest tests/real_kubernetes $(ARGS)
 
 clients: $(READY) ## Fetch Kafka, and the Kafka and SQS clients for Node.js, Java and Go, for make integration
 	@PYTHON=$(BIN)/python sh tools/make-clients.sh .clients $(ARGS)

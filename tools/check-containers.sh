@@ -28,60 +28,8 @@ clean_up() {
     if [ -n "$machine" ] && kill "$machine"; then
         wait "$machine" || true
     fi
-    if mountpoint -q "$run/store/overlay"; then
-        umount "$run/store/overlay"
-    fi
-    rm -rf --one-file-system "$run"
+    remove_run
     [ -n "$kept" ] || rm -rf --one-file-system "$work"
-}
-
-# Debian's system is the base of the image and the unit's machine. The image has the Containerfile's Python.
-download() {
-    if [ ! -e "$work/debian.done" ]; then
-        debootstrap --variant=minbase --include=systemd,dbus,python3,python3-venv,python-is-python3 bookworm "$work/debian"
-        touch "$work/debian.done"
-    fi
-    download_wheels python "$(sed -n 's/^ARG PYTHON_IMAGE=python:\([0-9.]*\).*/\1/p' "$run/source/deploy/Containerfile")"
-    download_wheels unit-python "$(chroot "$work/debian" python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
-}
-
-# Download the requirements with Python $2, which is installed in the folder $1. Their versions depend on it.
-download_wheels() {
-    if [ ! -e "$work/$1.done" ]; then
-        micromamba create --yes --quiet --prefix "$work/$1" --channel conda-forge "python=$2" pip
-        touch "$work/$1.done"
-    fi
-    pip=("$work/$1/bin/python" -m pip download --quiet --dest "$work/wheels" --only-binary :all:)
-    "${pip[@]}" --require-hashes -r "$run/source/requirements.txt"
-    "${pip[@]}" hatchling
-}
-
-build_image() {
-    export CONTAINERS_STORAGE_CONF=$run/storage.conf CONTAINERS_CONF=$run/containers.conf BUILDAH_ISOLATION=chroot
-    cat > "$CONTAINERS_STORAGE_CONF" <<END
-[storage]
-driver = "overlay"
-graphroot = "$run/store"
-runroot = "$run/state"
-END
-    cat > "$CONTAINERS_CONF" <<END
-[containers]
-netns = "none"
-cgroups = "disabled"
-http_proxy = false
-default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
-[engine]
-cgroup_manager = "cgroupfs"
-events_logger = "file"
-pull_policy = "never"
-tmp_dir = "$run/engine"
-END
-    tar -c --exclude='./var/cache/apt/*' --exclude=./usr/local -C "$work/debian" . \
-        -C "$work" --transform 's,^python,./usr/local,S' python |
-        podman import --quiet -c 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin' \
-            -c 'ENV PIP_NO_INDEX=1' -c 'ENV PIP_FIND_LINKS=/wheels' - localhost/base
-    unshare --net buildah build --pull=never -v "$work/wheels:/wheels:ro" --build-arg PYTHON_IMAGE=localhost/base \
-        -f "$run/source/deploy/Containerfile" -t corgi "$run/source"
 }
 
 # The PID namespace ends every process of the check, however it exits.
@@ -91,6 +39,7 @@ check_image() {
 }
 
 check_unit() {
+    download_wheels unit-python "$(chroot "$work/debian" python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
     cp -a "$work/debian" "$run/machine"
     mkdir "$run/machine/opt/corgi"
     cp -a "$run/source" "$run/machine/opt/corgi/source"
@@ -119,9 +68,11 @@ check_requirements
 kept=${1:-}
 work=$(realpath "${kept:-$(mktemp -d)}")
 cd "$(dirname "$0")/.."
+. tools/image-without-engine.sh
 checks=$PWD/tools/check-containers-inside.sh
 mkdir -p "$work"
 run=$(mktemp -d "$work/run.XXXXXX")
+store=$run/store
 machine=
 trap clean_up EXIT
 umask 022

@@ -1,0 +1,220 @@
+"""Applications that use the cluster throughout a scenario: an SDK publisher, a Kafka producer, and new logins of both.
+
+The publishers send to every partition at a fixed rate, whether or not earlier messages were acknowledged. The slowest
+publish is therefore the longest pause of any partition, less at most one interval.
+"""
+
+import asyncio
+import itertools
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Self
+
+from confluent_kafka import KafkaError, KafkaException, Producer
+
+import corgi
+from waiting import PATIENCE_S, eventually_sync
+
+TOPIC = "invoices"
+PARTITIONS = 6
+USER = "billing"
+PASSWORD = "a password for the test"
+PUBLISH_INTERVAL_S = 0.25
+LOGIN_INTERVAL_S = 1
+# What librdkafka reports when a broker has refused a login or a permission.
+KAFKA_REFUSALS = (
+    KafkaError._AUTHENTICATION,
+    KafkaError.SASL_AUTHENTICATION_FAILED,
+    KafkaError.TOPIC_AUTHORIZATION_FAILED,
+)
+
+
+@dataclass(frozen=True)
+class Access:
+    """How the applications reach the cluster. Without ``ca_file``, they use neither TLS nor a login."""
+
+    servers: str
+    kafka_servers: str
+    ca_file: Path | None
+
+    def connect(self, **options: Any) -> Any:
+        if self.ca_file is not None:
+            options |= {"tls": corgi.TLS(ca=self.ca_file), "user": USER, "password": PASSWORD}
+        return corgi.connect(self.servers, **options)
+
+    def producer(self, **settings: Any) -> Producer:
+        settings |= {"bootstrap.servers": self.kafka_servers, "log_level": 0}
+        if self.ca_file is not None:
+            settings |= {"security.protocol": "sasl_ssl", "ssl.ca.location": str(self.ca_file)}
+            settings |= {"sasl.mechanism": "SCRAM-SHA-256", "sasl.username": USER, "sasl.password": PASSWORD}
+        return Producer(settings)
+
+
+@dataclass
+class Record:
+    """What one kind of client has seen."""
+
+    client: str
+    acknowledged: list[bytes] = field(default_factory=list)
+    failed_publishes: list[str] = field(default_factory=list)
+    slowest_s: float = 0.0
+    slowest_at: str = ""
+    logins: int = 0
+    failed_logins: list[str] = field(default_factory=list)
+
+    def note_acknowledgement(self, value: bytes, waited_s: float) -> None:
+        self.acknowledged.append(value)
+        if waited_s > self.slowest_s:
+            self.slowest_s = waited_s
+            self.slowest_at = _clock()
+
+    def lines(self) -> list[str]:
+        summary = (
+            f"{self.client}: {len(self.acknowledged)} messages, slowest publish {self.slowest_s:.2f} s"
+            f" (until {self.slowest_at}), {self.logins} logins, {len(self.failed_logins)} failed"
+        )
+        logins = [f"  failed login at {failure}" for failure in self.failed_logins]
+        publishes = [f"  {count} failed publishes: {why}" for why, count in Counter(self.failed_publishes).items()]
+        return [summary, *logins, *publishes]
+
+
+class Traffic:
+    """Runs the applications in threads. Leaving the block stops them, and counts the stored messages."""
+
+    def __init__(self, access: Access, report: Callable[[str], None]) -> None:
+        self.sdk = Record("SDK")
+        self.kafka = Record("Kafka")
+        self._access = access
+        self._report = report
+        self._stopping = False
+        applications = (self._publish_sdk, self._publish_kafka, self._log_in_sdk, self._log_in_kafka)
+        self._threads = ThreadPoolExecutor(len(applications))
+        self._running = [self._threads.submit(asyncio.run, application()) for application in applications]
+
+    def __enter__(self) -> Self:
+        try:
+            self.await_progress()
+        except BaseException:
+            self._stop()
+            raise
+        return self
+
+    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
+        try:
+            if failure is None:
+                self.await_progress()
+        finally:
+            self._stop()
+        if failure is None:
+            self._check(asyncio.run(self._read_all()))
+
+    def await_progress(self, logins: int = 2) -> None:
+        """Wait until both clients have published again, and have attempted this many further logins."""
+        for record in (self.sdk, self.kafka):
+            self._await_record(record, len(record.acknowledged) + PARTITIONS, record.logins + logins)
+
+    def _await_record(self, record: Record, messages: int, logins: int) -> None:
+        def reached() -> bool:
+            for application in self._running:
+                if application.done():
+                    application.result()
+            return len(record.acknowledged) >= messages and record.logins >= logins
+
+        eventually_sync(reached, record.lines)
+
+    def _stop(self) -> None:
+        self._stopping = True
+        self._threads.shutdown()
+        for line in (*self.sdk.lines(), *self.kafka.lines()):
+            self._report(line)
+
+    def _check(self, stored: Counter[bytes]) -> None:
+        lost = {*self.sdk.acknowledged, *self.kafka.acknowledged} - stored.keys()
+        doubled = [value for value, count in stored.items() if count > 1]
+        self._report(f"stored: {stored.total()} messages, {len(lost)} lost, {len(doubled)} doubled")
+        assert not lost
+        assert not doubled
+        for application in self._running:
+            application.result()
+        for record in (self.sdk, self.kafka):
+            assert not record.failed_publishes, record.lines()
+            assert not record.failed_logins, record.lines()
+
+    async def _read_all(self) -> Counter[bytes]:
+        async with self._access.connect() as mq:
+            return Counter([message.value async for message in mq.replay(TOPIC)])
+
+    async def _publish_sdk(self) -> None:
+        async def publish(value: bytes, partition: int) -> None:
+            started = time.monotonic()
+            try:
+                await mq.publish(TOPIC, value, partition=partition)
+            except corgi.CorgiError as error:
+                self.sdk.failed_publishes.append(error.code)
+            else:
+                self.sdk.note_acknowledgement(value, time.monotonic() - started)
+
+        async with self._access.connect(publish_timeout=PATIENCE_S) as mq, asyncio.TaskGroup() as tasks:
+            while not self._stopping:
+                for partition in range(PARTITIONS):
+                    tasks.create_task(publish(_next_value(), partition))
+                await asyncio.sleep(PUBLISH_INTERVAL_S)
+
+    async def _publish_kafka(self) -> None:
+        def delivered(error: KafkaError | None, message: Any) -> None:
+            if error is None:
+                self.kafka.note_acknowledgement(message.value(), message.latency())
+            else:
+                self.kafka.failed_publishes.append(error.name())
+
+        settings = {"enable.idempotence": True, "message.timeout.ms": PATIENCE_S * 1000}
+        producer = self._access.producer(**settings, error_cb=self._note_kafka_error)
+        while not self._stopping:
+            for partition in range(PARTITIONS):
+                producer.produce(TOPIC, _next_value(), partition=partition, on_delivery=delivered)
+            await asyncio.sleep(PUBLISH_INTERVAL_S)
+            producer.poll(0)
+        producer.flush()
+
+    async def _log_in_sdk(self) -> None:
+        while not self._stopping:
+            try:
+                async with self._access.connect():
+                    pass
+            except corgi.CorgiError as error:
+                self.sdk.failed_logins.append(f"{_clock()}: {error.code}: {error.message}")
+            self.sdk.logins += 1
+            await asyncio.sleep(LOGIN_INTERVAL_S)
+
+    async def _log_in_kafka(self) -> None:
+        while not self._stopping:
+            producer = self._access.producer(error_cb=self._note_kafka_error)
+            try:
+                topic = producer.list_topics(TOPIC, timeout=PATIENCE_S).topics[TOPIC]
+                if topic.error is not None and topic.error.code() in KAFKA_REFUSALS:
+                    self.kafka.failed_logins.append(f"{_clock()}: {topic.error.str()}")
+            except KafkaException as error:
+                self.kafka.failed_logins.append(f"{_clock()}: {error}")
+            producer.poll(0)
+            self.kafka.logins += 1
+            await asyncio.sleep(LOGIN_INTERVAL_S)
+
+    def _note_kafka_error(self, error: KafkaError) -> None:
+        if error.code() in KAFKA_REFUSALS:
+            self.kafka.failed_logins.append(f"{_clock()}: {error.str()}")
+
+
+_numbers = itertools.count()
+
+
+def _next_value() -> bytes:
+    return b"%d" % next(_numbers)
+
+
+def _clock() -> str:
+    """Return the time of day, as the pods' logs have it."""
+    return time.strftime("%H:%M:%S", time.gmtime())
