@@ -18,7 +18,7 @@ from model.jobs.publishing import (
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
 from model.jobs.steering import Cancel, CancelSubmitted, Purge, Reopen, ReplayLetter, RetryLetter
-from model.jobs.timing import FireTimer, PutSchedule
+from model.jobs.timing import CancelTimer, FireTimer, PutSchedule
 from model.steps import LONG_S, SHORT_S, During, Fault, Together, Wait
 
 pytestmark = pytest.mark.long
@@ -310,3 +310,21 @@ def test_retry_that_expires_is_not_starved():
         seed=208560016,
         features=["expiry", "few_slots", "keyless", "priorities", "quick_handlers", "results"],
     )
+
+
+REPLACEMENT = Publish(2, delay_s=14.0, named=True, replace=True)
+
+
+@pytest.mark.parametrize(
+    "race",
+    [
+        Together(CancelTimer(1), CancelTimer(1, as_job=True)),
+        Together(CancelTimer(1), FireTimer(1)),
+        Together(REPLACEMENT, CancelTimer(1)),
+        Together(REPLACEMENT, CancelTimer(1), after_ms=15),
+        Together(REPLACEMENT, FireTimer(1)),
+    ],
+    ids=repr,
+)
+def test_calls_on_a_named_timer_take_effect_in_one_order(race):
+    JobRun.check(Publish(1, delay_s=14.0, named=True), race)

@@ -7,7 +7,10 @@ import pytest
 
 import corgi
 from corgi.base import levels
+from corgi.client.core.requests import RequestTracker
+from corgi.client.publish import timers as timer_api
 from corgi.client.transport.requests import ask_for, route_of
+from corgi.wire.steering_messages import FireTimersReply
 from corgi.wire.together_messages import PublishTogether, PublishTogetherReply
 
 pytestmark = pytest.mark.long
@@ -94,6 +97,57 @@ async def test_replacement_that_meets_the_due_time_is_never_lost(mq, lead_ms):
     await mq.publish("t", b"new", delay=5, timer_id="name", replace=True)
     await asyncio.sleep(10)
     assert await values(mq, "t") in ([b"new"], [b"old", b"new"])
+
+
+def replace_before(monkeypatch, mq, is_wanted, times):
+    """Replace the timer "name" just before the client sends some of its requests about timers."""
+
+    async def replacing(shell, request, *arguments, **options):
+        if is_wanted(request) and next(remaining, None) is not None:
+            await mq.publish("t", b"new", delay="1h", timer_id="name", replace=True)
+        return await ask_for(shell, request, *arguments, **options)
+
+    remaining = iter(range(times))
+    monkeypatch.setattr(timer_api, "ask_for", replacing)
+
+
+def acts_on_a_timer(request):
+    return max(getattr(request, "offset", -1), getattr(request, "before", -1)) >= 0
+
+
+@pytest.mark.parametrize(("call", "published"), [("cancel", []), ("fire", [b"new"])])
+async def test_call_by_name_follows_a_limited_number_of_replacements(mq, monkeypatch, call, published):
+    await mq.topics.create("t", partitions=1)
+    await mq.publish("t", b"old", delay="1h", timer_id="name")
+    replace_before(monkeypatch, mq, acts_on_a_timer, timer_api.NAME_ATTEMPTS_MAX + 1)
+    assert await code_of(getattr(mq.timers, call)("name", topic="t")) == "unsettled"
+    await getattr(mq.timers, call)("name", topic="t")
+    assert (await pending(mq, "t"), await values(mq, "t")) == (0, published)
+
+
+@pytest.mark.parametrize(("call", "code"), [("cancel", "job-over"), ("run_now", "timer-over")])
+async def test_id_of_a_submitted_job_spares_its_replacement(mq, monkeypatch, call, code):
+    await mq.topics.create("t", kind="jobs", results="1h")
+    job = await mq.submit("t", b"old", delay="1h", timer_id="name")
+    replace_before(monkeypatch, mq, bool, 1)
+    assert await code_of(getattr(mq.jobs, call)(job.id, group="workers")) == code
+    assert await pending(mq, "t") == 1
+
+
+async def test_named_timer_counts_as_fired_after_a_lost_reply(mq, monkeypatch):
+    answered, lost = RequestTracker._answered, []
+
+    def lose_reply(tracker, asked, sent_at, answer, payload):
+        if isinstance(answer, FireTimersReply) and answer.count:
+            lost.append(answer)
+            answer = corgi.CorgiError("outcome-unknown")
+        answered(tracker, asked, sent_at, answer, payload)
+
+    await mq.topics.create("t")
+    await mq.publish("t", b"x", delay="1h", timer_id="name")
+    monkeypatch.setattr(RequestTracker, "_answered", lose_reply)
+    await mq.timers.fire("name", topic="t")
+    assert (len(lost), await values(mq, "t")) == (1, [b"x"])
 
 
 async def test_late_copy_of_a_replacement_changes_nothing(mq, requests):

@@ -86,6 +86,7 @@ class Publish(_Publishing):
             if pending and not self.replace:
                 return "duplicate"
             state.cancel_timers(pending)
+            state.timer_names[self.job] = self.name
         elif self.named:
             if self.name in state.dedup_ids:
                 return "duplicate"

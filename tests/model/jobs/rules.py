@@ -33,6 +33,7 @@ OVERTAKES_MAX = 8
 class JobModel(State, kw_only=True):
     log: list[Job] = field(default_factory=list)
     timers: list[Job] = field(default_factory=list)
+    timer_names: dict[int, str] = field(default_factory=dict)  # also of timers that have ended
     prepared: dict[int, Job] = field(default_factory=dict)
     schedules: dict[str, Schedule] = field(default_factory=dict)
     dedup_ids: dict[str, str | None] = field(default_factory=dict)  # with their keys
@@ -58,6 +59,11 @@ class JobModel(State, kw_only=True):
 
     def timer(self, number):
         return next((job for job in self.timers if job.number == number), None)
+
+    def current_timer(self, number):
+        """Return the timer that a job's timer ID refers to. The ID of a named timer passes on to its replacement."""
+        name = self.timer_names.get(number)
+        return next((job for job in self.timers if job.timer_name == name), self.timer(number))
 
     def view(self, number, group):
         job = self.job(number)

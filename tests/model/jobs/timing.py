@@ -30,10 +30,11 @@ class CancelTimer(_TimerStep):
     calls = ("Timers.cancel",)
 
     def apply(self, state):
-        if state.job(self.job):
-            return Refusal("timer-over")
-        if timer := state.timer(self.job):
+        """The call can be repeated, unless the timer has a name. Two calls at once may both cancel that one."""
+        if timer := state.current_timer(self.job):
             state.cancel_timers([timer])
+        elif state.job(self.job) or (self.job in state.timer_names and either()):
+            return Refusal("timer-over")
         return None
 
     async def perform(self, run, state):
@@ -49,7 +50,7 @@ class FireTimer(_TimerStep):
     publishes = True
 
     def apply(self, state):
-        if timer := state.timer(self.job):
+        if timer := state.current_timer(self.job):
             state.fire([timer])
         elif not state.job(self.job) or either():
             return Refusal("timer-over")

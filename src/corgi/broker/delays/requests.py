@@ -187,7 +187,7 @@ class DelayRequests(Service):
         offset = Offset(message.offset)
         if message.find or offset < 0:
             if not pending:
-                raise CorgiError("timer-over")
+                raise CorgiError("timer-over", "no timer with this name is pending")
             offset = max(pending.values())
         if message.find:
             return d.CancelTimerReply(OK, "", offset)

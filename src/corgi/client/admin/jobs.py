@@ -26,8 +26,8 @@ from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.pages import Page, cursor_of, numbers_in
-from corgi.client.publish.timers import Timer, Timers, cancel_timer, fire_all_timers, fire_timers, timer_id, timer_parts
-from corgi.client.results.ids import is_submitted, parse_id
+from corgi.client.publish.timers import Timer, Timers, cancel_timer, fire_all_timers, fire_timer, timer_id, timer_parts
+from corgi.client.results.ids import JobAddress, is_submitted, parse_id
 from corgi.client.results.job import current_query
 from corgi.client.trace.traces import Traces
 from corgi.client.transport.fetching import FetchTarget, fetch_each
@@ -218,12 +218,12 @@ class Jobs:
         if topic is not None:
             results = await _unless_over(partial(self._steer_task, topic, group, id, partial(self.cancel, group=group)))
             return max(results, key=lambda result: (result.running, result.started))
-        route, partition, place = await self._locate(id)
+        route, partition, place, timer_offset = await self._locate(id)
         if isinstance(place, bytes):
             timer = timer_id(route.name, partition, place)
             try:
                 async with ending_tasks(self._shell, route, group, timer=timer):
-                    await cancel_timer(self._shell, timer)
+                    await cancel_timer(self._shell, timer, timer_offset)
             except CorgiError as error:
                 if error.code != "timer-over" or not is_submitted(id):
                     raise
@@ -284,9 +284,9 @@ class Jobs:
         if topic is not None:
             await _unless_over(partial(self._steer_task, topic, group, id, partial(self.run_now, group=group)))
             return
-        route, partition, place = await self._locate(id)
+        route, partition, place, timer_offset = await self._locate(id)
         if isinstance(place, bytes):
-            await fire_timers(self._shell, route, partition, place)
+            await fire_timer(self._shell, route, partition, place, timer_offset)
             return
         request = s.ExpediteJobs(route.topic, partition, group_name(group), place, by=self._by())
         home = int(route.groups[partition])
@@ -432,21 +432,27 @@ class Jobs:
 
         return Page(await asyncio.gather(*map(job_of, page.items)), page.next, page.total)
 
-    async def _locate(self, id_: object) -> tuple[TopicRoute, int, Offset | bytes]:
-        """Return a job's topic, its partition, and its offset or the id of its timer."""
-        topic, partition, place = await self._place_of_submitted(id_) if is_submitted(id_) else parse_job_id(id_)
+    async def _locate(self, id_: object) -> tuple[TopicRoute, int, Offset | bytes, int]:
+        """Return a job's topic, its partition, its offset or the id of its timer, and ``JobQuery.timer_offset``."""
+        if is_submitted(id_):
+            topic, partition, query = await self._current_address(id_)
+            place = query.timer if query.offset < 0 else Offset(query.offset)
+            timer_offset = query.timer_offset
+        else:
+            topic, partition, place = parse_job_id(id_)
+            timer_offset = -1
         route = await self._route(topic)
         if partition >= route.partitions:
             raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
-        return route, partition, place
+        return route, partition, place, timer_offset
 
-    async def _place_of_submitted(self, id_: object) -> tuple[str, int, Offset | bytes]:
-        """Like ``parse_job_id``. A delayed job keeps its ID when its timer fires."""
+    async def _current_address(self, id_: object) -> JobAddress:
+        """Return where a submitted job is now. A delayed job keeps its ID when its timer fires."""
         address = parse_id(id_)
         query = await current_query(self._shell, address)
         if query is None:
             raise CorgiError("job-over", f"the job {address.id} has ended")
-        return address.topic, address.partition, query.timer if query.offset < 0 else Offset(query.offset)
+        return address._replace(query=query)
 
     async def _route(self, topic: str) -> TopicRoute:
         route = await route_of(self._shell, topic_name(topic))
@@ -475,7 +481,7 @@ async def job_by_id(
 
     A stored job is looked for in `states`, whose default order also finds one that changes its state meanwhile.
     """
-    route, partition, place = await jobs._locate(id_)
+    route, partition, place, _ = await jobs._locate(id_)
     if isinstance(place, bytes):
         for trace in await Traces(jobs._shell).find(route.name, timer=id_, limit=1):
             event = trace.events[-1]

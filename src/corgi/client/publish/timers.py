@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 
 import msgspec
 
@@ -29,7 +30,7 @@ from corgi.client.arguments import (
 from corgi.client.core.routing import TopicRoute, choose_partition
 from corgi.client.pages import Page, bad_cursor
 from corgi.client.publish.timer_order import LaneEntry, Lanes
-from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.requests import ask_for, error_in, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.delay_bounds import LISTED_MAX
 from corgi.wire.delay_messages import (
@@ -46,6 +47,7 @@ from corgi.wire.steering_messages import FireTimers, FireTimersReply
 ID_BYTES = 12  # random: long enough to be unique, and short because every replica keeps it in memory
 LAST_DUE_MAX = 1_024  # remembered pairs of partition and delay
 LIMIT_DEFAULT = 100
+NAME_ATTEMPTS_MAX = 10  # to act on a named timer that is being replaced
 FIRE_S = 30.0  # for one request, which publishes many messages
 
 
@@ -192,6 +194,7 @@ class Timers:
 
         Raises:
             CorgiError: "timer-over" if the message was published, or was cancelled more than a minute ago.
+                For a message with a `timer_id`, whenever none with that name is pending.
         """
         if topic is not None:
             await self._cancel_named(topic_name(topic), short_id(id, "timer_id", TIMER_NAME_BYTES_MAX))
@@ -221,7 +224,7 @@ class Timers:
         """
         if topic is None:
             topic, partition, id_ = timer_parts(id)
-            await fire_timers(self._shell, await _route_with(self._shell, topic, partition), partition, id_)
+            await fire_timer(self._shell, await _route_with(self._shell, topic, partition), partition, id_)
             return
         name = short_id(id, "timer_id", TIMER_NAME_BYTES_MAX)
         route = await route_of(self._shell, topic_name(topic))
@@ -229,7 +232,7 @@ class Timers:
         fired = False
         for partition in range(route.partitions):
             try:
-                await fire_timers(self._shell, route, partition, id_)
+                await fire_timer(self._shell, route, partition, id_)
                 fired = True
             except CorgiError as error:
                 if error.code != "timer-over":
@@ -306,13 +309,13 @@ class Timers:
             return reply.due_ms
 
 
-async def cancel_timer(shell: Shell, id_: str) -> None:
-    """Cancel a timer by its id."""
+async def cancel_timer(shell: Shell, id_: str, offset: int = -1) -> None:
+    """Cancel a timer by its id. A name means its current timer, unless the ``offset`` in `__delay` is given."""
     topic, partition, name = timer_parts(id_)
     route = await _route_with(shell, topic, partition)
     if is_named(name) and shell.core.routing.level >= levels.PARTITION_TIMER_NAMES:
         name = as_partition_id(name)  # an id from an earlier level would also mean the timers of other partitions
-    await _cancel(shell, route, partition, name)
+    await _cancel(shell, route, partition, name, offset)
 
 
 async def _route_with(shell: Shell, topic: str, partition: int) -> TopicRoute:
@@ -325,10 +328,37 @@ async def _route_with(shell: Shell, topic: str, partition: int) -> TopicRoute:
 async def fire_all_timers(shell: Shell, route: TopicRoute, group: str = "") -> int:
     """Fire a topic's timers, and return their number. A ``group`` makes the nodes check the right to it first."""
     partitions = {home: partition for partition, home in enumerate(route.groups)}.values()
-    return sum(await asyncio.gather(*[fire_timers(shell, route, one, None, group) for one in partitions]))
+    return sum(await asyncio.gather(*[_fire(shell, route, one, None, group) for one in partitions]))
 
 
-async def fire_timers(shell: Shell, route: TopicRoute, partition: int, id_: bytes | None, group: str = "") -> int:
+async def fire_timer(shell: Shell, route: TopicRoute, partition: int, id_: bytes, offset: int = -1) -> None:
+    """Fire one timer. ``offset`` is as for ``cancel_timer``."""
+    ask = partial(ask_for, shell, kind=FireTimersReply, group=int(route.groups[partition]), timeout_s=FIRE_S)
+
+    async def find() -> int:
+        reply = await ask(FireTimers(route.topic, partition, id_))
+        return reply.before - 1
+
+    async def fire(up_to: int) -> None:
+        request = FireTimers(route.topic, partition, id_, Offset(up_to + 1))
+        await ask(request, error_of=_error_unless_fired, ok_if_repeated="timer-over")
+
+    if not is_named(id_):
+        await _fire(shell, route, partition, id_)
+    elif offset < 0:
+        await _follow_name(find, fire)
+    else:
+        await fire(offset)
+
+
+def _error_unless_fired(reply: FireTimersReply) -> CorgiError | None:
+    """A node does not remember how a named timer has ended, and only reports that it has fired none."""
+    if reply.error or reply.count:
+        return error_in(reply)
+    return CorgiError("timer-over", "the delayed message is no longer pending")
+
+
+async def _fire(shell: Shell, route: TopicRoute, partition: int, id_: bytes | None, group: str = "") -> int:
     """Fire one timer, or all of the topic in this partition's Paxos group. Return their number."""
     count, before, more = 0, Offset(-1), True
     while more:
@@ -338,14 +368,30 @@ async def fire_timers(shell: Shell, route: TopicRoute, partition: int, id_: byte
     return count
 
 
-async def _cancel(shell: Shell, route: TopicRoute, partition: int, id_: bytes) -> None:
-    message = CancelTimer(id_, route.topic, partition, audited=True)
-    group = int(route.groups[partition])
-    if is_named(id_):
-        find = msgspec.structs.replace(message, find=True)
-        found = await ask_for(shell, find, CancelTimerReply, group=group)
-        message = msgspec.structs.replace(message, offset=found.offset)
-    await ask_for(shell, message, CancelTimerReply, group=group)
+async def _cancel(shell: Shell, route: TopicRoute, partition: int, id_: bytes, offset: int = -1) -> None:
+    async def send(at: int, *, find: bool = False) -> int:
+        request = CancelTimer(id_, route.topic, partition, find=find, offset=at, audited=True)
+        reply = await ask_for(shell, request, CancelTimerReply, group=int(route.groups[partition]))
+        return reply.offset
+
+    if is_named(id_) and offset < 0:
+        await _follow_name(partial(send, -1, find=True), send)
+    else:
+        await send(offset)
+
+
+async def _follow_name(find: Callable[[], Awaitable[int]], act: Callable[[int], Awaitable[object]]) -> None:
+    """Find the timer that has a name, and act on it. If it has ended in between, a replacement may have the name."""
+    for _ in range(NAME_ATTEMPTS_MAX):
+        offset = await find()
+        try:
+            await act(offset)
+        except CorgiError as error:
+            if error.code != "timer-over":
+                raise
+        else:
+            return
+    raise CorgiError("unsettled", f"the timer was replaced {NAME_ATTEMPTS_MAX} times during the call")
 
 
 def due_time(delay: Duration | None, deliver_at: Time | None) -> tuple[int, int]:

@@ -66,6 +66,12 @@ async def ask(
     return answer, asked
 
 
+def error_in(answer: WireMessage) -> CorgiError | None:
+    """Return the error in a response's ``error`` and ``message`` fields, or in a Produce's only batch."""
+    number = answer.results[0][0] if isinstance(answer, ProduceReply) else getattr(answer, "error", 0)
+    return error_from_number(number, getattr(answer, "message", "")) if number else None
+
+
 async def ask_for(
     shell: Shell,
     message: WireMessage,
@@ -77,9 +83,10 @@ async def ask_for(
     beside: Sequence[int] = (),
     ok_if_repeated: str = "",
     unknown_if_repeated: str = "",
+    error_of: Callable[[R], CorgiError | None] = error_in,
     patient: bool = False,
 ) -> R:
-    """Like ``ask``, but expect a response of type ``kind`` and raise the error that it contains.
+    """Like ``ask``, but expect a response of type ``kind`` and raise the error that ``error_of`` finds in it.
 
     ``ok_if_repeated`` is an error code that counts as success if an earlier attempt's response was lost.
     ``unknown_if_repeated`` is one that then becomes "outcome-unknown".
@@ -94,19 +101,13 @@ async def ask_for(
     )
     if not isinstance(answer, kind):
         raise CorgiError("malformed-frame", f"unexpected response of type {type(answer).__name__}")
-    error = error_in(answer)
+    error = error_of(answer)
     if error is not None and asked.repeated and error.code == unknown_if_repeated:
         text = f"an earlier attempt may have succeeded, and its repetition was refused: {error.message}"
         raise CorgiError("outcome-unknown", text, hint=error.hint)
     if error is not None and not (asked.repeated and error.code == ok_if_repeated):
         raise error
     return answer
-
-
-def error_in(answer: WireMessage) -> CorgiError | None:
-    """Return the error in a response's ``error`` and ``message`` fields, or in a Produce's only batch."""
-    number = answer.results[0][0] if isinstance(answer, ProduceReply) else getattr(answer, "error", 0)
-    return error_from_number(number, getattr(answer, "message", "")) if number else None
 
 
 async def route_of(shell: Shell, topic: str) -> TopicRoute:

@@ -23,6 +23,7 @@ class TimersForwarders:
 
         Raises:
             CorgiError: "timer-over" if the message was published, or was cancelled more than a minute ago.
+                For a message with a `timer_id`, whenever none with that name is pending.
         """
         self._thread.call(lambda: self._timers.cancel(id, topic=topic))
 
