@@ -72,3 +72,18 @@ def test_pending_reconfirmations_end_with_the_last_partition(monkeypatch):
 @pytest.mark.long
 def test_sequence_break_ends_with_its_topic():
     StreamRun.check(During(streams.Publish(8), Fault("full disk", node=2)), seed=699803770, features=["three_nodes"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("features", [[], ["three_nodes", "objects"]])
+def test_every_scan_has_seen_the_last_changes(monkeypatch, features):
+    census, unseen = leaks.LeakCheck._census, []
+
+    def count_unseen(check, **options):
+        nodes = check._cluster.nodes
+        unseen.append(sum(len(one) for node in nodes.up() for one in nodes.process_of(node).node.changes._unseen))
+        return census(check, **options)
+
+    monkeypatch.setattr(leaks.LeakCheck, "_census", count_unseen)
+    JobRun.check(*PROGRAM, features=features)
+    assert unseen[-1] == 0

@@ -92,8 +92,8 @@ class Probe:
         stores = self._stores
         target = stores.resolve(stores.target)
         places: dict[str, list[Machine]] = {}
-        groups = self._host.groups if target else self._watch.select(lambda group: may_use_objects(group.machine))
-        for group in groups:
+        users = self._watch.select(lambda group: may_use_objects(group.machine))
+        for group in self._host.groups if target else users:
             if group.is_serving and not self._host.options.is_memory(group.id):
                 location = stores.resolve(group.machine.store.ownership.location)
                 if (location and location == target) or uses_objects(group.machine):

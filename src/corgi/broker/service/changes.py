@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Generic, TypeVar
 
+from corgi.base.ids import GroupId
 from corgi.state.index import PartitionLog
 
 G_co = TypeVar("G_co", covariant=True)
@@ -51,6 +52,7 @@ class GroupWatch(Generic[G_co]):
     def __init__(self, changes: GroupChanges[G_co], unseen: set[int]) -> None:
         self._changes = changes
         self._unseen = unseen
+        self._selected: set[GroupId] = set()  # those that concerned the last ``select``
         self._known = 0  # groups from this number on are new
 
     def take(self) -> list[G_co]:
@@ -63,15 +65,17 @@ class GroupWatch(Generic[G_co]):
     def select(self, concerns: Callable[[G_co], object]) -> list[G_co]:
         """Return the groups that concern the scan. One that does not is skipped until it changes."""
         groups = self._collect()
-        if not self._unseen:
+        if not (self._unseen or self._selected):
             return []
-        numbers = [number for number in sorted(self._unseen) if concerns(groups[number])]
-        self._unseen.intersection_update(numbers)
+        numbers = [GroupId(number) for number in sorted(self._unseen | self._selected) if concerns(groups[number])]
+        self._unseen.clear()
+        self._selected = set(numbers)
         return [groups[number] for number in numbers]
 
     def reset(self) -> None:
         """Count all groups as changed."""
         self._known = 0
+        self._unseen.clear()
 
     def _collect(self) -> Sequence[G_co]:
         if self._changes.recent:
