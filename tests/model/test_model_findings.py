@@ -205,6 +205,12 @@ def test_cancellation_reaches_a_reopened_job_and_its_copy():
     )
 
 
+def test_job_ends_with_its_reopened_original():
+    rejection = Poll(), Settle(1, verdict="reject")
+    steps = Publish(1, submit=True), *rejection, ReplayLetter(1, copy=2), *rejection
+    JobRun.check(*steps, Reopen(2), CancelSubmitted(1), features=["results"])
+
+
 def test_cancellation_reaches_the_middle_copy():
     rejection = Poll(), Settle(1, verdict="reject")
     steps = Publish(1, submit=True), *rejection, ReplayLetter(1, copy=2), *rejection, ReplayLetter(1, copy=3)

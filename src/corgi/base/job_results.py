@@ -51,6 +51,7 @@ class Ending(NamedTuple):
         is_recorded: A record states it. Otherwise it follows from the current state, and a record may still arrive.
         is_certain: False if the job may have ended in another way before the history starts.
         is_identified: The message or its dead letter has the job's token. Otherwise only the offset matches.
+        position: The offset of its record in the history, or -1. Unlike the nodes' clocks, it orders two endings.
     """
 
     state: State
@@ -59,6 +60,7 @@ class Ending(NamedTuple):
     is_recorded: bool = True
     is_certain: bool = True
     is_identified: bool = True
+    position: int = -1
 
 
 def results_topic(name: str, config: Mapping[str, str]) -> str:
@@ -101,7 +103,7 @@ def offset_in(text: bytes | None, default: int) -> int:
 
 
 def offset_key(token: bytes) -> bytes:
-    """Return the key of the offsets at which copies of dead letters continue a job."""
+    """Return the key of the offsets of a job that copies of dead letters continue: theirs, and the original's."""
     return token + b"/offset"
 
 

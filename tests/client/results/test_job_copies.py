@@ -13,7 +13,7 @@ from backup.backup_support import RestoredCluster
 from corgi.base import levels
 from corgi.client.admin import letter_copies
 from corgi.testing.embedded import Broker
-from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, working
+from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
 from waiting import PATIENCE_S
 
 SETTLED = {"cleanup": "settled", "cleanup_groups": [GROUP]}
@@ -117,6 +117,63 @@ async def test_cancellation_reaches_every_reopened_message(virtual_cluster, dela
     assert await (mq.jobs.cancel(job.id, group=GROUP) if by_id else job.cancel())
     assert await state_of(job) == "cancelled"
     assert [message.value for message in await acknowledge_all(mq)] == [b"other"]
+
+
+async def reopened_beside_dead_copies(mq, position, delay=None):
+    """Return a job with three messages, and the lease of the one at ``position``. The others are dead."""
+    job = await mq.submit(TOPIC, b"x", delay=delay)
+    await asyncio.sleep(0.1)
+    for _ in range(2):
+        await reject_all(mq)
+        await mq.dead_letters(TOPIC, group=GROUP).replay()
+    await mq.groups.reset(GROUP, TOPIC, to="earliest")
+    leases = []
+    while len(leases) < 3:
+        leases += await mq.leases.receive(TOPIC, group=GROUP, wait="1s", lease="1m")
+    leases.sort(key=lambda lease: lease.message.offset)
+    reopened = leases.pop(position)
+    await mq.leases.settle(TOPIC, [corgi.Verdict(lease.receipt, "reject") for lease in leases])
+    return job, reopened
+
+
+@pytest.mark.parametrize(("position", "delay"), [(0, None), (0, "1ms"), (1, None)])
+@pytest.mark.parametrize("ending", ["cancelled", "purged", "no_result"])
+async def test_job_ends_with_its_last_open_message(virtual_cluster, position, delay, ending):
+    mq = await connected(virtual_cluster)
+    job, lease = await reopened_beside_dead_copies(mq, position, delay)
+    assert await state_of(job) == "running"
+    waiting = await waiting_for_failure(job)
+    if ending == "cancelled":
+        assert await job.cancel()
+    elif ending == "purged":
+        await mq.leases.settle(TOPIC, [corgi.Verdict(lease.receipt, "release")])
+        await mq.queues.purge_all(TOPIC, group=GROUP)
+    else:
+        await mq.leases.settle(TOPIC, [corgi.Verdict(lease.receipt, "ack")])
+    assert ((await waiting).state, await state_of(job), await state_of(mq.job(job.id))) == (ending,) * 3
+
+
+async def test_reset_past_a_reopened_original_keeps_the_last_ending(virtual_cluster):
+    mq = await connected(virtual_cluster)
+    job = await mq.submit(TOPIC, b"x")
+    await reject_all(mq)
+    await mq.dead_letters(TOPIC, group=GROUP).replay()
+    await job.cancel()
+    for position in ("earliest", "latest"):
+        await mq.groups.reset(GROUP, TOPIC, to=position)
+    assert await state_of(job) == "cancelled"
+
+
+async def test_copy_from_an_earlier_topic_ignores_the_message_at_its_first_offset(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1)
+    await mq.submit(TOPIC, b"x")
+    await reject_all(mq)
+    await mq.topics.delete(TOPIC)
+    mq = await connected(virtual_cluster, partitions=1)
+    await mq.publish(TOPIC, b"other")
+    await mq.dead_letters(TOPIC, group=GROUP).replay()
+    records = await stored(mq, TOPIC + ".results")
+    assert [one.value for one in records if one.key.endswith(b"/offset")] == [b"1"]
 
 
 @on_every_topic

@@ -4,7 +4,7 @@ A comparison also learns the details that the manual leaves open, such as IDs an
 This module imports nothing from Corgi.
 """
 
-from model.jobs.records import ALL, COROUTINE_KINDS, MAIN, POLLER, RESULT_KINDS, Seen
+from model.jobs.records import ALL, COROUTINE_KINDS, POLLER, RESULT_KINDS, Seen
 from model.states import Mismatch, expect
 
 UNLISTED = "unlisted"
@@ -138,11 +138,11 @@ def _compare_outcomes(state, outcomes):
 def _compare_status(state, number, status):
     caller = state.callers[number]
     job = state.job(number)
-    view = job and job.views[MAIN]
+    open_views = state.open_views(number)
     if job is None:
         allowed = caller.endings[-1:] or ["delayed"]
-    elif not view.settled:
-        allowed = listed_states(state, view)
+    elif open_views:
+        allowed = [listed for view in open_views for listed in listed_states(state, view)]
     elif "succeeded" in caller.endings:
         allowed = ["succeeded"]
     elif caller.endings[-1] == "skipped" or job.deleted:  # a reopened job then keeps its previous ending
@@ -153,9 +153,6 @@ def _compare_status(state, number, status):
         allowed += [ending for ending in caller.endings if ending in ("succeeded", "cancelled")]
     if job and job.timer_id and caller.endings and (job.deleted or state.has("cleanup")):
         allowed = [*allowed, "result_expired"]
-    for earlier, reopened in state.unsettled(MAIN):
-        if earlier.continued_by == number:  # the job has two messages
-            allowed += listed_states(state, reopened)
     if "succeeded" in caller.endings and any(earlier.continued_by == number for earlier in state.log):
         allowed.append("succeeded")  # the manual's exception for an unfinished copy of its dead letter
     if allowed == ["deleted"]:  # the new topic can be recognised only by a stored message at the job's offset
@@ -179,7 +176,7 @@ def _compare_batches(state, seen):
             if job in batch.succeeded if position in failed else "succeeded" not in state.callers[job].endings:
                 raise Mismatch("a batch's outcome differs from its job's", number, job)
     open_batches = [batch for number, batch in state.batches.items() if number not in seen.failures]
-    due = [batch for batch in open_batches if all(state.view(job, MAIN).settled for job in batch.jobs)]
+    due = [batch for batch in open_batches if not any(map(state.open_views, batch.jobs))]
     if seen.callbacks_due is not None and seen.callbacks_due < len(due) and not state.has_open_transaction:
         raise Mismatch("a due callback is not counted")
 
@@ -192,6 +189,6 @@ def _compare_outputs(state, outputs):
         if batch.has_ended and number in outputs:
             state.outputs.append(number)
             del state.batches[number]
-        elif is_due and all(state.view(job, MAIN).settled for job in batch.jobs):
+        elif is_due and not any(map(state.open_views, batch.jobs)):
             raise Mismatch("a finished batch gets no callback", number)
     expect("results and callbacks", sorted(outputs), sorted(state.outputs))

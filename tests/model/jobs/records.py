@@ -81,6 +81,7 @@ class Caller(msgspec.Struct):
     """The submitter of a job."""
 
     endings: list[str] = []  # several if an operator has run the job again
+    ended_in_step: float = 0.0  # the beginning of the step with the last ending
     gives_up_at: float = inf
     is_request: bool = False
     has_only_id: bool = False  # and not the handle that a submit returns

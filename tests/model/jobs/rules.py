@@ -69,6 +69,14 @@ class JobModel(State, kw_only=True):
         job = self.job(number)
         return job and job.views.get(group)
 
+    def messages_of(self, number):
+        """Return a job's newest message, and the earlier ones that a replay has continued."""
+        return [job for job in self.log if number in (job.number, job.continued_by)]
+
+    def open_views(self, number):
+        """Return the views of a submitted job's messages that are not settled."""
+        return [job.views[MAIN] for job in self.messages_of(number) if not job.views[MAIN].settled]
+
     def views(self, group):
         return [(job, job.views[group]) for job in self.log if not job.uncommitted]
 
@@ -238,7 +246,8 @@ class JobModel(State, kw_only=True):
             self.groups[group].letters.sort()
         if group == MAIN:
             self.tell_caller(job.number, ending)
-            if job.continued_by and ending == "succeeded":  # any run's result counts
+            keeps_previous_ending = ending == "skipped" or (job.deleted and ending != "succeeded")
+            if job.continued_by and not keeps_previous_ending:
                 self.tell_caller(job.continued_by, ending)
             for batch in self.batches.values():
                 if not batch.has_ended and all(map(self._has_ended_for_batch, batch.jobs)):
@@ -248,11 +257,15 @@ class JobModel(State, kw_only=True):
     def _has_ended_for_batch(self, number):
         """A batch waits again for a job without a result that was reopened."""
         endings = self.callers[number].endings
-        return "succeeded" in endings or (bool(endings) and self.view(number, MAIN).settled)
+        return "succeeded" in endings or (bool(endings) and not self.open_views(number))
 
     def tell_caller(self, number, ending):
         if caller := self.callers.get(number):
             caller.endings.append(ending)
+            is_concurrent = caller.ended_in_step == self.step_began and len(self.messages_of(number)) > 1
+            if is_concurrent and len(caller.endings) > 2 and either():  # a listing does not show which ended first
+                caller.endings[-2:] = reversed(caller.endings[-2:])
+            caller.ended_in_step = self.step_began
             caller.gives_up_at = inf
 
     def reopen(self, job, group):

@@ -78,8 +78,7 @@ class CancelSubmitted(Step):
         if timer := state.timer(self.job):
             state.cancel_timers([timer])
             return True
-        messages = [job for job in state.log if self.job in (job.number, job.continued_by)]  # and reopened originals
-        return sum(state.cancel(job, MAIN) for job in messages) > 0
+        return sum(state.cancel(job, MAIN) for job in state.messages_of(self.job)) > 0
 
     async def perform(self, run, state):
         return await run.handles[self.job].cancel()

@@ -39,7 +39,7 @@ class Assembled(NamedTuple):
     producer: Producer | None
     with_results: Container[str] = ()
     job_token: bytes | None = None
-    endings: Sequence[EventInfo] = ()
+    endings: Sequence[tuple[int, EventInfo]] = ()
     late_starters: Container[str] = ()
 
 
@@ -263,6 +263,7 @@ class Assembly:
             records = {offset: message.record for offset, message in self._messages.items()}
             outcomes = yield from outcomes_of(self._group, self._host.meta.topics, batch, record, records)
         for offset, timeline in self._timelines.items():
+            timeline.position = batch.entry.base_offset
             if isinstance(body, Settlement):
                 if self._messages[offset].slot <= batch.entry.slot:  # a reset may name an offset that did not exist yet
                     timeline.settlement(record, body, outcomes.get(offset))

@@ -93,10 +93,11 @@ def _ending_of(assembled: Assembled, consumers: str, token: bytes, log: Partitio
         return Ending("deleted")
     is_complete = not trace.history_start_ms
     ending = None
-    for event in assembled.endings:
+    for position, event in assembled.endings:
         is_sweep = event.by in _SWEEPS and event.kind not in ("done", "dead")
         if event.group == consumers and (ending is None or not is_sweep):
             ending = _ending_after(event, has_result=consumers in assembled.with_results, is_complete=is_complete)
+            ending = ending and ending._replace(position=position)
     if ending is not None and ending.state == "dead" and assembled.job_token is None:
         return ending._replace(text="")
     if ending is not None:

@@ -77,7 +77,8 @@ class Timeline:
         self.complete = complete
         self.with_results: set[str] = set()  # the consumer groups that have acknowledged it with results
         self.job_token = None if record is None else token_of(record.headers)  # or that of its dead letter
-        self.endings: list[EventInfo] = []  # the recorded events that settled it while it was open
+        self.position = -1  # the offset of the history record that is being passed
+        self.endings: list[tuple[int, EventInfo]] = []  # the events that settled it while it was open, with positions
         self.late_starters: set[str] = set()  # the consumer groups that have asked to start after it
         self._aborted = aborted
         self._groups: dict[str, _Group] = {}
@@ -303,7 +304,7 @@ class Timeline:
 
     def _settle(self, event: EventInfo) -> None:
         if not self._group(event.group).settled:
-            self.endings.append(event)
+            self.endings.append((self.position, event))
         self._groups[event.group] = _Group(settled=True, last=event)
         if not self._aborted or event.kind in ("dead", "failed"):  # commits pass aborted messages without delivery
             self._add(event)

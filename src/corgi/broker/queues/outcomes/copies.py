@@ -31,12 +31,14 @@ class JobCopies:
         self._recording: set[bytes] = set()
 
     async def record(self, part: Partition, results: PartitionLog, token: bytes, offset: Offset) -> None:
-        """Add a copy to the record of its job. Raises CorgiError."""
+        """Add a copy to the record of its job, and with the first copy its original. Raises CorgiError."""
         if token in self._recording:
             raise CorgiError("unsettled", "another copy of the job is being recorded")
         self._recording.add(token)
         try:
-            value = job_results.encode_offsets([offset, *await self._recorded(part, results, token)])
+            known = await self._recorded(part, results, token)
+            known = known or await self._with_originals(part, token, {offset}, strict=False)
+            value = job_results.encode_offsets([offset, *known])
             batch = encode_batch([(job_results.offset_key(token), value, (), self._host.wall_ms())])
             body = encode_data([(results.topic, results.partition, batch)])
             outcome = await submit(
@@ -51,14 +53,10 @@ class JobCopies:
         """Return the ascending offsets of a job's stored messages. ``known`` may be one of them."""
         results = results_beside(self._host, part.group, part.log)
         recorded = [] if results is None else await self._recorded(part, results, token)
-        found = await self._find(part, token, {known, *recorded})
-        headers = [dict(message.headers).get(job_results.FIRST_OFFSET) for message in found.values()]
-        originals = {Offset(job_results.offset_in(header, known)) for header in headers}
-        found |= await self._find(part, token, originals - {known, *recorded})
-        return sorted(found)
+        return await self._with_originals(part, token, {known, *recorded}, strict=True)
 
     async def copies_of(self, part: Partition, tokens: Sequence[bytes]) -> dict[Offset, bytes]:
-        """Return the recorded offsets of these jobs' copies, each with its job's token."""
+        """Return the recorded offsets of these jobs' messages, each with its job's token."""
         results = results_beside(self._host, part.group, part.log)
         if results is None:
             return {}
@@ -90,6 +88,14 @@ class JobCopies:
         offsets = [] if record is None else job_results.decode_offsets(record.value)
         return [Offset(offset) for offset in offsets if offset < part.log.end]
 
-    async def _find(self, part: Partition, token: bytes, offsets: Iterable[Offset]) -> Found:
-        found = await self._readers.messages.find(part.group, part.log, offsets, strict=True)
+    async def _with_originals(self, part: Partition, token: bytes, known: set[Offset], *, strict: bool) -> list[Offset]:
+        """Return the ascending offsets that hold the job, among ``known`` and those that their headers name."""
+        found = await self._find(part, token, known, strict=strict)
+        headers = {offset: dict(message.headers).get(job_results.FIRST_OFFSET) for offset, message in found.items()}
+        originals = {Offset(job_results.offset_in(header, offset)) for offset, header in headers.items()}
+        found |= await self._find(part, token, originals - known, strict=strict)
+        return sorted(found)
+
+    async def _find(self, part: Partition, token: bytes, offsets: Iterable[Offset], *, strict: bool = True) -> Found:
+        found = await self._readers.messages.find(part.group, part.log, offsets, strict=strict)
         return {offset: one for offset, one in found.items() if job_results.token_of(one.headers) == token}

@@ -8,6 +8,8 @@ Invariant: a job that is reported as ended can no longer start (``holders``). Un
 
 A job's offset is only a hint. Another message can have it in a new topic or after a restore, and the copy of a dead
 letter continues the job at a later one. A query has an ``expires_ms`` once its offset is known to hold its token.
+
+A job with several messages (``copies``) is unfinished while any of them is open, and then has their latest ending.
 """
 
 from __future__ import annotations
@@ -84,7 +86,7 @@ class Inquiry:
         unfinished: The jobs that have not ended, with what is known about them.
         timers: The pending timers among them.
         in_doubt: Those among them that are settled or deleted, but whose endings are not final yet.
-        continued: The offsets of the copies to which jobs were followed.
+        continued: The offsets of the other messages to which jobs were followed.
     """
 
     def __init__(
@@ -111,6 +113,7 @@ class Inquiry:
         self._ended: dict[int, JobReport] = {}
         self._progress: dict[int, bytes | None] = {}
         self._progress_read_to = -1
+        self._messages: dict[int, list[int]] = {}  # the recorded offsets of the jobs that have copies
         self._seen_open: set[int] = set()  # these jobs have ended during this request, if at all
         self._history = history_id(host.options.cluster.hex(), host.options.cluster_incarnation or "")
         self._scope = scope_of(self._history, part.log.topic)
@@ -165,9 +168,11 @@ class Inquiry:
 
     def _settled_jobs(self) -> list[int]:
         settled = self._settled()
-        start = self._part.log.start
         stored = [(index, job.offset) for index, job in self.unfinished.items() if job.offset >= 0]
-        return [index for index, offset in stored if offset < start or settled.has(offset) or self._is_removed(offset)]
+        return [index for index, offset in stored if not self._is_open(offset, settled)]
+
+    def _is_open(self, offset: int, settled: Settled) -> bool:
+        return offset >= self._part.log.start and not settled.has(offset) and not self._is_removed(offset)
 
     def _is_removed(self, offset: int) -> bool:
         """Return whether cleanup has removed the message. A reset reopens its offset, but it cannot run again."""
@@ -220,18 +225,28 @@ class Inquiry:
             self._end(index, ending.state, error=ending.text)
 
     async def _follow_copies(self, indexes: list[int]) -> list[int]:
-        """Move jobs to the copies of their dead letters, and return those that have none."""
+        """Move jobs to their newest open messages, or else their newest copies. Return the jobs that have not moved."""
         if not indexes:
             return []
         keys = [offset_key(self.unfinished[index].token) for index in indexes]
         records = await self._readers.results.read(self._group.id, self._results, keys, REPLY_BYTES_MAX)
-        copies = {index: decode_offsets(one.value) for index, one in zip(indexes, records, strict=False) if one}
-        return [index for index in indexes if not self._continue_at(index, max(copies.get(index, ()), default=-1))]
+        for index, record in zip(indexes, records, strict=False):
+            if record is not None:
+                self._messages[index] = [at for at in decode_offsets(record.value) if at < self._part.log.end]
+        return [index for index in indexes if not self._continue_at(index, self._current_message(index))]
+
+    def _current_message(self, index: int) -> int:
+        offsets = self._messages.get(index)
+        if not offsets:
+            return -1
+        settled = self._settled()
+        return max([offset for offset in offsets if self._is_open(offset, settled)] or offsets)
 
     def _continue_at(self, index: int, offset: int) -> bool:
-        """Move a job to a message with its token. Return False if that is not a later one."""
+        """Move a job to a message with its token. Return False unless that is a later one, or another open one."""
         job = self.unfinished[index]
-        if not job.offset < offset < self._part.log.end:
+        is_reopened = 0 <= offset < job.offset and self._is_open(offset, self._settled())
+        if not (is_reopened or job.offset < offset < self._part.log.end):
             return False
         self.unfinished[index] = replace(job, offset=offset, expires_ms=-1)
         if job.offset >= 0:
@@ -321,11 +336,12 @@ class Inquiry:
         """End settled jobs that have no result, with the cause from the history."""
         if not indexes:
             return
-        offsets = {index: self.unfinished[index].offset for index in indexes}
-        held = self._holders.held(offsets.values())  # first, because a worker adds to the history as it releases a job
+        # This comes first, because a worker adds to the history as it releases a job.
+        held = self._holders.held([self.unfinished[index].offset for index in indexes])
         retention_ms = self._results.settings.retention_ms
         oldest_ms = 0 if retention_ms == UNLIMITED else self._host.wall_ms() - retention_ms
-        known = await self._endings(indexes)
+        offsets, known = await self._last_endings(indexes)
+        await self._confirm(known)
         await self._revise_old_endings(known, oldest_ms)
         still_settled = set(self._settled_jobs())
         known = {index: ending for index, ending in known.items() if index in still_settled}
@@ -344,12 +360,23 @@ class Inquiry:
             else:
                 self._end(index, state, error=ending.text)
 
-    async def _endings(self, indexes: list[int]) -> dict[int, Ending]:
-        """Return the endings of settled jobs from the history or, where that is not enough, from the results topic."""
+    async def _last_endings(self, indexes: list[int]) -> tuple[dict[int, int], dict[int, Ending]]:
+        """Return the offset of each settled job's message that has ended last, and its ending in the history."""
         jobs = {index: self.unfinished[index] for index in indexes}
-        places = {(job.offset, job.token) for job in jobs.values()}
+        places = {(at, job.token) for index, job in jobs.items() for at in (job.offset, *self._messages.get(index, ()))}
         endings = await self._readers.history.endings(self._group, self._part.log, self._consumers, places)
+        offsets = {index: job.offset for index, job in jobs.items()}
         known = {index: endings[job.offset, job.token] for index, job in jobs.items()}
+        for index, job in jobs.items():
+            for offset in self._messages.get(index, ()):
+                ending = endings[offset, job.token]
+                if ending.is_certain and 0 <= known[index].position < ending.position:
+                    offsets[index] = offset
+                    known[index] = ending
+        return offsets, known
+
+    async def _confirm(self, known: dict[int, Ending]) -> None:
+        """Where the history is not enough, replace its endings with those in the results topic."""
         certain = {index: ending for index, ending in known.items() if ending.is_certain or index in self._seen_open}
         for index, ending in known.items():
             if index not in certain or self._may_be_foreign(index, ending):
@@ -360,7 +387,6 @@ class Inquiry:
                 known[index] = certain[index]
             elif known[index].state in ("result_expired", ending.state) or not known[index].is_recorded:
                 known[index] = ending
-        return known
 
     def _may_be_foreign(self, index: int, ending: Ending) -> bool:
         """Return whether an ending may be that of another message, so that the results topic must confirm it."""
