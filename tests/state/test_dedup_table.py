@@ -6,8 +6,9 @@ import pytest
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
 from corgi.base.limits import CLOCK_STEP_MS, REMEMBERED_MS
-from corgi.state.dedup import DedupEntry, DedupIds
+from corgi.state.dedup import BatchEntry, DedupEntry, DedupIds, commit_key, portable_key
 
 
 def claim(ids: DedupIds, number: int, now_ms: int, window_ms: int = 1_000, level: int = levels.NEWEST) -> None:
@@ -38,3 +39,19 @@ def test_a_claim_outlasts_a_step_of_the_clocks_from_level_4_on(level: int, remem
     for number in range(1, 200):
         claim(ids, number, CLOCK_STEP_MS + 30_000, level=level)
     assert (ids.find(bytes(16)) is not None) == remembered
+
+
+def test_standby_gets_the_proof_of_a_batch_only_after_its_commit() -> None:
+    def copied() -> DedupIds:
+        standby = DedupIds()
+        for _, row in filter(None, ids.freeze().portable(0)):
+            standby.copy(TopicId(9), 1, row, 0, levels.NEWEST)
+        return standby
+
+    ids = DedupIds()
+    entry = BatchEntry(bytes(16), b"t" * 12, 1_000, portable=portable_key(7, 1, bytes(16)), offset=5)
+    ids.add(entry.uncommitted(), 5, 0, 0)
+    ids.committed(7, 1, 4)
+    assert len(copied()) == 0
+    ids.committed(7, 1, 5)
+    assert (len(ids), copied().holder(commit_key(9, 1, 5), 999)) == (1, entry.token)

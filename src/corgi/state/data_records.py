@@ -88,7 +88,10 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
     except (msgspec.DecodeError, ValueError):
         raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed") from None
     if isinstance(record, DedupEntry):
-        state.dedup_ids.check(record, state.elapsed_ms, state.level, state.advance_retry_horizon())
+        horizon_ms = state.advance_retry_horizon()
+        state.dedup_ids.check(record, state.elapsed_ms, state.level, horizon_ms)
+        if isinstance(record, BatchEntry):
+            state.dedup_ids.check(record.uncommitted(), state.elapsed_ms, state.level, horizon_ms)
         return partial(_add_entry, state, record)
     if isinstance(record, Freed):
         return lambda _: state.dedup_ids.free(record, state.elapsed_ms)
@@ -119,6 +122,7 @@ def _add_entry(state: GroupState, entry: DedupEntry, results: Sequence[AppendRes
     offset: int = results[0].base_offset if results else 0
     if isinstance(entry, BatchEntry):
         offset = entry.offset
+        state.dedup_ids.add(entry.uncommitted(), offset, state.elapsed_ms, state.log_time_ms, state.level)
     state.dedup_ids.add(entry, offset, state.elapsed_ms, state.log_time_ms, state.level)
     if state.level >= levels.ELAPSED_TIME:
         state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + entry.window_ms)

@@ -10,12 +10,16 @@ that is the same in every cluster. A standby can copy such an entry. Earlier ent
 
 From feature level 6, an ID can be freed. Its entry stays, so that a late retry of its publish is still recognised.
 
+From feature level 8, a batch of jobs takes its ID before its transaction commits, and adds a second entry for its
+offset. The commit moves that one to its ``commit_key``, where it proves the commit after the message is deleted.
+
 Invariant: the table holds at most IDS_MAX + RESERVED_MAX entries, and its layout is the same on every replica.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from hashlib import blake2b
 from struct import Struct
 from typing import Annotated, NamedTuple
 
@@ -75,6 +79,11 @@ class BatchEntry(DedupEntry, frozen=True, array_like=True, gc=False):
     """The entry of a batch of jobs, which an earlier command has stored at ``offset`` (level 8)."""
 
     offset: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
+
+    def uncommitted(self) -> DedupEntry:
+        """Return the entry for its offset. It is not portable, because a standby may never see the abort."""
+        key = self.portable[:-ID_BYTES] + self.offset.to_bytes(ID_BYTES, "big")
+        return DedupEntry(_uncommitted_key(key), self.token, self.window_ms)
 
 
 class Freed(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -178,6 +187,14 @@ class DedupIds:
         result = offset if entry.due_ms < 0 else -entry.due_ms - 1
         self._put(entry.keys(level)[0], elapsed_ms + entry.window_ms, log_time_ms, result, entry.token)
 
+    def committed(self, topic: int, partition: int, offset: int) -> None:
+        """Record the commit of a transaction that starts at this offset, if a batch there has taken an ID."""
+        key = commit_key(topic, partition, offset)
+        record = self._table.pop(_uncommitted_key(key))
+        if record is not None:
+            self._table.pop(key)
+            self._table.add(record[: _HEAD.size], key)
+
     def copy(self, topic: TopicId, partition: int, rows: bytes, elapsed_ms: int, level: Level) -> int:
         """Add the rows of a mirrored partition, and return when the last window ends. Raises CorgiError."""
         if len(rows) % DEDUP_ID.size:
@@ -225,6 +242,15 @@ class DedupIds:
 
 def portable_key(topic: int, partition: int, digest: bytes) -> bytes:
     return _PORTABLE.pack(topic, partition, digest)
+
+
+def commit_key(topic: int, partition: int, offset: int) -> bytes:
+    """Return the key that a batch's token holds from its commit until the end of its ID's window."""
+    return portable_key(topic, partition, offset.to_bytes(ID_BYTES, "big"))
+
+
+def _uncommitted_key(key: bytes) -> bytes:
+    return blake2b(key, digest_size=ID_BYTES, person=b"uncommitted").digest()
 
 
 def _time(ms: int) -> bytes:

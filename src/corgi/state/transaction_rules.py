@@ -301,5 +301,7 @@ def _append_markers(state: GroupState, fence: Fence, marker: Marker, at: int, le
         log.transactions.open.pop(marker.producer_id, None)
         if not marker.commit:
             log.transactions.abort(marker.producer_id, first, last)
+        elif log.settings.results_group:
+            state.dedup_ids.committed(log.topic, log.partition, first)
         if state.tracks_void(log):
             state.queue_transactions.decided(state.settled, log, marker.producer_id, last, commit=marker.commit)

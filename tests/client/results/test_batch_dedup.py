@@ -1,16 +1,20 @@
 """At most one batch is stored for each deduplication ID, and an interrupted submit does not use the ID up."""
 
 import asyncio
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 import corgi
+from corgi.base.errors import DISK_FULL
+from corgi.broker.service import end_notices
 from corgi.client.publish.transactions import TwoPhases
 from corgi.client.results.batch_dedup import BatchClaim
 from results_support import GROUP, TOPIC, connected, error_of, stored, upper, working
 
 pytestmark = pytest.mark.long
 
+BATCHES = TOPIC + ".batches"
 CLEANUP_S = 15
 
 
@@ -24,7 +28,7 @@ async def values(mq):
 
 async def wait_for_cleanup(mq):
     await asyncio.sleep(CLEANUP_S)
-    assert all(one.start == one.end for one in (await mq.topics.describe(TOPIC + ".batches")).partitions)
+    assert all(one.start == one.end for one in (await mq.topics.describe(BATCHES)).partitions)
 
 
 async def die_before_the_commit(cluster, monkeypatch):
@@ -58,11 +62,19 @@ async def test_concurrent_submits_store_one_batch(virtual_cluster):
     assert len(await values(mq)) == 2
 
 
-@pytest.mark.parametrize("ending", ["succeeded", "cancelled"])
-async def test_id_outlasts_the_message_of_its_batch(virtual_cluster, ending):
+@pytest.mark.parametrize("ending", ["succeeded", "cancelled", "skipped", "trimmed", "cancelled on a full disk"])
+async def test_id_outlasts_the_message_of_its_batch(virtual_cluster, monkeypatch, ending):
     mq = await connected(virtual_cluster, partitions=1)
+    await mq.run(upper, TOPIC, group=GROUP, results=True, until_idle=True)
     first = await submit(mq)
     if ending == "cancelled":
+        await first.cancel()
+    elif ending == "skipped":
+        await mq.groups.reset(GROUP, BATCHES, to="latest")
+    elif ending == "trimmed":
+        await mq.topics.trim(BATCHES, await mq.topics.offsets(BATCHES))
+    elif ending == "cancelled on a full disk":
+        monkeypatch.setattr(end_notices, "submit", AsyncMock(return_value=Mock(error=DISK_FULL)))
         await first.cancel()
     await mq.run(upper, TOPIC, group=GROUP, results=True, until_idle=True)
     await wait_for_cleanup(mq)
@@ -79,6 +91,21 @@ async def test_interrupted_submit_leaves_the_id_free(virtual_cluster, monkeypatc
         await wait_for_cleanup(mq)
     batch = await submit(mq)
     assert (batch.duplicate, (await submit(mq)).id, await values(mq)) == (False, batch.id, [b"x"] * 2)
+
+
+async def test_id_is_held_while_the_deleted_batch_may_still_commit(virtual_cluster, monkeypatch):
+    take, rivals = BatchClaim.take, []
+
+    async def take_and_trim(self, token, offset):
+        await take(self, token, offset)
+        if not rivals:
+            await mq.topics.trim(BATCHES, {0: offset + 1})
+            rivals.append(asyncio.create_task(submit(mq)))
+            await asyncio.sleep(1)
+
+    monkeypatch.setattr(BatchClaim, "take", take_and_trim)
+    mq = await connected(virtual_cluster, partitions=1)
+    assert (await submit(mq)).id == (await rivals[0]).id
 
 
 async def test_submit_that_loses_its_lease_takes_the_id_again(virtual_cluster, monkeypatch):

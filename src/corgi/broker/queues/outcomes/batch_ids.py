@@ -27,7 +27,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import write
 from corgi.state.data_records import data_record
-from corgi.state.dedup import ID_BYTES, BatchEntry, Freed, Published, portable_key
+from corgi.state.dedup import ID_BYTES, BatchEntry, Freed, Published, commit_key, portable_key
 from corgi.state.index import PartitionLog
 from corgi.wire.outcome_messages import ClaimBatchId, ClaimBatchIdReply
 
@@ -86,12 +86,17 @@ class BatchIds(Service):
     async def _has_committed(self, part: Partition, results: PartitionLog, batch: Published) -> bool:
         """Raises CorgiError "unsettled" while the batch's transaction is open."""
         log = part.log
-        if batch.offset < log.start:  # a batch that has ended left a record, which outlasts the window
-            token = batch.token.hex().encode()
-            return any(await self._records.present(part.group, results, [token, job_results.ending_key(token)]))
+        machine = self._host.groups[part.group].machine
         if contains(self._led.undecided(part), batch.offset):
             raise CorgiError("unsettled", _CONTENDED)
-        void = self._host.groups[part.group].machine.queue_transactions.initial_set(log)
+        proof = machine.dedup_ids.find(commit_key(log.topic, log.partition, batch.offset))
+        if proof is not None and proof.token == batch.token:
+            return True
+        # A standby may have copied the ID and the batch, but not the proof.
+        if batch.offset < log.start:
+            token = batch.token.hex().encode()
+            return any(await self._records.present(part.group, results, [token, job_results.ending_key(token)]))
+        void = machine.queue_transactions.initial_set(log)
         return batch.offset < log.end and not void.has(batch.offset)
 
     async def _write(self, part: Partition, record: BatchEntry | Freed) -> None:
