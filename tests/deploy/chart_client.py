@@ -47,7 +47,7 @@ class Application:
         while True:
             nodes = await self.mq.nodes.list()
             if all(one.connected and one.groups and not (one.coming or one.going or one.leaving) for one in nodes):
-                return sorted((one.address.partition(".")[0], one.node) for one in nodes)
+                return sorted((one.peer_address.partition(".")[0], one.node) for one in nodes)
             await asyncio.sleep(0.1)
 
     async def leaving(self) -> list[int]:

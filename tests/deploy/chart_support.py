@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import subprocess
 import tarfile
 import threading
@@ -23,6 +24,7 @@ RELEASE, NAMESPACE = "mq", "prod"
 SERVICE = f"{RELEASE}.{NAMESPACE}.svc.cluster.local"
 CLUSTER_ID = "c0" * 16
 RELEASE_0_3_0 = "f55f736c"
+WORKLOADS = ("StatefulSet", "Deployment", "Job", "CronJob")
 
 Manifest = dict[str, Any]
 Manifests = dict[tuple[str, str], Manifest]  # by kind and name
@@ -94,6 +96,28 @@ def template_of(manifest: Manifest) -> Manifest:
     """Return the pod template of a workload."""
     spec = manifest["spec"]
     return dict((spec["jobTemplate"]["spec"] if "jobTemplate" in spec else spec)["template"])
+
+
+def templates(manifests: Manifests) -> dict[str, dict[str, Any]]:
+    return {name: template_of(one) for (kind, name), one in manifests.items() if kind in WORKLOADS}
+
+
+def node_environment(manifests: Manifests) -> dict[str, str]:
+    """Return the variables of pod 1."""
+    [container] = templates(manifests)["mq"]["spec"]["containers"]
+    found = {one["name"]: one.get("value", "") for one in container["env"]}
+    assert len(found) == len(container["env"]), "server-side apply refuses a repeated name"
+    members = found["CORGI_MEMBERS"] or manifests["ConfigMap", "mq"]["data"]["members"]
+    return found | {"CORGI_NODE": "1", "CORGI_MEMBERS": members}
+
+
+def chart_with_only(name: str, folder: Path) -> Path:
+    """Return a copy of the chart with one template, because ``api_server`` knows few kinds."""
+    chart = shutil.copytree(CHART, folder / "chart")
+    for template in chart.glob("templates/*.yaml"):
+        if template.name != name:
+            template.unlink()
+    return chart
 
 
 def unpack_release(folder: Path, *paths: str) -> Path:

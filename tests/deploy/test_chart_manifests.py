@@ -19,8 +19,10 @@ from chart_support import (
     SERVICE,
     Manifests,
     api_server,
+    chart_with_only,
+    node_environment,
     render,
-    template_of,
+    templates,
     tool,
     unpack_release,
 )
@@ -40,7 +42,6 @@ PLACEMENT = {
     "podAnnotations": {"team": "a"},
     "priorityClassName": "high",
 }
-WORKLOADS = ("StatefulSet", "Deployment", "Job", "CronJob")
 
 
 def guide_values() -> Iterator[dict[str, Any]]:
@@ -58,28 +59,6 @@ def full_values() -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def full() -> Manifests:
     return render(full_values() | {"annotations": {"a": "b"}, "service": {"annotations": {"c": "d"}}})
-
-
-def templates(manifests: Manifests) -> dict[str, dict[str, Any]]:
-    return {name: template_of(one) for (kind, name), one in manifests.items() if kind in WORKLOADS}
-
-
-def node_environment(manifests: Manifests) -> dict[str, str]:
-    """Return the variables of pod 1."""
-    [container] = templates(manifests)["mq"]["spec"]["containers"]
-    found = {one["name"]: one.get("value", "") for one in container["env"]}
-    assert len(found) == len(container["env"]), "server-side apply refuses a repeated name"
-    members = found["CORGI_MEMBERS"] or manifests["ConfigMap", "mq"]["data"]["members"]
-    return found | {"CORGI_NODE": "1", "CORGI_MEMBERS": members}
-
-
-def chart_with_only(name: str, folder: Path) -> Path:
-    """Return a copy of the chart with one template, because ``api_server`` knows few kinds."""
-    chart = shutil.copytree(CHART, folder / "chart")
-    for template in chart.glob("templates/*.yaml"):
-        if template.name != name:
-            template.unlink()
-    return chart
 
 
 def test_lint_passes(tmp_path: Path) -> None:

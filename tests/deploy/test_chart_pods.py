@@ -35,9 +35,9 @@ def cluster(tmp_path: Path) -> Iterator[Kubernetes]:
         yield kubernetes
 
 
-def create_secrets(cluster: Kubernetes, folder: Path) -> dict[str, Any]:
+def create_secrets(cluster: Kubernetes, folder: Path, *options: str) -> dict[str, Any]:
     """Follow the guide up to helm install, and return the generated values."""
-    assert main(["kubernetes", "init", RELEASE, "--namespace", NAMESPACE, "--dir", str(folder)]) == 0
+    assert main(["kubernetes", "init", RELEASE, "--namespace", NAMESPACE, "--dir", str(folder), *options]) == 0
     cluster.secrets["mq-tls"] = {path.name: path.read_text() for path in (folder / "secret").iterdir()}
     cluster.secrets["mq-admin"] = {f"tls.{end}": (folder / f"admin/client.{end}").read_text() for end in ("crt", "key")}
     return dict(yaml.safe_load((folder / "values.yaml").read_text()))
@@ -222,6 +222,69 @@ def test_a_release_of_0_3_0_is_upgraded_and_then_resized(cluster: Kubernetes, tm
         cluster.wait_until_ready()
         ask("check")
     cluster.node(1).execute("topic", "list", "--cluster", f"{SERVICE}:7450")
+
+
+def test_harmful_upgrades_change_no_pod(cluster: Kubernetes, tmp_path: Path) -> None:
+    values = create_secrets(cluster, tmp_path / "files") | {"admin": {}, "nodes": 3, "jobs": {"timeout": "0.1s"}}
+    cluster.install(values | {"config": SMALL})
+    cluster.wait_until_ready()
+    with pytest.raises(JobFailedError, match="CORGI_SUSPICION_MS"):
+        cluster.upgrade(config=SMALL | {"suspicion_ms": 1})
+    cluster.delete(cluster.node(1))
+    with pytest.raises(JobFailedError, match="pod mq-1 has no address"):
+        cluster.upgrade(config=SMALL | {"log_level": "debug"})
+    assert [(pod.index, pod.starts) for pod in cluster.nodes] == [(2, 1), (3, 1)]
+    for way in ({"updateStrategy": "OnDelete"}, {"jobs": {"skipChecks": True}}):
+        cluster.run_hooks(render(cluster.values | way), "pre-upgrade")
+
+
+@pytest.mark.campaign
+def test_resizes_with_external_addresses(cluster: Kubernetes) -> None:
+    """The external names do not resolve inside, and neither the hooks nor the joins may need them."""
+    cluster.install(INSECURE | {"nodes": 1, "external": {"host": "mq-{pod}.invalid"}})
+    cluster.wait_until_ready()
+    with application(cluster, host=f"mq-1.{SERVICE}") as ask:
+        for ids in ((1, 2, 3), (1,), (1, 4)):
+            cluster.upgrade(nodes=len(ids))
+            assert ask("nodes") == pods(*ids)
+    expected = ["mq-1.invalid:7450", "mq-2.invalid:7450"]
+
+    def advertised() -> list[str]:
+        return [one["address"] for one in json.loads(cluster.node(1).execute("node", "list", "-o", "json"))]
+
+    cluster.wait_for(lambda: advertised() == expected, "the external addresses")
+
+
+@pytest.mark.campaign
+def test_tls_is_turned_on_in_a_resized_cluster(cluster: Kubernetes, tmp_path: Path) -> None:
+    cluster.install(INSECURE | {"nodes": 3})
+    cluster.wait_until_ready()
+    cluster.upgrade(nodes=2)
+    cluster.upgrade(nodes=3)
+    secure = create_secrets(cluster, tmp_path / "files", f"--cluster-id={CLUSTER_ID}", "--node-ids=1,2,4")
+    config = SMALL | {"listen_without_authentication": "allow anyone to read and write"}
+    with application(cluster) as ask:
+        assert ask("nodes") == pods(1, 2, 4)
+        ask("start")
+        cluster.upgrade(**secure, insecure=False, config=config | {"tls_mode": "allow", "authentication": "off"})
+        cluster.upgrade(config=config | {"tls_mode": "prefer", "authentication": "audit"})
+        count = ask("check")
+    cluster.upgrade(config=SMALL)
+    cluster.upgrade(nodes=4)
+    with application(cluster, tmp_path / "files", "mq-ready") as ask:
+        assert ask("nodes") == pods(1, 2, 4, 5)
+        assert ask("stored") == list(range(count))
+
+
+@pytest.mark.campaign
+def test_another_admin_name_founds_no_cluster(cluster: Kubernetes, tmp_path: Path) -> None:
+    values = create_secrets(cluster, tmp_path / "files")
+    cluster.install(values | {"nodes": 1, "config": SMALL, "admin": values["admin"] | {"name": "ops"}})
+    cluster.wait_for(lambda: "set admin.name=admin" in cluster.node(1).log, "the refusal")
+    assert incarnations(cluster) == {None}
+    for name in ("admin", "ops"):
+        cluster.upgrade(admin=values["admin"] | {"name": name})
+        cluster.node(1).execute("user", "list")
 
 
 def issue_certificates(cluster: Kubernetes, values: dict[str, Any], profile: Path) -> None:

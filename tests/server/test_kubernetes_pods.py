@@ -21,9 +21,10 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.client.admin.nodes import ClusterNode
 from corgi.runtime.folder import ASKING, SPOOL, Folder
-from corgi.server.config import UNSAFE_PHRASE
+from corgi.server.config import UNSAFE_PHRASE, gather
 from corgi.server.kubernetes.pod_node import PodSupervisor
 from corgi.server.kubernetes.pods import PodConfig, Pods
+from corgi.server.kubernetes.preflight import check_administrator, check_configuration
 from corgi.server.kubernetes.resize import Resize
 from corgi.server.kubernetes.volume import adopt_spool, discard_node
 from corgi.tls.certificates import hosts_of, name_of, read_certificates
@@ -377,3 +378,94 @@ def test_init_overwrites_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[s
 def test_init_refuses_an_invalid_release(tmp_path: Path, release: str) -> None:
     assert main(["kubernetes", "init", release, f"--dir={tmp_path}"]) == Exit.USAGE
     assert not list(tmp_path.iterdir())
+
+
+def test_hosts_are_added_under_the_same_ca(tmp_path: Path) -> None:
+    init_machines(tmp_path)
+    assert init(tmp_path, "--extra-host=first.example.com") == Exit.OK
+    kept = {name: (tmp_path / name).read_text() for name in ("values.yaml", "secret/ca.crt", "admin/client.key")}
+    assert init(tmp_path, "--add-hosts", "--extra-host=*.MQ.example.com") == Exit.OK
+    assert kept == {name: (tmp_path / name).read_text() for name in kept}
+    assert main(["cluster", "tls", "renew", f"--ca={tmp_path}"]) == Exit.OK
+    for stem in ("tls", "node-1", "node-2"):
+        [certificate] = read_certificates(tmp_path / "secret" / f"{stem}.crt")
+        assert {"first.example.com", "*.mq.example.com", "mq-ready.prod"} <= set(hosts_of(certificate))
+    assert main(["kubernetes", "init", "other", "--add-hosts", f"--dir={tmp_path}"]) == Exit.USAGE
+
+
+def test_nodes_without_tls_get_their_default_names(tmp_path: Path) -> None:
+    assert init(tmp_path / "files", f"--cluster-id={CLUSTER}", "--node-ids=1,7") == Exit.OK
+    own: Any = {"node": 7, "address": PODS.address(2), "advertised": PODS.address(2)}
+    options: dict[str, Any] = {"memory_groups": 0, "incarnation": b"d" * 16, "segment_bytes": SEGMENT_BYTES}
+    Folder.join(tmp_path / "data", bytes.fromhex(CLUSTER), NodeId(7), 1, founders=[1], members=[own], **options).close()
+    config = pod_config(tmp_path, 2, 2, tmp_path / "files/secret").current()
+    assert config.tls.load().name == f"node-7.{CLUSTER}"
+
+
+@pytest.mark.parametrize(
+    "options", [[f"--cluster-id={CLUSTER}"], ["--node-ids=1"], ["--cluster-id=c0", "--node-ids=1"], ["--extra-host=*"]]
+)
+def test_init_refuses_incomplete_options(tmp_path: Path, options: list[str]) -> None:
+    assert init(tmp_path, *options) == Exit.USAGE
+    assert not list(tmp_path.iterdir())
+
+
+# The checks of the values
+
+
+def variables(secret: Path, external: str = "", **keys: str) -> dict[str, str]:
+    """Return what the chart sets for three pods."""
+    members = [{"node": n, "address": PODS.address(n), "advertised": external.format(pod=n)} for n in (1, 2, 3)]
+    files = {"tls_ca": "ca.crt", "tls_cert": "tls.crt", "tls_key": "tls.key"}
+    found = {key: str(secret / name) for key, name in files.items()}
+    found |= {
+        "node": "1",
+        "members": json.dumps(members),
+        "data": str(secret.with_name("data")),
+        "listen": "0.0.0.0:7450",
+    }
+    found |= {"cluster_id": CLUSTER, "authentication": "required", "first_admin": "admin"} | keys
+    return {f"CORGI_{key.upper()}": value for key, value in found.items()}
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        ({"suspicion_ms": "1"}, "CORGI_SUSPICION_MS"),
+        ({"object_store": "s3://"}, "(?i)object_store|bucket"),
+        ({"external": "mq-{pod}.example.com:7450"}, "not valid for mq-3.example.com"),
+    ],
+)
+def test_values_that_stop_a_node_are_refused(tmp_path: Path, keys: dict[str, str], cause: str) -> None:
+    assert init(tmp_path, "--extra-host=mq-1.example.com", "--extra-host=mq-2.example.com") == Exit.OK
+    check_configuration(variables(tmp_path / "secret"), Pods(SERVICE, 3), pytest.fail, certificates=True)
+    with pytest.raises(CorgiError, match=cause):
+        check_configuration(variables(tmp_path / "secret", **keys), Pods(SERVICE, 3), print, certificates=True)
+    assert not (tmp_path / "data").exists()
+
+
+def test_missing_secret_and_unknown_key_only_warn(tmp_path: Path) -> None:
+    lines: list[str] = []
+    check_configuration(variables(tmp_path, suspicion="300"), Pods(SERVICE, 3), lines.append, certificates=True)
+    assert "CORGI_SUSPICION " in lines[0]
+    assert "tls.secretName does not exist" in lines[1]
+
+
+@pytest.mark.parametrize(("name", "has_cluster"), [("admin", False), ("ops", True), ("ops", False)])
+async def test_no_cluster_is_founded_for_another_administrator(tmp_path: Path, name: str, has_cluster: bool) -> None:
+    await asyncio.to_thread(init, tmp_path)
+    pod = PodConfig(gather(None, variables(tmp_path / "secret", first_admin=name), {})[0], SERVICE)
+    cluster = Cluster(1, 2, 3)
+    cluster.errors = [] if has_cluster else [CorgiError("unreachable")] * 2
+    is_refused = name != "admin" and not has_cluster
+    with pytest.raises(CorgiError, match="name is 'ops'") if is_refused else contextlib.nullcontext():
+        await check_administrator(pod, tmp_path / "admin/client.crt", cluster.connect)
+
+
+@pytest.mark.parametrize("has_certificate", [False, True])
+async def test_a_refused_certificate_stops_the_upgrade(monkeypatch: pytest.MonkeyPatch, has_certificate: bool) -> None:
+    resolving(monkeypatch, 1, 2, 3)
+    cluster = Cluster(1, 2, 3)
+    cluster.errors = [CorgiError("authentication-failed")] * 6
+    with pytest.raises(CorgiError) if has_certificate else contextlib.nullcontext():
+        await cluster.resize(3).prepare(has_certificate=has_certificate)
