@@ -103,7 +103,30 @@ def test_two_new_disks_wait_beside_a_survivor(start: str) -> None:
     machines.run()
     assert machines.ids()[:2] == [None, None]
     assert [machines.nodes[node].rejoins for node in (1, 2)] == [None, None]
-    assert "corgi cluster recover" in machines.nodes[1].obstacles()[0]
+    assert "corgi cluster recover" in machines.nodes[1].obstacles()[-1]
+
+
+@pytest.mark.parametrize(
+    ("founders", "members", "empty", "up"),
+    [
+        pytest.param(3, 3, [3], [1, 2, 3], id="one lost disk"),
+        pytest.param(3, 3, [3], [1, 3], id="and one node down"),
+        pytest.param(1, 3, [1], [1, 2, 3], id="the only founder of a grown cluster"),
+        pytest.param(3, 5, [1, 2], [1, 2, 3, 4, 5], id="most founders of a grown cluster"),
+        pytest.param(1, 3, [2, 3], [1, 2, 3], id="growth"),
+    ],
+)
+def test_recovery_is_not_advised_without_evidence(founders: int, members: int, empty: list[int], up: list[int]) -> None:
+    state = founded(founders).nodes[1].state
+    machines = Machines(members)
+    for node in set(machines.members) - set(empty):
+        machines.restart(node, state)
+    for node in empty:
+        machines.wipe(node)
+    machines.run(*up)
+    obstacles = [obstacle for node in empty for obstacle in machines.nodes[node].obstacles()]
+    assert obstacles
+    assert not any("corgi cluster recover" in obstacle for obstacle in obstacles)
 
 
 def test_a_second_new_disk_waits_for_the_first_to_recover() -> None:

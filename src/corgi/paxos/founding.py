@@ -77,8 +77,22 @@ class Founding:
         return all(peer == self._node or peer in self._candidates or peer in self._obstacles for peer in peers)
 
     def obstacles(self) -> list[str]:
-        """Describe the peers that this node is waiting for."""
-        return [f"node {peer} {why}" for peer, why in sorted(self._obstacles.items())]
+        """Describe the peers that this node is waiting for, and the remedy if waiting cannot help."""
+        obstacles = [f"node {peer} {why}" for peer, why in sorted(self._obstacles.items())]
+        if self._has_lost_majority():
+            obstacles.append("too few members have the data: bring back their disks, or see corgi cluster recover")
+        return obstacles
+
+    def _has_lost_majority(self) -> bool:
+        """Return whether a cluster exists, and half of its members have reported new disks. Silence is no evidence."""
+        members, new = self.state.founders, self._with_new_disks()
+        has_survivor = not new.issuperset(self._answers)
+        return has_survivor and self.rejoins is None and 2 * len(new.intersection(members)) >= len(members)
+
+    def _with_new_disks(self) -> set[NodeId]:
+        """Return this node, and the peers that have answered without the cluster's data."""
+        peers = [peer for peer, other in self._answers.items() if other.incarnation is None or other.recovering]
+        return {self._node, *peers}
 
     def check_link(self, peer: NodeId, theirs: FoundingState) -> None:
         """Raise CorgiError unless the two nodes share a history. "unreachable" means that they soon may."""
@@ -198,8 +212,7 @@ class Founding:
         if found is None or _lacks_backup(self.state, found):
             return None
         founders = found.founders or answer.founders or self.state.founders
-        new = {peer for peer, other in self._answers.items() if other.incarnation is None or other.recovering}
-        minority = 2 * len({self._node, *new}.intersection(founders)) < len(founders)
+        minority = 2 * len(self._with_new_disks().intersection(founders)) < len(founders)
         return found if self._node not in founders or (minority and self.has_tried(self.state.founders)) else None
 
     def _complete(self, own: Incarnation, other: Incarnation | None) -> None:
@@ -232,7 +245,7 @@ def _mismatch(own: FoundingState, theirs: FoundingState) -> str:
     if theirs.incarnation is not None and _lacks_backup(own, theirs.incarnation):
         return f"belongs to a cluster that was not restored from backup {own.origin}"
     if theirs.incarnation is not None and not theirs.recovering:
-        return "has the cluster's data, but too few others do: bring back their disks, or see corgi cluster recover"
+        return "has the cluster's data"
     if theirs.incarnation is not None:
         return "has lost its disk too"
     if own.start == "rejoin":
