@@ -257,10 +257,13 @@ class OneNode:
         self.election = SimpleNamespace(progress=Progress(self, self.detector, list))  # type: ignore[arg-type]
         self.random = random.Random(1)
         self.scopes = Scopes(self)
-        self.recovery = SimpleNamespace(stopped_groups=SimpleNamespace(causes={}))
+        self.recovery = SimpleNamespace(
+            stopped_groups=SimpleNamespace(causes={}), identity=SimpleNamespace(voting=True)
+        )
         self.steps = Steps(self.later, self.scopes)
         self.driver = CoroutineDriver(self.later, self.scopes)
         self.services = Services(self)  # type: ignore[arg-type]
+        self.services.users.copy.is_confirmed = lambda: True  # type: ignore[method-assign]  # it has no real peers
         services = self.services
         self.requests = Requests(services.registered, services.supervisor, self, services.router, self.counters)
         for group in self.groups:

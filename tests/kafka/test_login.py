@@ -258,3 +258,20 @@ def test_login_that_may_be_repeated_is_not_reported_as_failed(
     assert not client.answers()
     assert not client.admitted
     assert client.failure.code == "unsettled"
+
+
+@pytest.mark.parametrize("mechanism", [PLAIN, SCRAM_SHA_256])
+def test_node_with_a_stale_directory_closes_instead_of_refusing(
+    world: KafkaNode, client: KafkaClient, mechanism: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(world.context.services.users.copy, "is_confirmed", lambda: False)
+    handshake(client, mechanism, version=1)
+    token = b"\0bob\0" + PASSWORD.encode()
+    if mechanism != PLAIN:
+        scram = scram_client(mechanism, "bob")
+        scram.process_server_first_message(say(client, scram.first_message().encode()).auth_bytes.decode())
+        token = scram.final_message().encode()
+    client.send(AUTHENTICATE, 0, struct.pack(">i", len(token)) + token)
+    run_later(client)
+    assert (client.session.closed, client.admitted, client.answers()) == (True, False, [])
+    assert not world.context.authority.denials.recent()

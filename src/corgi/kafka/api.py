@@ -163,6 +163,7 @@ class Call(Generic[R]):
         """Return NONE if the client may perform the operation. Otherwise record a denial and return its error.
 
         Call it only where the result refuses something. With ``or_cluster``, the permission on the cluster suffices.
+        Raises CorgiError, which closes the connection, if the user directory may be stale.
         """
         caller = self.session.caller
         granted = caller.unchecked or (or_cluster and caller.has(operation, Kind.CLUSTER, CLUSTER_NAME))

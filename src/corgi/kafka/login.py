@@ -125,6 +125,9 @@ class Login:
         def judged(outcome: Outcome) -> None:
             if session.closed:
                 return
+            if isinstance(outcome, Refused) and (doubt := self._authority.doubt(session.caller)):
+                session.after(FAILURE_DELAY_S, partial(session.fail, doubt))  # clients retry after a disconnection
+                return
             if isinstance(outcome, Refused):
                 self._authority.login_failed(session.caller, "SaslAuthenticate", outcome.user, outcome.why)
                 session.after(FAILURE_DELAY_S, lambda: self._refuse(outcome.why, refused))

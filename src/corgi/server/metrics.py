@@ -176,9 +176,11 @@ class MetricsServer:
         if path != b"/metrics":
             return _response(404, b"there is only " + b", ".join([b"/metrics", *self._probes]) + b"\n")
         bearer = _BEARER.search(request)
-        allowed = await self._may_scrape(
-            bearer[1] if bearer else b"", certificate or "", address, times or CertificateTimes()
-        )
+        token = bearer[1] if bearer else b""
+        try:
+            allowed = await self._may_scrape(token, certificate or "", address, times or CertificateTimes())
+        except CorgiError as error:
+            return _response(503, f"{error.message}\n".encode())
         if allowed is None:
             return _response(401, b"send a token as 'Authorization: Bearer TOKEN', or a client certificate\n")
         if not allowed:

@@ -18,7 +18,10 @@ VERIFICATION_S = 5.0
 async def may_scrape(
     driver: Driver, token: bytes, certificate: str, address: str, times: CertificateTimes
 ) -> bool | None:
-    """Return whether a client may read the metrics, or None if it must authenticate first."""
+    """Return whether a client may read the metrics, or None if it must authenticate first.
+
+    Raises a retryable CorgiError if the node cannot tell yet.
+    """
     if not driver.running:
         return True  # there are no samples
     users = driver.node.services.users
@@ -28,6 +31,8 @@ async def may_scrape(
     try:
         identity = await _verified(users.authority, token)
     except CorgiError as error:
+        if error.retryable and security.metrics == "required":
+            raise
         users.authority.denials.record(Denial("", address, "/metrics", LOGIN, "", error.message))
         return None if security.metrics == "required" else True
     return users.may_scrape(identity, certificate, address, times)

@@ -59,7 +59,7 @@ def may_produce(check: Check, message: Produce | Spool, payload: memoryview) -> 
         return None
     if isinstance(message, Produce) and not message.acks:
         for refusal in refused.values():
-            if refusal.code == "permission-denied":
+            if refusal.code in ("permission-denied", "unsettled"):
                 raise refusal  # there is no reply to carry it, so the connection is closed
     kept, payload = _rewritten(message.batches, payload, letters, refused)
     restore = partial(_with_refusals, message, refused) if refused else None

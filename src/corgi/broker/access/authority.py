@@ -157,7 +157,7 @@ class Caller:
         return any(access.may_somewhere(entry, operation, kind) for entry in self.entries)
 
     def permits(self, request: str, operation: Operation, kind: Kind, name: str) -> bool:
-        """Return whether a request may go ahead, and record it if the rules deny it."""
+        """Return whether a request may go ahead, and ``record`` it if the rules deny it."""
         if self.has(operation, kind, name):
             return True
         allowed = self.may(operation, kind, name)
@@ -200,7 +200,9 @@ class Caller:
         return on_cluster or self.permits(request, Operation.CREATE, Kind.TOPIC, name)
 
     def record(self, request: str, operation: str, resource: str, name: str, *, enforced: bool = True) -> None:
-        """Record a denial."""
+        """Record a denial. Raises CorgiError "unsettled" instead if a newer directory could lift it."""
+        if enforced:
+            self._authority.check_current(self)
         denial = Denial(self.principal.user, self.address, request, operation, resource, name, enforced)
         self._authority.denials.record(denial)
 
@@ -251,8 +253,10 @@ class Authority:
         verify: Checks a provider's access token, except for its dates. The runtime sets it.
     """
 
-    def __init__(self, host: ServiceHost) -> None:
+    def __init__(self, host: ServiceHost, is_current: Callable[[], bool]) -> None:
+        """``is_current`` returns whether the directory is known to be the cluster's newest (``users/copy``)."""
         self._host = host
+        self._is_current = is_current
         self.now = host.clock.now
         self.count = host.count
         self.directory = EMPTY
@@ -343,7 +347,7 @@ class Authority:
             raise _locked_error()
         ended = self._ended(principal, caller.mode)
         if ended:
-            raise CorgiError("authentication-failed", ended)
+            raise self.doubt(caller) or CorgiError("authentication-failed", ended)
         if self.may_have_expired(principal):
             raise date_unknown()
         if self._superseded(caller, principal.user):
@@ -457,6 +461,22 @@ class Authority:
     def passed(self, caller: Caller) -> None:
         """Record that an attempt was no wrong guess."""
         self._attempts.refund(caller.address)
+
+    def doubt(self, caller: Caller) -> CorgiError | None:
+        """Return the retryable error that replaces a refusal if the directory may be stale, or else None.
+
+        A login uses the directory from its first step on, so one that has arrived since then does not help it.
+        """
+        has_missed_change = caller.principal.method == "none" and caller.connected_at != self.directory.version
+        if self._is_current() and not has_missed_change:
+            return None
+        what = "this node cannot confirm the credentials or permissions, because its user directory may be out of date"
+        return CorgiError("unsettled", what)
+
+    def check_current(self, caller: Caller) -> None:
+        """Raise the error of ``doubt``, if there is one. Call this before refusing a caller."""
+        if (error := self.doubt(caller)) is not None:
+            raise error
 
     def login_failed(self, caller: Caller, request: str, user: str, why: str) -> None:
         """Record a failed login. An unknown name is left out, since it may be a password in the wrong field."""

@@ -47,7 +47,7 @@ from corgi.broker.messages.produce import Produces
 from corgi.broker.messages.producer_expiry import ProducerExpiry
 from corgi.broker.messages.producer_requests import ProducerRequests
 from corgi.broker.messages.subscriptions import Subscriptions
-from corgi.broker.node.parts import MembershipParts
+from corgi.broker.node.parts import MembershipParts, RecoveryParts
 from corgi.broker.node.supervised_peers import SupervisedPeers
 from corgi.broker.node.supervisor import Supervisor
 from corgi.broker.node_requests import NodeRequests
@@ -157,6 +157,7 @@ class NodeParts(ServiceHost, Protocol):
     values: Values
     object_stores: ObjectStores
     membership: MembershipParts
+    recovery: RecoveryParts
     incarnations: dict[NodeId, bytes]
 
     def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None: ...
@@ -176,7 +177,7 @@ class Services:
         self.router = PartitionRouter(node, self.memory)
         self.barriers = Barriers(node)
         self.sleeps = Sleeps(node)
-        self.users = Users(node, node.send)
+        self.users = Users(node, node.send, lambda: node.recovery.identity.voting)
         self._claims = ClaimTable(node)
         self.answers = Answers(node, node.send, (*KINDS, self._claims.kind))
         self.queries = Queries(node, node.send, self.answers)

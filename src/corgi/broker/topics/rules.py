@@ -29,7 +29,9 @@ def may_describe(check: Check, message: m.Metadata, _: memoryview) -> Narrowed |
         try:
             if not (check.is_system(name) and check.sees_topic(name)):
                 check.topic(Operation.DESCRIBE, name)
-        except CorgiError:
+        except CorgiError as error:
+            if error.retryable:
+                raise
             hidden.add(name)
     if not hidden:
         return None

@@ -4,12 +4,16 @@ The copy follows the local replica, if there is one, and accepts newer versions 
 chosen commands, so the higher one always wins. Every host of group 0 sends each change to the other nodes, and peers
 compare versions when they connect. The runtime stores the copy in the data folder, so logins work without a majority.
 
+A copy is *current* while its node votes, and is linked to a majority of group 0 that has reported no newer version. Any
+other copy may lack a user, a token or a rule, so the node must not refuse anybody permanently.
+
 Invariant: the copy never goes back to an earlier version.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import inf
 from typing import TypeVar
 
 import msgspec
@@ -71,6 +75,14 @@ class DirectoryCopy:
         self.directory = self._previous = EMPTY
         self.awaited: list[_Awaited] = []
         self._owed: dict[NodeId, set[int]] = {}  # versions that peers want confirmed
+        self._reported: dict[NodeId, float] = {}  # each peer's version; infinite while its answer is due
+
+    def is_confirmed(self) -> bool:
+        """Return whether a majority of Paxos group 0 is linked, and has no newer version."""
+        host, own = self._host, self.directory.version
+        replicas = replicas_of(host.groups[0])
+        agreeing = [peer for peer in replicas if host.linked(peer) and self._reported.get(peer, 0) <= own]
+        return 2 * (len(agreeing) + (host.options.node in replicas)) > len(replicas)
 
     def follow(self, group: PaxosGroup) -> None:
         """Adopt the directory of the local replica of Paxos group 0, if it is newer."""
@@ -111,6 +123,7 @@ class DirectoryCopy:
 
     def peer_connected(self, peer: NodeId) -> None:
         self._owed.pop(peer, None)
+        self._reported[peer] = inf if self.directory.version else 0
         if self.directory.version:  # only then is every peer certain to know the message
             self._send(peer, DirectorySync(self.directory.version, asks=True), b"")
 
@@ -119,6 +132,7 @@ class DirectoryCopy:
 
     def received(self, sender: NodeId, message: DirectorySync, payload: memoryview) -> None:
         """Handle a peer's message. Raises CorgiError "malformed-frame"."""
+        self._reported[sender] = message.version
         if payload and message.version > self.directory.version:
             self._take(payload)
         own = self.directory.version

@@ -154,6 +154,8 @@ class Guard:
             login.step(message, lambda reply: self._answer_login(correlation, reply))
         elif declaration is not None and declaration.before_login:
             return True
+        elif self.stranger and self._port.certificate and (doubt := self._check.authority.doubt(self.caller)):
+            self.fail(doubt)
         elif self.stranger:
             name = self._port.certificate
             why = f"the certificate's name {name!r} is not a user" if name else "this cluster requires a login"

@@ -100,8 +100,10 @@ class NativeLogin:
         reply(LoginReply(principal.user, "", data))
 
     def _refuse(self, why: str, user: str = "") -> None:
-        self._authority.login_failed(self._caller, "Login", user, why)
-        self._fail_later(CorgiError("authentication-failed", why))
+        doubt = self._authority.doubt(self._caller)
+        if doubt is None:
+            self._authority.login_failed(self._caller, "Login", user, why)
+        self._fail_later(doubt or CorgiError("authentication-failed", why))
 
     def _fail_later(self, error: CorgiError) -> None:
         self._authority.after(FAILURE_DELAY_S, lambda: self._caller.connection.fail(error))

@@ -42,9 +42,9 @@ class Users(Service):
         store: Writes the directory to the data folder, in the background.
     """
 
-    def __init__(self, host: ServiceHost, send: Send) -> None:
+    def __init__(self, host: ServiceHost, send: Send, is_voting: Callable[[], bool]) -> None:
         self._host = host
-        self.authority = Authority(host)
+        self.authority = Authority(host, lambda: is_voting() and self.copy.is_confirmed())
         self.copy = DirectoryCopy(host, send, self._changed)
         self.changes = Changes(host, self.authority, self.copy)
         self.declarations: Declarations
@@ -88,6 +88,7 @@ class Users(Service):
         """Return whether an HTTP client may read the metrics, or None if it must authenticate first.
 
         ``token`` is one of Corgi's own, or the result of ``authority.verify`` for that of a provider.
+        Raises CorgiError "unsettled" if this node cannot tell yet.
         """
         authority, mode = self.authority, self.authority.policy.files.metrics
         if mode == "off":
@@ -104,6 +105,8 @@ class Users(Service):
             with suppress(CorgiError):
                 caller.principal = authority.certified(certificate, times) or Principal()
         if caller.principal.method == "none" and mode == "required":
+            if token or certificate:
+                authority.check_current(caller)
             authority.login_failed(caller, "/metrics", "", "no valid token or certificate")
             return None
         caller.refresh()

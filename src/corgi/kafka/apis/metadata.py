@@ -163,6 +163,7 @@ class _Query:
         topic = context.topic_of(wanted.topic_id) if name is None else context.topic(name)
         seen = name if topic is None else topic.name
         if seen is not None and (seen in self._uncreated or not self._call.may(Operation.DESCRIBE, Kind.TOPIC, seen)):
+            context.authority.check_current(self._call.session.caller)
             return answer.add_fault(Code.TOPIC_AUTHORIZATION_FAILED, name, wanted.topic_id)
         if topic is not None:
             return answer.add(topic, self._operations(topic.name))
