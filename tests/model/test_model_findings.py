@@ -301,6 +301,12 @@ def test_request_that_a_queue_limit_drops_is_reported_as_expired():
     )
 
 
+@pytest.mark.parametrize("letters", [[], ["expiry_letters"]])
+def test_request_that_a_due_timer_pushes_out_does_not_time_out(letters):
+    steps = Alter("queue_messages_max", 1), StartWorker(7), Publish(27, delay_s=14.0), Request(32), Request(35), Wait()
+    JobRun.check(*steps, seed=56351824, features=["results", *letters])
+
+
 def test_request_that_a_trim_drops_is_reported_as_expired():
     JobRun.check(StartWorker(23), Request(26), StopWorker(23), Trim(), seed=208559804, features=["results"])
 

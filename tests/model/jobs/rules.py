@@ -164,9 +164,25 @@ class JobModel(State, kw_only=True):
             self._allow_expiry(group)
         for number, caller in self.callers.items():
             if caller.gives_up_at <= self.now:
-                caller.gives_up_at = inf
-                caller.endings.append("timeout")
-                self.cancel(self.job(number), MAIN)
+                self._give_up(self.job(number), caller)
+
+    def _give_up(self, job, caller):
+        """Let a request time out, unless a limit or a filter has ended it since the last listing."""
+        view = job.views[MAIN]
+        if view.may_end and either():
+            self.settle(job, MAIN, view.may_end)
+            return
+        caller.gives_up_at = inf
+        caller.endings.append("timeout")
+        for group in self.groups:
+            self._allow_expiry(group)
+        self.cancel(job, MAIN)
+
+    def _is_overdue(self, job):
+        """A request expires with its timeout, which its caller is told first."""
+        caller = self.callers.get(job.number)
+        expiry = self.expiry_of(job)
+        return expiry <= self.now and not (caller and caller.gives_up_at == expiry)
 
     def expiry_of(self, job):
         return min(job.expires, job.stored_at + self.settings.get("queue_age_ms", inf) / 1000)
@@ -184,7 +200,7 @@ class JobModel(State, kw_only=True):
 
     def _allow_expiry(self, group):
         """A job expires when it is next in line, unless a worker has prefetched it. The model sees neither."""
-        overdue = [view for job, view in self.waiting(group) if job.deleted or self.expiry_of(job) <= self.now]
+        overdue = [view for job, view in self.waiting(group) if job.deleted or self._is_overdue(job)]
         for view in overdue + self.excess(group):
             view.may_end = view.may_end or "expired"
 
