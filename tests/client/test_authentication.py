@@ -21,6 +21,7 @@ from corgi.base.ids import CHECKPOINTS, DELAY, TRANSACTIONS, Offset
 from corgi.base.trace_records import FailedAttempt
 from corgi.broker.users import events
 from corgi.broker.users.changes import TOKEN_EDITS_MAX
+from corgi.broker.users.copy import DirectoryCopy
 from corgi.cli.user import _recover
 from corgi.client.admin.users import _change
 from corgi.client.transport.requests import ask_for, route_of
@@ -527,3 +528,17 @@ async def test_without_authentication_only_unpublished_messages_need_a_login() -
         token = await mq.tokens.create(topic="inbox", key="ann")
         async with corgi.connect(mq.servers, token=token.secret) as browser:
             assert (await refusal(browser.publish("inbox", b"", key="ann"))).code == "permission-denied"
+
+
+@pytest.mark.parametrize("knows_topic", [False, True])
+async def test_publish_waits_for_a_permission_that_the_node_may_not_know_yet(
+    admin: corgi.Corgi, login: Login, knows_topic: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await admin.topics.create("orders", partitions=1)
+    mq = await login("shop", monitor=knows_topic)
+    asked: list[DirectoryCopy] = []
+    monkeypatch.setattr(DirectoryCopy, "is_confirmed", lambda copy: bool(asked.append(copy)))
+    receipt = mq.publish_nowait("orders", b"order")
+    await eventually(lambda: len(asked) > 1)
+    await admin.users.grant("shop", publish=["orders"])
+    assert (await receipt).offset == 0

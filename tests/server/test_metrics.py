@@ -88,3 +88,11 @@ async def test_many_samples_are_formatted_in_steps_with_one_header_per_metric() 
     sizes = [(family.name, len(family.samples)) for family in text_string_to_metric_families(text)]
     assert sizes == [("corgi_records", 1), ("corgi_applied", 2), ("corgi_jobs", 450), ("corgi_jobs_paused", 450)]
     assert iterations >= 1_400 // STEPS_AT_ONCE
+
+
+async def test_scrape_that_cannot_be_authorized_yet_gets_503() -> None:
+    async def undecided(*_: object) -> bool:
+        raise CorgiError("unsettled", "not known yet")
+
+    response = await MetricsServer(tuple, may_scrape=undecided).answer(b"GET /metrics HTTP/1.1\r\n\r\n")
+    assert response.startswith(b"HTTP/1.1 503")
