@@ -42,9 +42,6 @@ class Shell:
         assert done.returncode != 0, f"this has succeeded: {script}\n{done.stdout}{done.stderr}"
         return done.stdout + done.stderr
 
-    def succeeds(self, script: str) -> bool:
-        return self._execute(script).returncode == 0
-
     def kubectl(self, arguments: str) -> str:
         return self.run(f"kubectl --namespace prod {arguments}")
 

@@ -1,5 +1,6 @@
 """The scenarios' fixtures, and the table of their figures. pytest must run inside the cluster's network."""
 
+import os
 import secrets
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +26,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
     """A shell for a new namespace with the pod security level "restricted"."""
     shell = Shell(f"prod-{secrets.token_hex(3)}", tmp_path)
     shell.run("kubectl create namespace prod")
-    shell.run("kubectl label namespace prod pod-security.kubernetes.io/enforce=restricted")
+    shell.run("kubectl label namespace prod pod-security.kubernetes.io/{enforce,warn}=restricted")
     yield shell
     print(shell.run(SAVE_STATE), f"The events and the pods' logs are in {tmp_path}.")  # noqa: T201 - shown on failure
     shell.run("kubectl delete namespace prod --wait=false")
@@ -38,12 +39,10 @@ def release(shell: Shell, request: pytest.FixtureRequest) -> Release:
     return Release(shell, lambda line: request.node.user_properties.append((FIGURE, line)))
 
 
-@pytest.fixture
-def installed(release: Release) -> Release:
-    """The guide's installation, with a topic and a user."""
-    release.install()
-    release.add_application()
-    return release
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Show a failure at once, because the run is long."""
+    if report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
+        print(f"\n{report.longreprtext}", flush=True)  # noqa: T201
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -8,8 +8,9 @@ import asyncio
 import itertools
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -23,7 +24,7 @@ TOPIC = "invoices"
 PARTITIONS = 6
 USER = "billing"
 PASSWORD = "a password for the test"
-PUBLISH_INTERVAL_S = 0.25
+PUBLISH_INTERVAL_S = 0.5
 LOGIN_INTERVAL_S = 1
 # What librdkafka reports when a broker has refused a login or a permission.
 KAFKA_REFUSALS = (
@@ -31,6 +32,8 @@ KAFKA_REFUSALS = (
     KafkaError.SASL_AUTHENTICATION_FAILED,
     KafkaError.TOPIC_AUTHORIZATION_FAILED,
 )
+# It uses the first code also for a connection that ends during the login, which it then repeats.
+KAFKA_DISCONNECTED = "Broker transport failure"
 
 
 @dataclass(frozen=True)
@@ -41,7 +44,8 @@ class Access:
     kafka_servers: str
     ca_file: Path | None
 
-    def connect(self, **options: Any) -> Any:
+    def connect(self) -> Any:
+        options = dict.fromkeys(("connect_timeout", "publish_timeout", "request_timeout"), PATIENCE_S)
         if self.ca_file is not None:
             options |= {"tls": corgi.TLS(ca=self.ca_file), "user": USER, "password": PASSWORD}
         return corgi.connect(self.servers, **options)
@@ -64,6 +68,7 @@ class Record:
     slowest_s: float = 0.0
     slowest_at: str = ""
     logins: int = 0
+    slowest_login_s: float = 0.0
     failed_logins: list[str] = field(default_factory=list)
 
     def note_acknowledgement(self, value: bytes, waited_s: float) -> None:
@@ -72,10 +77,18 @@ class Record:
             self.slowest_s = waited_s
             self.slowest_at = _clock()
 
+    @contextmanager
+    def login(self) -> Iterator[None]:
+        started = time.monotonic()
+        yield
+        self.logins += 1
+        self.slowest_login_s = max(self.slowest_login_s, time.monotonic() - started)
+
     def lines(self) -> list[str]:
         summary = (
             f"{self.client}: {len(self.acknowledged)} messages, slowest publish {self.slowest_s:.2f} s"
-            f" (until {self.slowest_at}), {self.logins} logins, {len(self.failed_logins)} failed"
+            f" (until {self.slowest_at}), {self.logins} logins, slowest {self.slowest_login_s:.2f} s,"
+            f" {len(self.failed_logins)} failed"
         )
         logins = [f"  failed login at {failure}" for failure in self.failed_logins]
         publishes = [f"  {count} failed publishes: {why}" for why, count in Counter(self.failed_publishes).items()]
@@ -101,6 +114,8 @@ class Traffic:
         except BaseException:
             self._stop()
             raise
+        for record in (self.sdk, self.kafka):
+            record.slowest_s = 0.0  # the first publishes have waited for their connections
         return self
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
@@ -110,7 +125,18 @@ class Traffic:
         finally:
             self._stop()
         if failure is None:
-            self._check(asyncio.run(self._read_all()))
+            self.check_stored()
+            self._check_clients()
+
+    def check_stored(self, access: Access | None = None) -> None:
+        """Check that each acknowledged message is stored, and that none is stored twice."""
+        stored = asyncio.run(_read_all(access or self._access))
+        acknowledged = {*self.sdk.acknowledged, *self.kafka.acknowledged}
+        lost = acknowledged - stored.keys()
+        doubled = [value for value, count in stored.items() if count > 1]
+        self._report(f"counted {len(acknowledged)} messages: {len(lost)} lost, {len(doubled)} doubled")
+        assert not lost
+        assert not doubled
 
     def await_progress(self, logins: int = 2) -> None:
         """Wait until both clients have published again, and have attempted this many further logins."""
@@ -132,21 +158,12 @@ class Traffic:
         for line in (*self.sdk.lines(), *self.kafka.lines()):
             self._report(line)
 
-    def _check(self, stored: Counter[bytes]) -> None:
-        lost = {*self.sdk.acknowledged, *self.kafka.acknowledged} - stored.keys()
-        doubled = [value for value, count in stored.items() if count > 1]
-        self._report(f"stored: {stored.total()} messages, {len(lost)} lost, {len(doubled)} doubled")
-        assert not lost
-        assert not doubled
+    def _check_clients(self) -> None:
         for application in self._running:
             application.result()
         for record in (self.sdk, self.kafka):
             assert not record.failed_publishes, record.lines()
             assert not record.failed_logins, record.lines()
-
-    async def _read_all(self) -> Counter[bytes]:
-        async with self._access.connect() as mq:
-            return Counter([message.value async for message in mq.replay(TOPIC)])
 
     async def _publish_sdk(self) -> None:
         async def publish(value: bytes, partition: int) -> None:
@@ -158,7 +175,7 @@ class Traffic:
             else:
                 self.sdk.note_acknowledgement(value, time.monotonic() - started)
 
-        async with self._access.connect(publish_timeout=PATIENCE_S) as mq, asyncio.TaskGroup() as tasks:
+        async with self._access.connect() as mq, asyncio.TaskGroup() as tasks:
             while not self._stopping:
                 for partition in range(PARTITIONS):
                     tasks.create_task(publish(_next_value(), partition))
@@ -182,33 +199,38 @@ class Traffic:
 
     async def _log_in_sdk(self) -> None:
         while not self._stopping:
-            try:
-                async with self._access.connect():
-                    pass
-            except corgi.CorgiError as error:
-                self.sdk.failed_logins.append(f"{_clock()}: {error.code}: {error.message}")
-            self.sdk.logins += 1
+            with self.sdk.login():
+                try:
+                    async with self._access.connect():
+                        pass
+                except corgi.CorgiError as error:
+                    self.sdk.failed_logins.append(f"{_clock()}: {error.code}: {error.message}")
             await asyncio.sleep(LOGIN_INTERVAL_S)
 
     async def _log_in_kafka(self) -> None:
         while not self._stopping:
             producer = self._access.producer(error_cb=self._note_kafka_error)
-            try:
-                topic = producer.list_topics(TOPIC, timeout=PATIENCE_S).topics[TOPIC]
-                if topic.error is not None and topic.error.code() in KAFKA_REFUSALS:
-                    self.kafka.failed_logins.append(f"{_clock()}: {topic.error.str()}")
-            except KafkaException as error:
-                self.kafka.failed_logins.append(f"{_clock()}: {error}")
+            with self.kafka.login():
+                try:
+                    topic = producer.list_topics(TOPIC, timeout=PATIENCE_S).topics[TOPIC]
+                except KafkaException as error:
+                    self.kafka.failed_logins.append(f"{_clock()}: {error}")
+                else:
+                    self._note_kafka_error(topic.error)
             producer.poll(0)
-            self.kafka.logins += 1
             await asyncio.sleep(LOGIN_INTERVAL_S)
 
-    def _note_kafka_error(self, error: KafkaError) -> None:
-        if error.code() in KAFKA_REFUSALS:
+    def _note_kafka_error(self, error: KafkaError | None) -> None:
+        if error is not None and error.code() in KAFKA_REFUSALS and KAFKA_DISCONNECTED not in error.str():
             self.kafka.failed_logins.append(f"{_clock()}: {error.str()}")
 
 
 _numbers = itertools.count()
+
+
+async def _read_all(access: Access) -> Counter[bytes]:
+    async with access.connect() as mq:
+        return Counter([message.value async for message in mq.replay(TOPIC)])
 
 
 def _next_value() -> bytes:

@@ -32,7 +32,8 @@ def main() -> int:
             return _up(arguments.command)
         if arguments.action == "enter":
             os.execvp("nsenter", sandbox.running().as_client(arguments.command or ["bash"]))
-        machines.load(sandbox.running(), images.CHECKOUT, images.build_checkout())
+        archive = images.build_checkout()
+        machines.load(sandbox.running(), images.CHECKOUT, archive)
     except programs.ClusterError as error:
         print(error, file=sys.stderr)
         return 1

@@ -9,6 +9,8 @@ from tools.kubernetes.sandbox import BRIDGE, BRIDGE_ADDRESS, Sandbox
 
 # Without kube-proxy, the Service "kubernetes" works only because the bridge has its address.
 _API_SERVICE_ADDRESS = "10.96.0.1"
+# The guide's mq-N.example.com is address N of this network. A test can listen there, in place of a load balancer.
+_EXTERNAL_NETWORK = "10.245.0"
 _ETCD = "http://127.0.0.1:2379"
 _CERTIFICATE = "certificates/apiserver.crt"  # the API server creates it, with its CA
 # The cache is that of a default installation. It delays the new address of a moved pod.
@@ -23,6 +25,16 @@ _COREFILE = f"""
     cache 30
     loadbalance
 }}
+example.com:53 {{
+    bind {BRIDGE_ADDRESS}
+    template IN A {{
+        match ^mq-(?P<pod>[1-9])[.]example[.]com[.]$
+        answer "{{{{ .Name }}}} 30 IN A {_EXTERNAL_NETWORK}.{{{{ .Group.pod }}}}"
+    }}
+    template IN AAAA {{
+        rcode NOERROR
+    }}
+}}
 """
 
 
@@ -30,6 +42,7 @@ def start(sandbox: Sandbox) -> None:
     """Start the control plane, and return when the API server is ready."""
     _write_credentials(sandbox)
     sandbox.run(["ip", "address", "add", f"{_API_SERVICE_ADDRESS}/32", "dev", BRIDGE])
+    sandbox.run(["ip", "address", "add", f"{_EXTERNAL_NETWORK}.1/24", "dev", "lo"])
     sandbox.start("etcd", ["etcd", "--data-dir=etcd", "--unsafe-no-fsync", "--log-level=warn"])
     sandbox.start("api-server", _API_SERVER)
     sandbox.await_success(["kubectl", "get", "--raw=/readyz"])
