@@ -35,6 +35,9 @@ spec:
   minReadySeconds: 5
   {{- if eq (toString .Values.updateStrategy) "OnDelete" }}
   updateStrategy: {type: OnDelete, rollingUpdate: null}
+  {{- else }}
+  {{- /* This is the default. Server-side apply can remove it for OnDelete only if the chart has set it. */}}
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   {{- end }}
   selector:
     matchLabels: {{- include "corgi.selector" . | nindent 6 }}
