@@ -4,6 +4,7 @@ import hashlib
 import io
 import json
 import platform
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -19,7 +20,10 @@ RELEASE_COMMIT = "6c8fe529"
 
 _SOURCES = ("deploy/Containerfile", "pyproject.toml", "requirements.txt", "src")
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+# The namespaces end the processes and the mounts of an interrupted build.
+_CONTAINED = ("unshare", "--pid", "--mount-proc", "--kill-child")
 _ARCHIVES = FOLDER / "images"
+_DOWNLOADS = FOLDER / "downloads"
 
 
 def build_all() -> dict[str, Path]:
@@ -40,10 +44,12 @@ def _build_corgi(name: str, commit: str) -> Path:
         return archive
     for outdated in _ARCHIVES.glob(f"{name}-*.tar"):
         outdated.unlink()
+    for interrupted in _DOWNLOADS.glob("run.*"):
+        shutil.rmtree(interrupted)
     log = _ARCHIVES / f"{name}.log"
     print(f"building the {name}'s image, which takes a few minutes", file=sys.stderr)
     with log.open("wb") as output:
-        command = ["bash", str(ROOT / "tools/build-image.sh"), str(FOLDER / "downloads"), commit, str(archive)]
+        command = [*_CONTAINED, "bash", str(ROOT / "tools/build-image.sh"), str(_DOWNLOADS), commit, str(archive)]
         if subprocess.run(command, stdout=output, stderr=output, check=False).returncode:
             raise ClusterError(f"the {name}'s image could not be built", f"see {log}")
     return archive
