@@ -42,7 +42,7 @@ def test_rolling_upgrade_from_earlier_release_and_rollback(release: Release) -> 
 def test_crashing_config_is_refused(release: Release) -> None:
     release.install(**QUICK)
     with release.traffic():
-        assert "suspicion_ms" in release.refused_upgrade(config={"suspicion_ms": "soon"})
+        assert "CORGI_SUSPICION_MS" in release.refused_upgrade(config={"suspicion_ms": "soon"})
         assert "config.groups" in release.refused_upgrade(config={"groups": 3})
         release.upgrade(config={})
 
