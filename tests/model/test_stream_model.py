@@ -3,10 +3,10 @@
 import pytest
 
 from model import known_failures, shrinking
-from model.steps import Fault
+from model.steps import During, Fault
 from model.streams.rules import OUTPUTS
 from model.streams.run import StreamRun
-from model.streams.steps import JoinShareMember, KillWorker, Publish, StartWorker, StopWorker
+from model.streams.steps import JoinShareMember, KillWorker, Publish, Reset, StartWorker, StopWorker
 
 
 def check_seed(seed, **choices):
@@ -44,3 +44,19 @@ def test_killed_member_is_removed_by_a_new_coordinator():
     """The nodes balance their leaders a few seconds after the restart."""
     steps = StartWorker(1), Fault("snapshot"), KillWorker(1)
     StreamRun.check(*steps, seed=5, features=["three_nodes"])
+
+
+@pytest.mark.long
+def test_partition_waits_for_its_holder_after_an_interrupted_reset():
+    StreamRun.check(
+        StartWorker(7),
+        Fault("snapshot"),
+        Publish(17, partitions=(2, 0, 2)),
+        StartWorker(20),
+        StartWorker(21, kind="batches", order="partition"),
+        StartWorker(25, kind="subscription", order="none", group="shipping"),
+        During(Reset(), Fault("kill", node=3), after_ms=3),
+        seed=764640175,
+        features=["transactions", "two_groups"],
+        partitions=3,
+    )

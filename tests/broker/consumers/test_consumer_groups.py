@@ -17,6 +17,7 @@ from corgi.base.ids import TopicId
 from corgi.broker.consumers.assignment import assign
 from corgi.broker.consumers.coordinator import TURN_S
 from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, Transfer
+from corgi.broker.consumers.records import StoredGroup
 from corgi.state.commands import Owner, encode_owner
 from corgi.state.cursors import NEW, Cursor
 from corgi.wire import group_messages as g
@@ -164,6 +165,31 @@ def test_first_assignment_is_shown_only_once_stored() -> None:
     group.saved(*group.roster(), 1)
     assert go_on() == []
     assert [member.shown for member in group.show()] == [{unit: 1}]
+
+
+def test_reset_unit_waits_for_its_holder_under_a_new_coordinator() -> None:
+    unit = (TopicId(16), 0, 0)
+    client = OneNode().client()
+
+    def beat(group: ConsumerGroup, name: str, *held: g.Unit) -> list[Transfer]:
+        serial = group.members[name].serial if name in group.members else 0
+        group.heard(
+            g.GroupHeartbeat("billing", name, serial, ("t",), owned=tuple((*one, 1) for one in held)), client, 0
+        )
+        return group.transfers(0.0)
+
+    def coordinator(stored: StoredGroup | None) -> ConsumerGroup:
+        return ConsumerGroup("billing", stored, 0.0, lambda _: Cursor(owner_epoch=2), count(1).__next__)
+
+    earlier = coordinator(None)
+    assert beat(earlier, "a") == beat(earlier, "b") == []
+    group = coordinator(StoredGroup(1, 1, earlier.roster()[1]))
+    group.set_units([unit])
+    group.plan({"a": frozenset({unit[0]}), "b": frozenset()})
+    while group.plan_step():
+        pass
+    assert beat(group, "a") == beat(group, "b", unit) == []
+    assert beat(group, "b") == [(unit, 3, "a")]
 
 
 def test_a_second_member_gets_half_and_the_rest_never_pauses() -> None:

@@ -505,10 +505,17 @@ class ConsumerGroup:
         if wanted is None or barred:
             self._end_move(unit)
             return None
-        if holder is not None and not self._revoke(unit, owner, now):
+        if cursor.owner_epoch and not owner:
+            owner = self._possible_holder(unit, wanted)
+        if owner in self.members and not self._revoke(unit, owner, now):
             return None
         self._end_move(unit)
         return Transfer(unit, cursor.owner_epoch + 1, wanted)
+
+    def _possible_holder(self, unit: Unit, wanted: str) -> str:
+        """Return another member that may still hold a unit, or "". After a reset, its cursor names no member."""
+        names = (name for name, member in self.members.items() if member.held is None or unit in member.held)
+        return next((name for name in names if name != wanted), "")
 
     def _revoke(self, unit: Unit, name: str, now: float) -> bool:
         """Take the unit from a member. Return whether it has released the unit, or has run out of time."""
