@@ -27,7 +27,7 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.pages import Page, cursor_of, numbers_in
 from corgi.client.publish.timers import Timer, Timers, cancel_timer, fire_all_timers, fire_timer, timer_id, timer_parts
-from corgi.client.results.ids import JobAddress, is_submitted, parse_id
+from corgi.client.results.ids import is_submitted, parse_id
 from corgi.client.results.job import current_query
 from corgi.client.trace.traces import Traces
 from corgi.client.transport.fetching import FetchTarget, fetch_each
@@ -435,7 +435,11 @@ class Jobs:
     async def _locate(self, id_: object) -> tuple[TopicRoute, int, Offset | bytes, int]:
         """Return a job's topic, its partition, its offset or the id of its timer, and ``JobQuery.timer_offset``."""
         if is_submitted(id_):
-            topic, partition, query = await self._current_address(id_)
+            address = parse_id(id_)
+            query = await current_query(self._shell, address)  # a delayed job keeps its ID when its timer fires
+            if query is None:
+                raise CorgiError("job-over", f"the job {address.id} has ended")
+            topic, partition, _ = address
             place = query.timer if query.offset < 0 else Offset(query.offset)
             timer_offset = query.timer_offset
         else:
@@ -445,14 +449,6 @@ class Jobs:
         if partition >= route.partitions:
             raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
         return route, partition, place, timer_offset
-
-    async def _current_address(self, id_: object) -> JobAddress:
-        """Return where a submitted job is now. A delayed job keeps its ID when its timer fires."""
-        address = parse_id(id_)
-        query = await current_query(self._shell, address)
-        if query is None:
-            raise CorgiError("job-over", f"the job {address.id} has ended")
-        return address._replace(query=query)
 
     async def _route(self, topic: str) -> TopicRoute:
         route = await route_of(self._shell, topic_name(topic))

@@ -233,14 +233,11 @@ class Inquiry:
         for index, record in zip(indexes, records, strict=False):
             if record is not None:
                 self._messages[index] = [at for at in decode_offsets(record.value) if at < self._part.log.end]
-        return [index for index in indexes if not self._continue_at(index, self._current_message(index))]
+        current = {index: self._current_of(self._messages.get(index, [])) for index in indexes}
+        return [index for index, offset in current.items() if not self._continue_at(index, offset)]
 
-    def _current_message(self, index: int) -> int:
-        offsets = self._messages.get(index)
-        if not offsets:
-            return -1
-        settled = self._settled()
-        return max([offset for offset in offsets if self._is_open(offset, settled)] or offsets)
+    def _current_of(self, offsets: list[int]) -> int:
+        return max([at for at in offsets if self._is_open(at, self._settled())] or offsets, default=-1)
 
     def _continue_at(self, index: int, offset: int) -> bool:
         """Move a job to a message with its token. Return False unless that is a later one, or another open one."""
