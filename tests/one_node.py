@@ -263,7 +263,7 @@ class OneNode:
         self.steps = Steps(self.later, self.scopes)
         self.driver = CoroutineDriver(self.later, self.scopes)
         self.services = Services(self)  # type: ignore[arg-type]
-        self.services.users.copy.is_confirmed = lambda: True  # type: ignore[method-assign]  # it has no real peers
+        self.services.users.copy.is_confirmed = lambda _: True  # type: ignore[method-assign]  # it has no real peers
         services = self.services
         self.requests = Requests(services.registered, services.supervisor, self, services.router, self.counters)
         for group in self.groups:

@@ -152,6 +152,9 @@ class Pod:
             match entry:
                 case {"value": str(text)}:
                     found[entry["name"]] = _expand(text, found)
+                case {"valueFrom": {"configMapKeyRef": {"name": name, "key": key, "optional": True}}}:
+                    if value := self._cluster.manifests.get(("ConfigMap", name), {}).get("data", {}).get(key):
+                        found[entry["name"]] = value
                 case {"valueFrom": {"configMapKeyRef": {"name": name, "key": key}}}:
                     found[entry["name"]] = self._cluster.manifests["ConfigMap", name]["data"][key]
                 case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['apps.kubernetes.io/pod-index']"}}}:

@@ -177,7 +177,7 @@ def test_changed_storage_is_refused_before_anything_is_applied(
         assert render(INSECURE | {"storage": storage}, chart, kubeconfig) == {}
 
 
-def test_object_store_reaches_only_the_nodes() -> None:
+def test_object_store_reaches_only_the_nodes_and_their_check() -> None:
     store = {"location": "s3://b/p", "endpoint": "http://s3:9000", "region": "eu-west-1", "secretName": "s3-keys"}
     manifests = render(full_values() | {"objectStore": store})
     environment, pods = node_environment(manifests), templates(manifests)
@@ -185,7 +185,7 @@ def test_object_store_reaches_only_the_nodes() -> None:
     assert (config.object_store, warnings) == ("s3://b/p", [])
     assert (environment["AWS_ENDPOINT_URL"], environment["AWS_REGION"]) == ("http://s3:9000", "eu-west-1")
     assert pods["mq"]["spec"]["containers"][0]["envFrom"] == [{"secretRef": {"name": "s3-keys"}}]
-    assert [name for name, pod in pods.items() if "s3-keys" in json.dumps(pod)] == ["mq"]
+    assert [name for name, pod in pods.items() if "s3-keys" in json.dumps(pod)] == ["mq", "mq-before-upgrade"]
 
 
 def test_object_store_can_be_a_shared_volume() -> None:
@@ -327,7 +327,7 @@ def test_a_release_of_0_3_0_keeps_its_immutable_fields(tmp_path: Path, reuse_val
         shutil.copy(old_chart / "values.yaml", chart)
     values = SECURE | {"storage": {"className": "fast"}, "config": {"tail_bytes": 33554432}}
     old, new = render(values, old_chart), render(values, chart)
-    mutable = {"template": None}
+    mutable = {"template": None, "updateStrategy": None}
     assert old["StatefulSet", "mq"]["spec"] | mutable == new["StatefulSet", "mq"]["spec"] | mutable
     assert old["Service", "mq"]["spec"] | {"ports": None} == new["Service", "mq"]["spec"] | {"ports": None}
     assert load(None, node_environment(new))[0].tail_bytes == 33554432

@@ -82,6 +82,13 @@ def test_only_a_changed_external_address_restarts_pods():
         ({"external": {"host": "mq.example.com"}}, "its own address"),
         ({"external": EXTERNAL | {"sdk": False}, "kafka": {"enabled": False}}, "needs external.sdk"),
         ({"external": EXTERNAL, "config": {"members": "1=a.example:7450"}}, "config.members"),
+        ({"external": EXTERNAL | {"type": "NodePort"}}, "30000 to 32767, not"),
+        ({"external": EXTERNAL | {"type": "NodePort", "port": 30000, "kafkaPort": 31000}}, "used twice"),
+        (
+            {"external": {"host": "mq.example.com", "port": 9000, "kafkaPort": 9001, "portStep": 1}},
+            "9001 would be used",
+        ),
+        ({"external": EXTERNAL | {"port": 65535, "portStep": 1}}, "port 65536"),
         ({"serviceMonitor": {"enabled": True}}, "tokenSecretName"),
         ({"labels": {"version": 1}}, "version"),
     ],
@@ -173,7 +180,7 @@ def test_service_monitor_scrapes_each_node_once():
 @pytest.mark.parametrize(
     ("changes", "status", "refusal"),
     [
-        ({"nodes": 5, "config": {"groups": 8}}, {}, ""),
+        ({"nodes": 5, "config": {"groups": 8, "memory_groups": 0}}, {}, ""),
         ({"admin": {"name": "ops"}}, {}, "corgi user add ops --admin"),
         ({"admin": {"name": "ops"}, "jobs": {"skipChecks": True}}, {}, ""),
         ({"clusterId": "d1" * 16}, {}, "clusterId cannot change"),

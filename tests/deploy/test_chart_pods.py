@@ -234,7 +234,8 @@ def test_harmful_upgrades_change_no_pod(cluster: Kubernetes, tmp_path: Path) -> 
     with pytest.raises(JobFailedError, match="pod mq-1 has no address"):
         cluster.upgrade(config=SMALL | {"log_level": "debug"})
     assert [(pod.index, pod.starts) for pod in cluster.nodes] == [(2, 1), (3, 1)]
-    for way in ({"updateStrategy": "OnDelete"}, {"jobs": {"skipChecks": True}}):
+    changed = {"config": SMALL | {"log_level": "debug"}}
+    for way in ({"nodes": 5}, changed | {"updateStrategy": "OnDelete"}, changed | {"jobs": {"skipChecks": True}}):
         cluster.run_hooks(render(cluster.values | way), "pre-upgrade")
 
 

@@ -264,7 +264,7 @@ def test_login_that_may_be_repeated_is_not_reported_as_failed(
 def test_node_with_a_stale_directory_closes_instead_of_refusing(
     world: KafkaNode, client: KafkaClient, mechanism: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(world.context.services.users.copy, "is_confirmed", lambda: False)
+    monkeypatch.setattr(world.context.services.users.copy, "is_confirmed", lambda _: False)
     handshake(client, mechanism, version=1)
     token = b"\0bob\0" + PASSWORD.encode()
     if mechanism != PLAIN:

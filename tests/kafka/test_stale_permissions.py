@@ -18,7 +18,7 @@ def test_denial_needs_a_confirmed_directory(
     key: int, body: bytes, is_confirmed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = a_world([])
-    monkeypatch.setattr(world.context.services.users.copy, "is_confirmed", lambda: is_confirmed)
+    monkeypatch.setattr(world.context.services.users.copy, "is_confirmed", lambda _: is_confirmed)
     client = world.client()
     world.context.authority.admit(client.session.caller, Principal("alice", "password"))
     client.send(key, 4, body)

@@ -156,6 +156,7 @@ def test_an_empty_surplus_pod_does_not_start(tmp_path: Path) -> None:
 def test_a_founder_keeps_its_members(tmp_path: Path, founders: int, count: int) -> None:
     found(tmp_path, founders, founders)
     members = [(one.address, one.kafka) for one in pod_config(tmp_path, founders, count).current().members]
+    members = [(address, kafka.removeprefix("default=")) for address, kafka in members]
     assert members == [(PODS.address(n), f"{PODS.host(n)}:9092") for n in range(1, founders + 1)]
 
 
@@ -187,6 +188,14 @@ def test_a_joined_node_keeps_its_id_and_certificate(tmp_path: Path, stem: str) -
         str(certificate),
         f"{PODS.host(2)}:9092",
     )
+
+
+def test_a_joined_pod_beyond_the_size_keeps_running(tmp_path: Path) -> None:
+    own: Any = {"node": 7, "address": PODS.address(4), "advertised": PODS.address(4)}
+    options: dict[str, Any] = {"memory_groups": 0, "incarnation": b"d" * 16, "segment_bytes": SEGMENT_BYTES}
+    Folder.join(tmp_path / "data", bytes.fromhex(CLUSTER), NodeId(7), 1, founders=[1], members=[own], **options).close()
+    config = pod_config(tmp_path, 4, 3).current()
+    assert config.kafka_advertised == {"default": {7: (PODS.host(4), 9092)}}
 
 
 def test_a_replacement_starts_at_the_address_of_the_old_node(tmp_path: Path) -> None:

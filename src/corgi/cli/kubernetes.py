@@ -166,6 +166,8 @@ def before_upgrade(
     check_config: Flag = False,
     check_certificates: Flag = False,
     check_pods: bool = True,
+    template: str = "",
+    running_template: str = "",
     check_login: bool = True,
     fixed_members: Flag = False,
     output: OutputOption = "table",
@@ -187,6 +189,10 @@ def before_upgrade(
         With --check-config, also validate the nodes' TLS files.
     check_pods
         Wait up to two minutes until restarting the pods in turn can neither cause an outage nor stall.
+    template
+        A checksum of the new pod template. If it equals --running-template, no pod will restart, and none is checked.
+    running_template
+        The checksum of the running one.
     check_login
         Fail if the cluster refuses the administrator's certificate.
     fixed_members
@@ -200,6 +206,8 @@ def before_upgrade(
 
     pods, timeout_s = Pods(service, nodes), seconds(timeout, "--timeout")
     say_once = functools.cache(say)
+    if template and template == running_template:
+        check_pods = False
     if check_config:
         check_configuration(os.environ, None if fixed_members else pods, say_once, certificates=check_certificates)
     if check_pods:

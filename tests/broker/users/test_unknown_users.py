@@ -70,6 +70,17 @@ def scrape(node: Node, secret: bytes) -> bool | None:
     return node.services.users.may_scrape(secret, "", "192.0.2.1", CertificateTimes())
 
 
+def test_an_empty_peer_confirms_no_directory() -> None:
+    cluster = with_uninformed_node("cut off")
+    cluster.partition(ONE, TWO)
+    cluster.kill(TWO)
+    cluster.start(TWO, wiped=True, recovering=True).services.users.authority.configure(SECURITY)
+    cluster.partition(ONE, TWO)
+    cluster.heal(TWO, THREE)
+    cluster.run(1.0)
+    assert logins(cluster, "app", PASSWORD, TOKEN) == {"unsettled"}
+
+
 @pytest.mark.parametrize("state", ["empty", "restarted", "cut off"])
 def test_logins_are_retryable_until_the_node_has_the_directory(state: str) -> None:
     cluster = with_uninformed_node(state)

@@ -133,6 +133,11 @@ annotations: {{ toJson . }}
 {{- merge (deepCopy (.Values.jobs | default dict)) $inherited | toJson }}
 {{- end }}
 
+{{/* A checksum of what makes Kubernetes restart the nodes' pods. */}}
+{{- define "corgi.templateChecksum" -}}
+{{- pick (include (print .Template.BasePath "/statefulset.yaml") . | fromYaml).spec "template" "updateStrategy" | toJson | sha256sum }}
+{{- end }}
+
 {{/* The items of a list, to append to a list in YAML. */}}
 {{- define "corgi.items" -}}
 {{- range . }}

@@ -1,9 +1,20 @@
 {{- if include "corgi.external" . | fromJson }}
 {{- $settings := .Values.external }}
 {{- $type := $settings.type | default "LoadBalancer" }}
+{{- $taken := list }}
 {{- range $number := untilStep 1 (add1 .Values.nodes | int) 1 }}
 {{- $pod := printf "%s-%d" $.Release.Name $number }}
 {{- $external := include "corgi.externalOfPod" (list $ $number) | fromJson }}
+{{- /* The API server would refuse these only after Helm has updated the ConfigMap. */}}
+{{- range $key, $port := pick $external "port" "kafkaPort" }}
+{{- $address := printf "%s:%d" (ternary "any machine" $external.host (eq $type "NodePort")) (int $port) }}
+{{- if has $address $taken }}{{ fail (printf "external: %s would be used twice; change port, kafkaPort or portStep" $address) }}{{ end }}
+{{- $taken = append $taken $address }}
+{{- if gt (int $port) 65535 }}{{ fail (printf "external.%s: pod %s would get port %d" $key $pod (int $port)) }}{{ end }}
+{{- if and (eq $type "NodePort") (or (lt (int $port) 30000) (gt (int $port) 32767)) (not ($.Values.jobs).skipChecks) }}
+{{- fail (printf "external.%s: node ports are 30000 to 32767, not %d; if your cluster has another range, set jobs.skipChecks" $key (int $port)) }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service

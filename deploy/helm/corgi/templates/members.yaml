@@ -8,4 +8,5 @@ metadata:
   labels: {{ include "corgi.labels" (list . (include "corgi.selector" .)) }}
 data:
   members: {{ quote $members }}
+  template: {{ include "corgi.templateChecksum" . | quote }}
   servers: {{ join "," $servers | quote }}

@@ -44,6 +44,8 @@ spec:
             - --timeout={{ $jobs.timeout | default "1h" }}
             {{- if $checks }}
             - --check-config
+            - --template={{ include "corgi.templateChecksum" $ }}
+            - --running-template=$(RUNNING_TEMPLATE)
             {{- end }}
             {{- if $checksCertificates }}
             - --check-certificates
@@ -58,9 +60,16 @@ spec:
             - --fixed-members
             {{- end }}
           {{- include "corgi.container" (list $ $jobs) | nindent 10 }}
+          {{- if and $checks ($.Values.objectStore).secretName }}
+          envFrom:
+            - secretRef: {name: {{ quote $.Values.objectStore.secretName }}, optional: true}
+          {{- end }}
           env:
             {{- if $checks }}
-            {{- /* The ConfigMap still has the old members. */}}
+            {{- /* The ConfigMap is still that of the running release. */}}
+            - name: RUNNING_TEMPLATE
+              valueFrom:
+                configMapKeyRef: {name: {{ $.Release.Name }}, key: template, optional: true}
             - {name: CORGI_NODE, value: "1"}
             {{- $variables := merge (include "corgi.nodeKeys" $ | fromJson) (dict "CORGI_MEMBERS" (include "corgi.members" $)) }}
             {{- include "corgi.variables" $variables | nindent 12 }}
@@ -90,7 +99,7 @@ spec:
 
 {{/*
 Takes (list $ FILES), and adds the nodes' extra volumes that hold files which the configuration may name. Other kinds,
-such as a claim, may be bound to a node's machine.
+such as a claim, may be bound to a node's machine or ServiceAccount.
 */}}
 {{- define "corgi.withNodeFiles" -}}
 {{- $ := first . }}
@@ -99,7 +108,7 @@ such as a claim, may be bound to a node's machine.
 {{- $taken := list }}
 {{- range $volumes }}{{ $taken = append $taken .name }}{{ end }}
 {{- range $volume := deepCopy ($.Values.extraVolumes | default list) }}
-{{- if and (pick $volume "secret" "configMap" "projected" "csi") (not (has $volume.name $taken)) }}
+{{- if and (pick $volume "secret" "configMap" "projected") (not (has $volume.name $taken)) }}
 {{- range pick $volume "secret" "configMap" }}{{ $_ := set . "optional" true }}{{ end }}
 {{- $volumes = append $volumes $volume }}
 {{- range $.Values.extraVolumeMounts }}{{ if eq .name $volume.name }}{{ $mounts = append $mounts . }}{{ end }}{{ end }}

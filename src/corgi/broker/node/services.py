@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Protocol
 
 from corgi.base.command import Buffer
@@ -169,6 +170,14 @@ class NodeParts(ServiceHost, Protocol):
     def status(self) -> StatusReply: ...
 
 
+def _votes(node: NodeParts, member: NodeId) -> bool:
+    """Return whether a member is known to vote. A peer whose disk is full is barred too, but only from leading."""
+    if member == node.options.node:
+        return node.recovery.identity.voting
+    view = node.detector.peers.get(member)
+    return view is not None and view.has_heartbeat and (view.full or not view.barred)
+
+
 class Services:
     """The services by name, for each other and for the protocols. ``registered`` lists all of them in call order."""
 
@@ -177,7 +186,7 @@ class Services:
         self.router = PartitionRouter(node, self.memory)
         self.barriers = Barriers(node)
         self.sleeps = Sleeps(node)
-        self.users = Users(node, node.send, lambda: node.recovery.identity.voting)
+        self.users = Users(node, node.send, partial(_votes, node))
         self._claims = ClaimTable(node)
         self.answers = Answers(node, node.send, (*KINDS, self._claims.kind))
         self.queries = Queries(node, node.send, self.answers)

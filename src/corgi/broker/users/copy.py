@@ -77,12 +77,13 @@ class DirectoryCopy:
         self._owed: dict[NodeId, set[int]] = {}  # versions that peers want confirmed
         self._reported: dict[NodeId, float] = {}  # each peer's version; infinite while its answer is due
 
-    def is_confirmed(self) -> bool:
-        """Return whether a majority of Paxos group 0 is linked, and has no newer version."""
+    def is_confirmed(self, votes: Callable[[NodeId], bool]) -> bool:
+        """Return whether this node and a linked majority of Paxos group 0 vote, and have no newer version."""
         host, own = self._host, self.directory.version
         replicas = replicas_of(host.groups[0])
-        agreeing = [peer for peer in replicas if host.linked(peer) and self._reported.get(peer, 0) <= own]
-        return 2 * (len(agreeing) + (host.options.node in replicas)) > len(replicas)
+        voters = [peer for peer in replicas if host.linked(peer) and votes(peer)]
+        agreeing = sum(self._reported.get(peer, 0) <= own for peer in voters) + (host.options.node in replicas)
+        return votes(host.options.node) and 2 * agreeing > len(replicas)
 
     def follow(self, group: PaxosGroup) -> None:
         """Adopt the directory of the local replica of Paxos group 0, if it is newer."""

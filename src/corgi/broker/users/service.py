@@ -19,7 +19,7 @@ from corgi.base import levels
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import Directory, Edit, Owner, TokenRecord, UserRecord
 from corgi.base.errors import OK, CorgiError
-from corgi.base.ids import TopicId
+from corgi.base.ids import NodeId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.authority import Authority, Caller, Principal
 from corgi.broker.access.declarations import Declarations, handles
@@ -42,9 +42,9 @@ class Users(Service):
         store: Writes the directory to the data folder, in the background.
     """
 
-    def __init__(self, host: ServiceHost, send: Send, is_voting: Callable[[], bool]) -> None:
+    def __init__(self, host: ServiceHost, send: Send, votes: Callable[[NodeId], bool]) -> None:
         self._host = host
-        self.authority = Authority(host, lambda: is_voting() and self.copy.is_confirmed())
+        self.authority = Authority(host, lambda: self.copy.is_confirmed(votes))
         self.copy = DirectoryCopy(host, send, self._changed)
         self.changes = Changes(host, self.authority, self.copy)
         self.declarations: Declarations

@@ -137,12 +137,13 @@ class PodConfig:
         return {key: value for key, value in self._values.items() if key not in ("node", "members")}
 
     def _member(self, number: int) -> dict[str, Any]:
-        """Return the entry of a pod. For one beyond the current size, pod 1 serves as the pattern."""
+        """Return the entry of a pod. One beyond the current size has no external address."""
         name = "" if self._own_files(number) else self._shared_name()
         if number in self.pods.numbers:
             return msgspec.structs.asdict(self._listed.everyone[number - 1]) | {"name": name}
-        kafka = self._listed.everyone[0].kafka.replace(self.pods.host(1), self.pods.host(number))
-        return {"node": number, "address": self.pods.address(number), "kafka": kafka, "name": name}
+        listeners = self._listed.kafka_listeners.items()
+        kafka = ",".join(f"{listener}={self.pods.host(number)}:{at.port}" for listener, at in listeners)
+        return {"node": number, "address": self.pods.address(number), "advertised": "", "kafka": kafka, "name": name}
 
     def _own_files(self, number: int) -> dict[str, str]:
         if self._listed.tls.mode == "off":

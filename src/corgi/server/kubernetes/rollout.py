@@ -26,7 +26,11 @@ from corgi.server.kubernetes.pods import NO_SUCH_NAME, Pods
 PROBE_PORT = 9450
 PROBE_S = 3.0
 WAIT_MAX_S = 120.0  # longer than a pod's restart, and shorter than Helm's default timeout
-_ANYWAY = "--set jobs.skipChecks=true"
+_WAYS_ON = (
+    "repeat this when all pods are ready. If the upgrade is the repair, add --set updateStrategy=OnDelete, and then "
+    "delete that pod. To accept an outage, add --set jobs.skipChecks=true, "
+    "or --no-hooks to a rollback that keeps the size"
+)
 
 
 class PodState(enum.Enum):
@@ -93,9 +97,7 @@ def _obstacle(pods: Pods, states: Mapping[int, PodState]) -> CorgiError | None:
     last = max(maybe_ready)
     if down := [number for number in range(1, last) if states[number] is not PodState.READY]:
         what = f"{listed(down)}, so restarting pod {pods.name(last)} could stop the cluster"
-        repair = "if the upgrade is the repair, add --set updateStrategy=OnDelete and then delete that pod"
-        hint = f"repeat the upgrade when all pods are ready; {repair}; to accept an outage, add {_ANYWAY}"
-        return CorgiError("timeout", what, hint=hint)
+        return CorgiError("timeout", what, hint=_WAYS_ON)
     return None
 
 
