@@ -537,7 +537,7 @@ async def test_publish_waits_for_a_permission_that_the_node_may_not_know_yet(
     await admin.topics.create("orders", partitions=1)
     mq = await login("shop", monitor=knows_topic)
     asked: list[DirectoryCopy] = []
-    monkeypatch.setattr(DirectoryCopy, "is_confirmed", lambda copy: bool(asked.append(copy)))
+    monkeypatch.setattr(DirectoryCopy, "is_confirmed", lambda copy, _: bool(asked.append(copy)))
     receipt = mq.publish_nowait("orders", b"order")
     await eventually(lambda: len(asked) > 1)
     await admin.users.grant("shop", publish=["orders"])
