@@ -105,7 +105,7 @@ containers: ## Build the image and run the systemd unit, without a container eng
 	sh tools/check-containers.sh $(ARGS)
 
 kubernetes: $(READY) ## Run the Helm chart on a real Kubernetes, without a container engine: make kubernetes ARGS="-k drain"
-	$(BIN)/python -m tools.kubernetes up $(BIN)/python -m pytest tests/real_kubernetes $(ARGS)
+	$(BIN)/python -m tools.kubernetes up $(BIN)/python -m pytest $(PYTEST_FLAGS) tests/real_kubernetes $(ARGS)
 
 clients: $(READY) ## Fetch Kafka, and the Kafka and SQS clients for Node.js, Java and Go, for make integration
 	@PYTHON=$(BIN)/python sh tools/make-clients.sh .clients $(ARGS)

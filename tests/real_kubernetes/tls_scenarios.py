@@ -5,6 +5,7 @@ import secrets
 import socket
 import ssl
 
+import pytest
 import yaml
 
 import corgi
@@ -54,8 +55,13 @@ def test_turn_tls_on(release: Release) -> None:
         release.upgrade(**ours, config=anyone | {"tls_mode": "allow", "authentication": "off"})
         release.upgrade(config=anyone | {"tls_mode": "prefer", "authentication": "audit"})
     release.add_application()
-    release.report("with TLS:")
-    with release.traffic(secured):
+    release.report("with TLS, while the Kafka port changes to SASL:")
+    with release.traffic(dataclasses.replace(secured, kafka_servers="")):
         release.upgrade(config={})
+    release.report("afterwards:")
+    with release.traffic(secured):
+        pass
     before.check_stored(secured)
-    assert "tls-required" in shell.refused(f"corgi status --servers {plain.servers} --output json")
+    with pytest.raises(corgi.CorgiError) as refusal, corgi.connect_sync(plain.servers, connect_timeout=PATIENCE_S):
+        pass
+    assert refusal.value.code == "tls-required"

@@ -26,6 +26,8 @@ USER = "billing"
 PASSWORD = "a password for the test"
 PUBLISH_INTERVAL_S = 0.5
 LOGIN_INTERVAL_S = 1
+# By default, a new client waits 30 s for a deleted pod whose address is still in the DNS cache.
+KAFKA_QUICK_START = {"socket.connection.setup.timeout.ms": 3000}
 # What librdkafka reports when a broker has refused a login or a permission.
 KAFKA_REFUSALS = (
     KafkaError._AUTHENTICATION,
@@ -38,7 +40,10 @@ KAFKA_DISCONNECTED = "Broker transport failure"
 
 @dataclass(frozen=True)
 class Access:
-    """How the applications reach the cluster. Without ``ca_file``, they use neither TLS nor a login."""
+    """How the applications reach the cluster.
+
+    Without ``kafka_servers``, only the SDK runs. Without ``ca_file``, they use neither TLS nor a login.
+    """
 
     servers: str
     kafka_servers: str
@@ -69,13 +74,16 @@ class Record:
     slowest_at: str = ""
     logins: int = 0
     slowest_login_s: float = 0.0
-    failed_logins: list[str] = field(default_factory=list)
+    failed_logins: dict[str, list[str]] = field(default_factory=dict)  # the times of each cause
 
     def note_acknowledgement(self, value: bytes, waited_s: float) -> None:
         self.acknowledged.append(value)
         if waited_s > self.slowest_s:
             self.slowest_s = waited_s
             self.slowest_at = _clock()
+
+    def note_failed_login(self, cause: str) -> None:
+        self.failed_logins.setdefault(cause, []).append(_clock())
 
     @contextmanager
     def login(self) -> Iterator[None]:
@@ -88,9 +96,9 @@ class Record:
         summary = (
             f"{self.client}: {len(self.acknowledged)} messages, slowest publish {self.slowest_s:.2f} s"
             f" (until {self.slowest_at}), {self.logins} logins, slowest {self.slowest_login_s:.2f} s,"
-            f" {len(self.failed_logins)} failed"
+            f" {sum(map(len, self.failed_logins.values()))} failed"
         )
-        logins = [f"  failed login at {failure}" for failure in self.failed_logins]
+        logins = [f"  failed logins at {', '.join(times)}: {cause}" for cause, times in self.failed_logins.items()]
         publishes = [f"  {count} failed publishes: {why}" for why, count in Counter(self.failed_publishes).items()]
         return [summary, *logins, *publishes]
 
@@ -104,7 +112,11 @@ class Traffic:
         self._access = access
         self._report = report
         self._stopping = False
-        applications = (self._publish_sdk, self._publish_kafka, self._log_in_sdk, self._log_in_kafka)
+        self._records = [self.sdk]
+        applications = [self._publish_sdk, self._log_in_sdk]
+        if access.kafka_servers:
+            self._records.append(self.kafka)
+            applications += [self._publish_kafka, self._log_in_kafka]
         self._threads = ThreadPoolExecutor(len(applications))
         self._running = [self._threads.submit(asyncio.run, application()) for application in applications]
 
@@ -114,7 +126,7 @@ class Traffic:
         except BaseException:
             self._stop()
             raise
-        for record in (self.sdk, self.kafka):
+        for record in self._records:
             record.slowest_s = 0.0  # the first publishes have waited for their connections
         return self
 
@@ -139,8 +151,8 @@ class Traffic:
         assert not doubled
 
     def await_progress(self, logins: int = 2) -> None:
-        """Wait until both clients have published again, and have attempted this many further logins."""
-        for record in (self.sdk, self.kafka):
+        """Wait until the clients have published again, and have attempted this many further logins."""
+        for record in self._records:
             self._await_record(record, len(record.acknowledged) + PARTITIONS, record.logins + logins)
 
     def _await_record(self, record: Record, messages: int, logins: int) -> None:
@@ -155,13 +167,14 @@ class Traffic:
     def _stop(self) -> None:
         self._stopping = True
         self._threads.shutdown()
-        for line in (*self.sdk.lines(), *self.kafka.lines()):
-            self._report(line)
+        for record in self._records:
+            for line in record.lines():
+                self._report(line)
 
     def _check_clients(self) -> None:
         for application in self._running:
             application.result()
-        for record in (self.sdk, self.kafka):
+        for record in self._records:
             assert not record.failed_publishes, record.lines()
             assert not record.failed_logins, record.lines()
 
@@ -204,17 +217,17 @@ class Traffic:
                     async with self._access.connect():
                         pass
                 except corgi.CorgiError as error:
-                    self.sdk.failed_logins.append(f"{_clock()}: {error.code}: {error.message}")
+                    self.sdk.note_failed_login(f"{error.code}: {error.message}")
             await asyncio.sleep(LOGIN_INTERVAL_S)
 
     async def _log_in_kafka(self) -> None:
         while not self._stopping:
-            producer = self._access.producer(error_cb=self._note_kafka_error)
+            producer = self._access.producer(**KAFKA_QUICK_START, error_cb=self._note_kafka_error)
             with self.kafka.login():
                 try:
                     topic = producer.list_topics(TOPIC, timeout=PATIENCE_S).topics[TOPIC]
                 except KafkaException as error:
-                    self.kafka.failed_logins.append(f"{_clock()}: {error}")
+                    self.kafka.note_failed_login(str(error))
                 else:
                     self._note_kafka_error(topic.error)
             producer.poll(0)
@@ -222,7 +235,7 @@ class Traffic:
 
     def _note_kafka_error(self, error: KafkaError | None) -> None:
         if error is not None and error.code() in KAFKA_REFUSALS and KAFKA_DISCONNECTED not in error.str():
-            self.kafka.failed_logins.append(f"{_clock()}: {error.str()}")
+            self.kafka.note_failed_login(error.str().partition(" (after ")[0])
 
 
 _numbers = itertools.count()
