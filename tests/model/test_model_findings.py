@@ -10,6 +10,7 @@ from model.jobs.publishing import (
     KillSubmitter,
     Publish,
     PublishMany,
+    PublishNowait,
     PublishToLimitedTopic,
     Request,
     SubmitBatch,
@@ -287,6 +288,20 @@ def test_retry_waits_for_the_round_of_its_key_while_other_keys_take_turns():
 
 def test_stopped_worker_notifies_its_threads():
     JobRun.check(StartWorker(1, "threads"), Publish(2), StopWorker(1))
+
+
+def test_job_of_an_abandoned_thread_may_start_before_its_worker_has_left():
+    JobRun.check(
+        PublishNowait(first=1, keys="ac-", plan="keep postponing"),
+        StartWorker(4, "results", slots=2),
+        StartWorker(5, "threads"),
+        Finish(1, "postpone", SHORT_S),
+        Fault("hand over"),
+        PublishMany(13, "b" * 12, plan="reject"),
+        StopWorker(5),
+        seed=910761781,
+        features=["keyless", "results"],
+    )
 
 
 def test_request_that_a_queue_limit_drops_is_reported_as_expired():

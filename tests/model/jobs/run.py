@@ -46,6 +46,7 @@ class JobRun(Run):
         self.attempts = {}  # by consumer group and job ID
         self.receipts = {}  # likewise
         self.plans = {}  # by consumer group and value
+        self.stopping = []  # consumers
         self.transaction = None
         await self.create_topic()
         colocate_with = TOPIC if "colocated" in self.program.features else ""
@@ -75,6 +76,11 @@ class JobRun(Run):
         if kinds == {administration.Reset, consuming.StartWorker} and first.group == second.group:
             return False
         return super().can_race(first, second)
+
+    def report(self, text, event):
+        for consumer in self.stopping:
+            consumer.report_abandoned_threads()
+        super().report(text, event)
 
     async def look(self, *, thorough):
         state = next(iter(self.states))

@@ -41,13 +41,25 @@ class Consumer:
         self._step = step
         self._stop = asyncio.Event()
         self._attempts = {}
+        self._abandoned = set()  # the attempts that the model no longer counts as running
         self._has_left = False
         self._is_killed = False
         self.task = run.spawn(self._work())
 
     async def stop(self):
         self._stop.set()
-        await self.task
+        self._run.stopping.append(self)
+        try:
+            await self.task
+        finally:
+            self._run.stopping.remove(self)
+
+    def report_abandoned_threads(self):
+        """A thread cannot be interrupted. Once it is notified, its job may start again, even before ``run`` returns."""
+        for seen, attempt in list(self._attempts.items()):
+            if self._step.kind == "threads" and attempt.message.abandoned and seen not in self._abandoned:
+                self._abandoned.add(seen)
+                self._report(f"abandons {seen.value}", partial(self._interrupted, seen))
 
     def kill(self):
         self._is_killed = True
