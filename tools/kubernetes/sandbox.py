@@ -11,6 +11,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -128,6 +129,7 @@ def create() -> Iterator[Sandbox]:
             yield sandbox
     finally:
         _RUNNING.unlink(missing_ok=True)
+        print(f"the cluster has stopped; deleting {folder}", file=sys.stderr)
         shutil.rmtree(folder)
 
 
