@@ -10,6 +10,7 @@ NEVER_ACKNOWLEDGED = "not acknowledged within the delivery limit"  # the same, i
 # Why a job has expired, if it was by its own expiry time. Clients compare these texts.
 NOT_RECEIVED_IN_TIME = "no worker received it before its expiry time"
 NOT_STARTED_IN_TIME = "no worker started it before its expiry time"
+EXPIRED_LETTER = f"expired: {NOT_RECEIVED_IN_TIME}"  # with ``queue_dead_letters``
 
 
 class Verdict(IntEnum):

@@ -453,6 +453,17 @@ async def test_request_keeps_its_timeout_in_an_outage(virtual_cluster):
     assert virtual_cluster.now - began < 1.1
 
 
+@pytest.mark.parametrize("letters", [False, True])
+async def test_request_times_out_if_the_node_expires_it_first(virtual_cluster, monkeypatch, letters):
+    mq = await connected(virtual_cluster, queue_dead_letters=letters)
+    async with working(mq, upper):
+        await asyncio.sleep(1)
+        await mq.queues.pause(TOPIC, group=GROUP)
+        wall = mq._shell.wall
+        monkeypatch.setattr(mq._shell, "wall", lambda: wall() - 1)
+        assert (await error_of(mq.request(TOPIC, b"x", timeout="3s"))).code == "timeout"
+
+
 async def test_request_raises_the_error_of_its_handler(virtual_cluster):
     mq = await connected(virtual_cluster)
     async with working(mq, lambda message: message.reject("unknown item")):

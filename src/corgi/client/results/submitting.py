@@ -13,7 +13,7 @@ from corgi.base import job_results
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import check_job_options, expiry_of
 from corgi.base.records import Header
-from corgi.base.settlements import NOT_RECEIVED_IN_TIME, NOT_STARTED_IN_TIME
+from corgi.base.settlements import EXPIRED_LETTER, NOT_RECEIVED_IN_TIME, NOT_STARTED_IN_TIME
 from corgi.client.arguments import Duration, Headers, OwnHeaders, Time, as_bytes, seconds, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.publish.job_options import Expiry, job_headers
@@ -144,8 +144,8 @@ class Submitter:
         except TimeoutError:
             pass
         except JobFailed as failure:
-            has_other_cause = failure.error not in ("", NOT_RECEIVED_IN_TIME, NOT_STARTED_IN_TIME)  # such as a limit
-            if failure.state != "expired" or has_other_cause:
+            is_expired = failure.state == "expired" and failure.error in ("", NOT_RECEIVED_IN_TIME, NOT_STARTED_IN_TIME)
+            if not is_expired and failure.error != EXPIRED_LETTER:  # it has another cause, such as a limit
                 raise
         finally:
             if not (reply.cancel() or reply.cancelled()):

@@ -14,7 +14,7 @@ from functools import partial
 from corgi.base.end_notices import EXPIRED
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED
 from corgi.base.ids import Offset
-from corgi.base.settlements import NOT_RECEIVED_IN_TIME, Cause
+from corgi.base.settlements import EXPIRED_LETTER, Cause
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
@@ -25,7 +25,7 @@ from corgi.state.settled import ranges_of
 from corgi.state.settlement_records import Settlement
 
 COMMAND_MESSAGES_MAX = 2_000
-REASON = f"expired: {NOT_RECEIVED_IN_TIME}".encode()
+REASON = EXPIRED_LETTER.encode()
 
 
 class Expiry:
