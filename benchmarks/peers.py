@@ -1,8 +1,12 @@
-"""Compares Corgi with Kafka, NATS, Redis or RabbitMQ, using three nodes of each on this machine.
+"""Compares Corgi with Python's job systems, and with three nodes of Kafka, NATS, Redis or RabbitMQ on this machine.
 
-    python benchmarks/peers.py --install             one run against Kafka, in about 30 minutes
+    python benchmarks/peers.py --install             one run against the job systems and Kafka, in about 45 minutes
     python benchmarks/peers.py --install --write     also record it, and update the README and the performance page
     python benchmarks/peers.py --install --peers nats,redis --tests throughput,small,latency,jobs,gap
+    python benchmarks/peers.py --install --peers job-systems --systems celery,dramatiq
+
+The peer "job-systems" runs Celery, Dramatiq and Taskiq on Corgi and on Redis, and the SDK beside arq, SAQ and BullMQ.
+It needs redis-server, and has its own workload (benchmarks/job_systems). The rest of this text is about the others.
 
 Only Corgi and one peer run at a time. Kafka first works alone for --compile-minutes, because its JVM compiles for so
 long. For each workload, both then warm up until their rounds agree, and take turns.
@@ -56,7 +60,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.brokers import bounds, comparison, report, results
-from benchmarks.brokers.cluster import TESTS, Cluster, PeerError, Way
+from benchmarks.brokers.cluster import TESTS, Cluster, PeerError, Way, output_of
 from benchmarks.brokers.packages import Packages
 from benchmarks.brokers.servers.corgi import KAFKA, LEADER, QUEUES, SDK, Corgi, CorgiTls
 from benchmarks.brokers.servers.kafka import TunedKafka
@@ -64,7 +68,9 @@ from benchmarks.brokers.servers.nats import Nats
 from benchmarks.brokers.servers.rabbitmq import RabbitMQ
 from benchmarks.brokers.servers.redis import Redis
 from benchmarks.brokers.turns import ROOT, Client, Plan, Turns
+from benchmarks.job_systems import catalog, rounds, tables
 
+import corgi
 from corgi.bench.target import file_system
 
 PEERS: Mapping[str, type[Cluster]] = {
@@ -78,6 +84,9 @@ DEFAULT_TESTS = ("throughput", "shares", "awaited", "steady", "jobs", "gap")
 PACKAGES = ROOT / "build" / "peers"
 PAGE = Path("docs/reference/performance.md")
 RESULTS = Path("benchmarks/results.json")
+JOB_SYSTEMS = "job-systems"
+JOB_RESULTS = Path("benchmarks/job_results.json")
+RECORDED = [JOB_SYSTEMS, "kafka"]
 
 
 def main() -> None:
@@ -85,18 +94,21 @@ def main() -> None:
     options = parser.parse_args()
     if options.keep and (len(options.peers) != 1 or "gap" in options.tests):
         parser.error("--keep needs exactly one peer, and no gap test, which kills a node")
-    if options.write and options.peers != ["kafka"]:
-        parser.error("--write records only the comparison with Kafka; leave it out to print the tables of other peers")
+    if options.write and (options.systems or not set(options.peers) <= set(RECORDED)):
+        parser.error("--write records only Kafka and all job systems; leave it out to print the tables of others")
     if options.render:
         write(options.write or ROOT, load(options.write or ROOT))
+        write_jobs(options.write or ROOT, load(options.write or ROOT, JOB_RESULTS))
         return
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     packages = Packages(options.packages.resolve())
     try:
         if options.install:
             packages.install(options.peers)
-        measured = [compare(peer, options, packages) for peer in options.peers]
-    except subprocess.CalledProcessError as error:
+        measured = [
+            compare_jobs(options) if peer == JOB_SYSTEMS else compare(peer, options, packages) for peer in options.peers
+        ]
+    except (subprocess.CalledProcessError, PeerError) as error:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit("interrupted; all started processes have been stopped")
@@ -106,8 +118,8 @@ def main() -> None:
         sys.exit(f"error: the README lacks these rows: {'; '.join(missing)}\nhint: see the failed turns above")
 
 
-def load(root: Path) -> results.Run:
-    return json.loads((root / RESULTS).read_text(encoding="utf-8"))
+def load(root: Path, path: Path = RESULTS) -> results.Run:
+    return json.loads((root / path).read_text(encoding="utf-8"))
 
 
 def write(root: Path, recorded: results.Run) -> None:
@@ -118,10 +130,21 @@ def write(root: Path, recorded: results.Run) -> None:
         path.write_text(report.with_block(path.read_text(encoding="utf-8"), paragraphs), encoding="utf-8")
 
 
+def write_jobs(root: Path, recorded: results.Run) -> None:
+    """Like ``write``, for a run of the job systems."""
+    (root / JOB_RESULTS).write_text(results.dumps(recorded), encoding="utf-8")
+    for path, paragraphs in {root / "README.md": tables.headline(recorded), root / PAGE: tables.page(recorded)}.items():
+        text = report.with_block(path.read_text(encoding="utf-8"), paragraphs, tables.BEGIN)
+        path.write_text(text, encoding="utf-8")
+
+
 def arguments() -> argparse.ArgumentParser:
     """Build the argument parser."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--peers", type=names_of(PEERS), default=["kafka"], help="of " + ",".join(PEERS))
+    peers = [JOB_SYSTEMS, *PEERS]
+    systems = list(dict.fromkeys(system.key for system in catalog.SYSTEMS))
+    parser.add_argument("--peers", type=names_of(peers), default=RECORDED, help="of " + ",".join(peers))
+    parser.add_argument("--systems", type=names_of(systems), default=[], help="only these of " + ",".join(systems))
     parser.add_argument("--tests", type=names_of(TESTS), default=list(DEFAULT_TESTS), help="of " + ",".join(TESTS))
     parser.add_argument("--rounds", type=int, default=3, help="recorded rounds of each workload")
     parser.add_argument("--seconds", type=float, default=3.0, help="publishing time per turn")
@@ -201,6 +224,29 @@ def compare(peer: str, options: argparse.Namespace, packages: Packages) -> bool:
         if options.keep:
             ours.stop()
             keep(theirs, peer, options.keep)
+    return True
+
+
+def compare_jobs(options: argparse.Namespace) -> bool:
+    """Make one run of the job systems. Return False if Redis is missing. Raises PeerError."""
+    if shutil.which("redis-server") is None:
+        tell("the job systems are left out: there is no redis-server; on Debian: apt install redis-server")
+        return False
+    packages = options.packages.resolve()
+    systems = [system for system in catalog.SYSTEMS if not options.systems or system.key in options.systems]
+    if options.install:
+        for system in systems:
+            system.install(packages)
+    redis = next(word[2:] for word in output_of("redis-server", "--version").split() if word.startswith("v="))
+    run: dict[str, Any] = {
+        "began": time.strftime("%Y-%m-%d %H:%M:%S"),
+        "machine": machine(os.getloadavg()[0]),
+        "versions": {catalog.CORGI: corgi.__version__, catalog.REDIS: redis},
+    }
+    run["rounds"] = rounds.measure_all(systems, options.rounds, options.seconds, packages, tell)
+    print(*tables.page(run), sep="\n\n", flush=True)
+    if options.write:
+        write_jobs(options.write, run)
     return True
 
 

@@ -121,10 +121,10 @@ def _column(cells: Sequence[str]) -> list[str]:
     return [head, "-" * width, *rest]
 
 
-def with_block(text: str, paragraphs: Sequence[str]) -> str:
+def with_block(text: str, paragraphs: Sequence[str], begin: str = BEGIN) -> str:
     """Return ``text`` with the section between the two markers replaced, or appended if there is none."""
-    part = "\n\n".join([BEGIN, *filter(None, paragraphs), END])
-    before, found, rest = text.partition(BEGIN)
+    part = "\n\n".join([begin, *filter(None, paragraphs), END])
+    before, found, rest = text.partition(begin)
     if not found:
         return f"{text.rstrip()}\n\n{part}\n".lstrip()
     return before + part + rest.partition(END)[2]

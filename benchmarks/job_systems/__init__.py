@@ -1,0 +1,1 @@
+"""The comparison of ``peers.py`` with Python's job systems on Redis."""
