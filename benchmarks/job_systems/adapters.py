@@ -56,6 +56,23 @@ class Sdk(Adapter):
         await self.mq.run(self.handle, self.queue, group="workers", results=True)
 
 
+class BlockingSdk(Adapter):
+    def open(self) -> None:
+        import corgi
+
+        self.mq = corgi.connect_sync(self.url).__enter__()
+        self.mq.topics.create(self.queue, kind="jobs", results="10m", exist_ok=True)
+
+    def enqueue(self) -> None:
+        self.mq.submit(self.queue, PAYLOAD)
+
+    def call(self) -> None:
+        self.mq.submit(self.queue, PAYLOAD).result()
+
+    def work(self) -> None:
+        self.mq.run(self.handle_blocking, self.queue, group="workers", results=True)
+
+
 class Arq(Adapter):
     async def open(self) -> None:
         from arq.connections import RedisSettings, create_pool

@@ -22,7 +22,7 @@ class System(NamedTuple):
     @property
     def key(self) -> str:
         """Its name on the command line, which Celery's pools share."""
-        return "sdk" if self.name == SDK else self.name.partition(",")[0].lower()
+        return "sdk" if self.name.startswith(SDK) else self.name.partition(",")[0].lower()
 
     def folder(self, root: Path) -> Path:
         return root / "job-systems" / self.key
@@ -37,6 +37,7 @@ class System(NamedTuple):
 _BOTH = (CORGI, REDIS, CORGI_THREE)
 SYSTEMS = (
     System(SDK, "Sdk", (CORGI, CORGI_THREE)),
+    System(f"{SDK}, blocking", "BlockingSdk", (CORGI,)),
     System("arq", "Arq", (REDIS,), ("arq",)),
     System("SAQ", "Saq", (REDIS,), ("saq[redis]",)),
     System("BullMQ", "BullMq", (REDIS,), ("bullmq",)),

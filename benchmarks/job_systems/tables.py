@@ -62,7 +62,7 @@ def _label(run: Run) -> str:
 
 
 def _on_corgi(run: Run) -> list[str]:
-    return [name for name, servers in run["rounds"].items() if CORGI in servers]
+    return [name for name, servers in run["rounds"].items() if CORGI_THREE in servers]
 
 
 def _values(run: Run, name: str, server: str, key: str) -> list[float]:
@@ -73,7 +73,7 @@ def _theirs(run: Run, name: str, key: str) -> list[float]:
     """Return the same client's figures on Redis, or for the SDK those of the best client that only Redis has."""
     if name != SDK:
         return _values(run, name, REDIS, key)
-    peers = [_values(run, peer, REDIS, key) for peer in run["rounds"] if peer not in _on_corgi(run)]
+    peers = [_values(run, peer, REDIS, key) for peer in run["rounds"] if list(run["rounds"][peer]) == [REDIS]]
     best = max if key in RATES else min
     return best(filter(None, peers), key=statistics.median, default=[])
 

@@ -138,7 +138,9 @@ def run_command(monkeypatch: pytest.MonkeyPatch, root: Path, *arguments: str) ->
     monkeypatch.setattr(peers, "running", nullcontext)
     monkeypatch.setattr(peers, "PEERS", {"kafka": UnstartedKafka, "nats": Nats})
     monkeypatch.setattr(peers, "signal", SimpleNamespace(signal=lambda *_: None, SIGTERM=0))
-    monkeypatch.setattr(sys, "argv", ["peers.py", "--write", str(root), "--compile-minutes", "0", *arguments])
+    monkeypatch.setattr(
+        sys, "argv", ["peers.py", "--write", str(root), "--compile-minutes=0", "--peers=kafka", *arguments]
+    )
     peers.main()
 
 
@@ -167,10 +169,10 @@ def test_run_that_leaves_a_row_of_the_readme_empty_fails(monkeypatch, tmp_path: 
         run_command(monkeypatch, tmp_path, "--tests", "throughput")
 
 
-def test_only_a_run_against_kafka_is_recorded(monkeypatch, tmp_path: Path, capsys) -> None:
+def test_other_brokers_are_not_recorded(monkeypatch, tmp_path: Path, capsys) -> None:
     with pytest.raises(SystemExit):
         run_command(monkeypatch, tmp_path, "--peers", "nats")
-    assert "records only the comparison with Kafka" in capsys.readouterr().err
+    assert "records only Kafka and all job systems" in capsys.readouterr().err
 
 
 def test_documents_show_the_recorded_results() -> None:

@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from contextlib import closing, suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, ClassVar, TypeVar
 
@@ -32,6 +33,8 @@ READS_AT_ONCE = 500
 INTERVAL_S = 0.5  # between calls of `on_interval`
 PARENTS_SHARE = 0.1  # of the time of a wait, for reading the states of a large chord header
 UNAVAILABLE_S = 2.0  # how long a call outside a task waits for a node
+
+_key_being_stored: ContextVar[bytes | None] = ContextVar("corgi_key_being_stored", default=None)
 
 
 class CorgiBackend(private.Backend):
@@ -71,8 +74,13 @@ class CorgiBackend(private.Backend):
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return is_transient(exc)
 
-    def store_result(self, *arguments: Any, **options: Any) -> Any:
-        return self._persist(partial(super().store_result, *arguments, **options), retried=True)
+    def store_result(self, task_id: str, *arguments: Any, **options: Any) -> Any:
+        """Store a state, unless the task has succeeded. `_put_result` checks that, so Celery's own read is skipped."""
+        token = _key_being_stored.set(self.get_key_for_task(task_id))
+        try:
+            return self._persist(partial(super().store_result, task_id, *arguments, **options), retried=True)
+        finally:
+            _key_being_stored.reset(token)
 
     def mark_as_retry(
         self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, *arguments: Any, **options: Any
@@ -90,6 +98,8 @@ class CorgiBackend(private.Backend):
     # Keys and values
 
     def get(self, key: bytes) -> bytes | None:
+        if key == _key_being_stored.get():
+            return None
         with suppress(KeyError):
             return self._read_ahead.pop(key)
         results = self._results
@@ -111,7 +121,13 @@ class CorgiBackend(private.Backend):
         self._write(lambda mq: results.put(mq, key, _bytes(value), expires_s=expires_s))
 
     def _put_result(self, key: bytes, value: str | bytes, state: str) -> None:
-        self.set(key, value, self._failure_expires if state == states.FAILURE else None)
+        """Read and write in one visit to the client's thread, unless the task already has a state."""
+        results = self._results
+        expires_s = self._failure_expires if state == states.FAILURE else None
+        if (stored := self._write(lambda mq: results.add(mq, key, _bytes(value), expires_s=expires_s))) is None:
+            return
+        if self.decode_result(stored)["status"] != states.SUCCESS:
+            self.set(key, value, expires_s)
 
     def delete(self, key: bytes) -> None:
         results = self._results
@@ -184,7 +200,8 @@ class CorgiBackend(private.Backend):
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         interval_s = interval or INTERVAL_S
         with closing(Watch(self._cluster.client, self._results, list(waiting))) as watch:
-            changes = watch.current(history=on_message is not None)
+            first_wait_s = 0 if max_iterations else min(interval_s, deadline - time.monotonic())
+            changes = watch.current(history=on_message is not None, wait_s=first_wait_s)
             while True:
                 newest = dict(changes)
                 for key, value in changes:

@@ -28,7 +28,7 @@ from corgi.contrib.celery.errors import ClusterUnavailable, RequestRefused, tran
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.routes import is_reply_name
 from corgi.contrib.celery.settings import Options
-from corgi.contrib.celery.settlements import Settlements
+from corgi.contrib.celery.settlements import BUSY_LINGER_S, LINGER_S, Settlements
 from corgi.contrib.celery.sources import PREFETCH_MAX, Arrival, Broadcasts, Mailbox, Queues, Source, Waker
 
 T = TypeVar("T")
@@ -68,13 +68,14 @@ class Message(kombu.message.Message):  # type: ignore[misc]
     Attributes:
         arrival: The message as its source delivered it.
         starts_later: Whether the consumer has undertaken to call `start`.
+        acks_late: Whether its acknowledgement follows its task, so that a delay can only repeat finished work.
     """
 
     def __init__(self, channel: Channel, source: Source, arrival: Arrival) -> None:
         envelope = arrival.envelope
         self.source = source
         self.arrival = arrival
-        self.starts_later = self._started = self._withdrawn = False
+        self.starts_later = self.acks_late = self.started = self._withdrawn = False
         self._stored: Settlement | None = None  # of the acknowledgement
         exchange, routing_key = envelope.route
         super().__init__(
@@ -94,15 +95,15 @@ class Message(kombu.message.Message):  # type: ignore[misc]
         A withdrawn message must be neither processed nor settled.
         """
         lease = self.arrival.lease
-        if not (lease is None or self._started or self._withdrawn or lease.leased):
+        if not (lease is None or self.started or self._withdrawn or lease.leased):
             self._withdraw()
             self.channel.settle(lease.release)  # frees its prefetch slot, if the receiver has not noticed yet
         return not self._withdrawn
 
     def start(self) -> bool:
         """Report that the message is processed from now on. Return False if it was withdrawn."""
-        if not (self._started or self._withdrawn) and (lease := self.arrival.lease) is not None:
-            self._started = True  # first, so that no other thread withdraws it meanwhile
+        if not (self.started or self._withdrawn) and (lease := self.arrival.lease) is not None:
+            self.started = True  # first, so that no other thread withdraws it meanwhile
             if not self.channel.start(lease.start):
                 self._withdraw()
         return not self._withdrawn
@@ -448,7 +449,9 @@ class Channel(StdChannel):  # type: ignore[misc]
                 if isinstance(error, DecodeError):  # Celery acknowledges what it cannot decode, in its handler
                     self.settle(lease.reject, f"DecodeError: {error}")
                 elif self._settlements is not None:
-                    self._settlements.add(message.ack_lease, send_at=max(1, (self._prefetch or PREFETCH_MAX) // 2))
+                    send_at = max(1, (self._prefetch or PREFETCH_MAX) // 2)
+                    linger_s = BUSY_LINGER_S if message.acks_late and lease.key is None else LINGER_S
+                    self._settlements.add(message.ack_lease, send_at=send_at, linger_s=linger_s)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         message = self._unsettled.pop(delivery_tag, None)
@@ -538,8 +541,13 @@ class Channel(StdChannel):  # type: ignore[misc]
             self._queues = self._polled = None
         if self._consuming is not self._owner.broker:
             self._consuming = self._owner.broker
-            self._settlements = Settlements(self._consuming.client)
+            self._settlements = Settlements(self._consuming.client, self._count_unstarted)
         return self._owner.broker
+
+    def _count_unstarted(self) -> int:
+        """Return the number of prefetched tasks. Any thread may call it."""
+        buffered = 0 if self._queues is None else len(self._queues.buffer)
+        return buffered + sum(not message.started for message in list(self._unsettled.values()))
 
     def _is_temporary(self, queue: str) -> bool:
         return queue in self._owner.temporary or (is_reply_name(queue) and queue not in self._owner.broker.durable)

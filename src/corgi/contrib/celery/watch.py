@@ -33,9 +33,12 @@ class Watch:
         self._error: CorgiError | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
-    def current(self, *, history: bool) -> list[Change]:
-        """Return the values that the keys have now. With `history`, earlier stored values come first."""
-        return self._call(lambda: self._current(history)) if self._offsets else []
+    def current(self, *, history: bool, wait_s: float = 0) -> list[Change]:
+        """Return the values that the keys have now. With `history`, earlier stored values come first.
+
+        Otherwise, if there is only one key, wait up to `wait_s` for its first value. That saves a request.
+        """
+        return self._call(lambda: self._current(history, wait_s)) if self._offsets else []
 
     def next(self, timeout_s: float) -> list[Change]:
         """Return the values that were stored since the last call. Wait for one until the timeout."""
@@ -67,24 +70,24 @@ class Watch:
         self._history = history_of(mq)
         return mq
 
-    async def _current(self, history: bool) -> list[Change]:
+    async def _current(self, history: bool, wait_s: float) -> list[Change]:
         try:
-            await self._read_all(await self._connected(), history)
+            await self._read_all(await self._connected(), history, wait_s)
         except CorgiError as error:
             if not jobs.is_transient(error):  # otherwise `_follow` reads the values
                 raise
         return self._take()
 
-    async def _read_all(self, mq: Corgi, history: bool) -> None:
-        async def read(key: bytes) -> None:
+    async def _read_all(self, mq: Corgi, history: bool, wait_s: float) -> None:
+        async def read(key: bytes, wait_s: float | None = None) -> None:
             if history:
                 while messages := await self._store.changes(mq, key, self._offsets[key]):
                     self._note(key, messages)
-            elif (message := await self._store.newest(mq, key)) is not None:
+            elif (message := await self._store.newest(mq, key, wait_s=wait_s)) is not None:
                 self._note(key, [message])
 
         first, *rest = self._offsets
-        await read(first)  # creates the topic
+        await read(first, None if rest or wait_s <= 0 else wait_s)  # creates the topic
         for at in range(0, len(rest), AT_ONCE):
             await asyncio.gather(*map(read, rest[at : at + AT_ONCE]))
 

@@ -63,6 +63,7 @@ def _task_received(sender: Any, request: Any, **_: Any) -> None:
     if not isinstance(message, Message) or message.arrival.lease is None:
         return
     message.starts_later = request.task.Strategy == DEFAULT_STRATEGY  # another one may never use the pool
+    message.acks_late = request.task.acks_late
     request.delivery_info[JOB_FIELD] = lifecycle.job_id(message.arrival.lease)
     request.__class__ = _reporting(request.__class__)
     # Celery would wait for its event loop, which the solo pool blocks. The exception is after a reconnection, when

@@ -44,6 +44,13 @@ class ResultStore:
         )
         return receipt.offset
 
+    async def add(self, mq: Corgi, key: str | bytes, value: bytes, *, expires_s: float | None = None) -> bytes | None:
+        """Like `put`, unless the key has a value; then return that. The read and the write are not atomic."""
+        stored = await self.get(mq, key)
+        if stored is None:
+            await self.put(mq, key, value, expires_s=expires_s)
+        return stored
+
     async def headers_for(self, mq: Corgi, expires_s: float | None) -> list[tuple[str, bytes]] | None:
         """Return the headers of a new value, once the topic keeps values for that long."""
         expires_s = expires_s or self._expires_s
