@@ -92,6 +92,8 @@ RECORDED = [JOB_SYSTEMS, "kafka"]
 def main() -> None:
     parser = arguments()
     options = parser.parse_args()
+    if options.keep and options.peers is RECORDED:
+        options.peers = ["kafka"]
     if options.keep and (len(options.peers) != 1 or "gap" in options.tests):
         parser.error("--keep needs exactly one peer, and no gap test, which kills a node")
     if options.write and (options.systems or not set(options.peers) <= set(RECORDED)):
@@ -228,7 +230,7 @@ def compare(peer: str, options: argparse.Namespace, packages: Packages) -> bool:
 
 
 def compare_jobs(options: argparse.Namespace) -> bool:
-    """Make one run of the job systems. Return False if Redis is missing. Raises PeerError."""
+    """Make one run of the job systems. Return False if Redis or a client is missing. Raises PeerError."""
     if shutil.which("redis-server") is None:
         tell("the job systems are left out: there is no redis-server; on Debian: apt install redis-server")
         return False
@@ -237,11 +239,15 @@ def compare_jobs(options: argparse.Namespace) -> bool:
     if options.install:
         for system in systems:
             system.install(packages)
+    if missing := [system.key for system in systems if system.packages and not system.folder(packages).is_dir()]:
+        tell(f"the job systems are left out: {missing[0]} is not here; --install fetches it")
+        return False
     redis = next(word[2:] for word in output_of("redis-server", "--version").split() if word.startswith("v="))
     run: dict[str, Any] = {
         "began": time.strftime("%Y-%m-%d %H:%M:%S"),
         "machine": machine(os.getloadavg()[0]),
         "versions": {catalog.CORGI: corgi.__version__, catalog.REDIS: redis},
+        "clients": {system.key: system.versions(packages) for system in systems},
     }
     run["rounds"] = rounds.measure_all(systems, options.rounds, options.seconds, packages, tell)
     print(*tables.page(run), sep="\n\n", flush=True)

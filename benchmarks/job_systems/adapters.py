@@ -9,19 +9,19 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 PAYLOAD = "x" * 100
 AT_ONCE = 64
 POLL_S = 0.005
 PATIENCE_S = 30
+SUBSCRIBE_S = 0.5
 TASK = "count"
 
 
 class Adapter:
     """``open``, ``enqueue``, ``call`` and ``work`` are all coroutine functions, or all plain functions."""
-
-    has_call = True
 
     def __init__(self, url: str, queue: str, count: Callable[[], str]) -> None:
         self.url = url
@@ -98,14 +98,17 @@ class Saq(Adapter):
     async def open(self) -> None:
         from saq import Queue
 
-        self.jobs = Queue.from_url(self.url, name=self.queue)
+        self.jobs = Queue.from_url(self.url, name=self.queue, max_concurrent_ops=AT_ONCE)
         await self.jobs.connect()
 
-    async def enqueue(self) -> None:
-        await self.jobs.enqueue(TASK, payload=PAYLOAD)
+    async def enqueue(self) -> Any:
+        return await self.jobs.enqueue(TASK, payload=PAYLOAD)
 
     async def call(self) -> None:
-        await self.jobs.apply(TASK, payload=PAYLOAD, poll_interval=POLL_S)
+        job = await self.enqueue()
+        while not job.completed:
+            with suppress(TimeoutError):  # it misses a notification that precedes its subscription
+                await job.refresh(until_complete=POLL_S)
 
     async def work(self) -> None:
         from saq import Worker
@@ -114,7 +117,7 @@ class Saq(Adapter):
 
 
 class BullMq(Adapter):
-    has_call = False  # its Python client cannot wait for a result
+    completed: asyncio.Event | None = None
 
     async def open(self) -> None:
         from bullmq import Queue
@@ -123,6 +126,19 @@ class BullMq(Adapter):
 
     async def enqueue(self) -> None:
         await self.jobs.add(TASK, PAYLOAD)
+
+    async def call(self) -> None:
+        """Only one job is unfinished at a time, so the next completion is its own."""
+        from bullmq import QueueEvents
+
+        if self.completed is None:
+            completed = self.completed = asyncio.Event()
+            self.events = QueueEvents(self.queue, {"connection": self.url})
+            self.events.on("completed", lambda *_: completed.set())
+            await asyncio.sleep(SUBSCRIBE_S)
+        self.completed.clear()
+        await self.enqueue()
+        await asyncio.wait_for(self.completed.wait(), PATIENCE_S)
 
     async def work(self) -> None:
         from bullmq import Worker
@@ -214,5 +230,5 @@ class Dramatiq(Adapter):
     def work(self) -> None:
         import dramatiq
 
-        dramatiq.Worker(self.broker).start()
+        dramatiq.Worker(self.broker, worker_timeout=1000 if self.on_corgi else round(1000 * POLL_S)).start()
         threading.Event().wait()

@@ -27,6 +27,12 @@ class System(NamedTuple):
     def folder(self, root: Path) -> Path:
         return root / "job-systems" / self.key
 
+    def versions(self, root: Path) -> dict[str, str]:
+        """Return the installed versions of its client library and of redis."""
+        names = {self.key, "redis", "taskiq_redis"}
+        installed = [path.stem.partition("-") for path in sorted(self.folder(root).glob("*.dist-info"))]
+        return {name: version for name, _, version in installed if name in names}
+
     def install(self, root: Path) -> None:
         """Install the packages unless they are there. Raises CalledProcessError."""
         if self.packages and not self.folder(root).is_dir():

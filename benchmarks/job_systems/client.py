@@ -70,9 +70,6 @@ def publish(system: Any, repeat: Repeat, seconds: float) -> None:
 
 def call(system: Any, repeat: Repeat, seconds: float) -> None:
     """Submit one job at a time, and wait for its result."""
-    if not system.has_call:
-        report()
-        return
     for _ in range(WARM_UP_CALLS):
         repeat(system.call, 0, 1)
     report(result_ms=1000 * statistics.median(repeat(system.call, seconds / 2, 1)))

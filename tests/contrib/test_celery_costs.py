@@ -61,6 +61,14 @@ def test_only_a_success_is_never_replaced(backend, first, second):
 
 
 @pytest.mark.long
+def test_group_can_be_saved_again(backend):
+    for members in (["a"], ["a", "b"]):
+        results = [backend.app.AsyncResult(member) for member in members]
+        backend.app.GroupResult("group", results).save()
+    assert [result.id for result in backend.restore_group("group", cache=False)] == ["a", "b"]
+
+
+@pytest.mark.long
 def test_waiting_for_a_result_takes_one_read(backend, costs, monkeypatch):
     key, results = backend.get_key_for_task("task"), backend._results
     value, newest = backend.encode({"status": states.SUCCESS, "result": 7}).encode(), results.newest

@@ -125,12 +125,24 @@ async def test_call_by_name_follows_a_limited_number_of_replacements(mq, monkeyp
     assert (await pending(mq, "t"), await values(mq, "t")) == (0, published)
 
 
-@pytest.mark.parametrize(("call", "code"), [("cancel", "job-over"), ("run_now", "timer-over")])
-async def test_id_of_a_submitted_job_spares_its_replacement(mq, monkeypatch, call, code):
+async def test_job_that_falls_due_meanwhile_can_be_run_now(mq, monkeypatch):
+    async def delaying(shell, request, *arguments, **options):
+        await asyncio.sleep(3 * acts_on_a_timer(request))
+        return await ask_for(shell, request, *arguments, **options)
+
+    await mq.topics.create("t", kind="jobs", results="1h")
+    job = await mq.submit("t", b"x", delay="2s", timer_id="name")
+    monkeypatch.setattr(timer_api, "ask_for", delaying)
+    await mq.jobs.run_now(job.id, group="workers")
+    assert (await job.status()).state == "ready"
+
+
+@pytest.mark.parametrize("call", ["cancel", "run_now"])
+async def test_id_of_a_submitted_job_spares_its_replacement(mq, monkeypatch, call):
     await mq.topics.create("t", kind="jobs", results="1h")
     job = await mq.submit("t", b"old", delay="1h", timer_id="name")
     replace_before(monkeypatch, mq, bool, 1)
-    assert await code_of(getattr(mq.jobs, call)(job.id, group="workers")) == code
+    assert await code_of(getattr(mq.jobs, call)(job.id, group="workers")) == "job-over"
     assert await pending(mq, "t") == 1
 
 

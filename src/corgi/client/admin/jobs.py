@@ -286,7 +286,12 @@ class Jobs:
             return
         route, partition, place, timer_offset = await self._locate(id)
         if isinstance(place, bytes):
-            await fire_timer(self._shell, route, partition, place, timer_offset)
+            try:
+                await fire_timer(self._shell, route, partition, place, timer_offset)
+            except CorgiError as error:
+                if error.code != "timer-over" or not is_submitted(id):
+                    raise
+                await self.run_now(id, group=group)  # it has fallen due meanwhile, or was replaced
             return
         request = s.ExpediteJobs(route.topic, partition, group_name(group), place, by=self._by())
         home = int(route.groups[partition])

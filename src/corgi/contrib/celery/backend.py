@@ -122,6 +122,9 @@ class CorgiBackend(private.Backend):
 
     def _put_result(self, key: bytes, value: str | bytes, state: str) -> None:
         """Read and write in one visit to the client's thread, unless the task already has a state."""
+        if key != _key_being_stored.get():  # a group
+            self.set(key, value)
+            return
         results = self._results
         expires_s = self._failure_expires if state == states.FAILURE else None
         if (stored := self._write(lambda mq: results.add(mq, key, _bytes(value), expires_s=expires_s))) is None:

@@ -91,7 +91,7 @@ class BatchIds(Service):
             raise CorgiError("unsettled", _CONTENDED)
         proof = machine.dedup_ids.find(commit_key(log.topic, log.partition, batch.offset))
         if proof is not None and proof.token == batch.token:
-            return True
+            return batch.offset < log.end  # a standby may have copied the proof before the batch
         # A standby may have copied the ID and the batch, but not the proof.
         if batch.offset < log.start:
             token = batch.token.hex().encode()
