@@ -24,7 +24,7 @@ TOPIC = "invoices"
 PARTITIONS = 6
 USER = "billing"
 PASSWORD = "a password for the test"
-PUBLISH_INTERVAL_S = 0.5
+PUBLISH_INTERVAL_S = 0.2
 LOGIN_INTERVAL_S = 1
 # By default, a new client waits 30 s for a deleted pod whose address is still in the DNS cache.
 KAFKA_QUICK_START = {"socket.connection.setup.timeout.ms": 3000}
@@ -206,8 +206,9 @@ class Traffic:
         while not self._stopping:
             for partition in range(PARTITIONS):
                 producer.produce(TOPIC, _next_value(), partition=partition, on_delivery=delivered)
-            await asyncio.sleep(PUBLISH_INTERVAL_S)
-            producer.poll(0)
+            next_round = time.monotonic() + PUBLISH_INTERVAL_S
+            while (left_s := next_round - time.monotonic()) > 0:
+                producer.poll(left_s)  # a message's latency runs until its report is polled
         producer.flush()
 
     async def _log_in_sdk(self) -> None:
