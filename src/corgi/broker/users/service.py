@@ -88,7 +88,7 @@ class Users(Service):
         """Return whether an HTTP client may read the metrics, or None if it must authenticate first.
 
         ``token`` is one of Corgi's own, or the result of ``authority.verify`` for that of a provider.
-        Raises CorgiError "unsettled" if this node cannot tell yet.
+        Raises CorgiError "unsettled" if its user directory may be stale.
         """
         authority, mode = self.authority, self.authority.policy.files.metrics
         if mode == "off":

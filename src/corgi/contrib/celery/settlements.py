@@ -1,6 +1,6 @@
-"""Settlements on their way from any thread to the client's thread, in order.
+"""An ordered queue of settlements, from any thread to the client's thread.
 
-Each request to the cluster is a replicated write, whatever the number of acknowledgements in it. So an acknowledgement
+Each request to the cluster is a replicated write, regardless of its size. So an acknowledgement
 waits briefly for others, unless the worker is about to run out of prefetched tasks.
 """
 

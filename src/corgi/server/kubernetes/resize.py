@@ -2,7 +2,7 @@
 
 1. Before the StatefulSet changes, the nodes of the surplus pods are drained. They stay members, so that a rollback only
    needs to cancel the drain.
-2. Kubernetes deletes and creates pods. New pods join by themselves (``pod_node``).
+2. Kubernetes deletes and creates pods. New pods join automatically (``pod_node``).
 3. Afterwards the drained nodes are removed.
 
 Nodes that do not run in the pods are left alone.
@@ -20,7 +20,7 @@ from corgi.client.corgi import Corgi
 from corgi.server.kubernetes.members import Connect, ask_any, poll_delays
 from corgi.server.kubernetes.pods import NO_SUCH_NAME, PODS_MAX, Pods
 
-Step = Callable[[Corgi], Awaitable[str]]  # does what it can, and returns what it is still waiting for, or ""
+Step = Callable[[Corgi], Awaitable[str]]  # makes one attempt, and returns the reason to wait, or ""
 
 
 class Resize:
