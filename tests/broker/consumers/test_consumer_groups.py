@@ -547,7 +547,7 @@ def test_idle_group_costs_nothing_per_heartbeat() -> None:
     group = node.services.coordinator.find("billing")
     looked: list[g.Unit] = []
     original = group._check_unit
-    group._check_unit = lambda unit, now: looked.append(unit) or original(unit, now)  # type: ignore[func-returns-value]
+    group._check_unit = lambda unit, *rest: looked.append(unit) or original(unit, *rest)  # type: ignore[func-returns-value]
     for consumer in consumers:
         consumer.beat()
     assert not looked

@@ -284,6 +284,43 @@ def test_reset_reaches_active_members(world: ConsumerFixture) -> None:
     assert one.commit(2) == ""
 
 
+def reset_and_fail_over(world: ConsumerFixture, partition: int) -> None:
+    request = g.ResetGroup(GROUP, ((world.topic, partition, 0),))  # type: ignore[arg-type]
+    assert world.call(world.cluster.leader(world.home), request).error == 0
+    world.cluster.run(0.5)
+    world.cluster.kill(world.cluster.leader(world.home))
+    world.cluster.run(0.5)
+
+
+@pytest.mark.parametrize("reports", [False, True])
+def test_reset_survives_a_coordinator_failover(world: ConsumerFixture, reports: bool) -> None:
+    one = KafkaMember(world, "one")
+    rounds(3, one)
+    one.held[2] = 77
+    reset_and_fail_over(world, 2)
+    one.changed = reports
+    rounds(5, one)
+    assert one.held[2] == 0
+
+
+@pytest.mark.parametrize("reports", [False, True])
+def test_reset_partition_waits_for_its_holder_after_a_failover(world: ConsumerFixture, reports: bool) -> None:
+    one, two = KafkaMember(world, "one"), KafkaMember(world, "two")
+    rounds(3, one)
+    one.busy = True
+    rounds(2, one, two)
+    assert one.target is not None
+    partition = min(one.held.keys() - one.target)
+    reset_and_fail_over(world, partition)
+    one.changed = reports
+    rounds(4, one, two)
+    assert (partition in one.held, partition in two.held) == (True, False)
+    one.busy = False
+    one.work()
+    rounds(5, one, two)
+    assert even(one, two)
+
+
 def test_static_member_continues_after_a_restart(world: ConsumerFixture) -> None:
     old, other = KafkaMember(world, "old", "i"), KafkaMember(world, "other")
     rounds(5, old, other)

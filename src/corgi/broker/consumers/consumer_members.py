@@ -157,9 +157,9 @@ class ConsumerMembers:
             return None
         owned = None if request.owned is None else [(topic, partition, 0) for topic, partition in request.owned]
         epochs = member.epochs
-        if epochs is None:  # it joined an earlier coordinator, and holds at most the units that its cursors name
+        if epochs is None:  # it joined an earlier coordinator, and may hold its own units and those that were reset
             units = list(term.owners.of(group.name)) if owned is None else owned
-            unverified = dict.fromkeys(owned or (), NO_OWNER_EPOCH)
+            unverified = dict.fromkeys(filter(group.was_reset, units) if owned is None else owned, NO_OWNER_EPOCH)
             epochs = MemberEpochs(request.epoch, {**unverified, **group.kept_by(request.member, units)}, request.host)
         serial = epochs.heard(request.epoch, owned, self._host.clock.now(), message.rebalance_ms / 1000)
         known = epochs is member.epochs and epochs.changes == epochs.known

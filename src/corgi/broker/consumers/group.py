@@ -62,8 +62,8 @@ class Member:
     """
 
     __slots__ = (
-        "closed_at", "due", "epochs", "grace_s", "heard_at", "held", "joined_at", "replaced", "seen", "serial",
-        "session", "shown", "size", "stored",
+        "closed_at", "due", "epochs", "grace_s", "heard_at", "held", "is_kafka", "joined_at", "replaced", "seen",
+        "serial", "session", "shown", "size", "stored",
     )  # fmt: skip
 
     def __init__(self, stored: StoredMember, now: float, serial: int) -> None:
@@ -79,6 +79,7 @@ class Member:
         self.shown: dict[Unit, int] = {}  # unit -> owner epoch
         self.due: dict[Unit, int] = {}  # the assignment to show next
         self.epochs: MemberEpochs | None = None
+        self.is_kafka = False
         self.replaced: frozenset[str] = frozenset()  # earlier members of the same instance, whose units it inherits
 
     def expires_at(self) -> float:
@@ -176,6 +177,7 @@ class ConsumerGroup:
             member.session = session
             self._by_session.setdefault(session, {})[name] = None
         if isinstance(message, KafkaHeartbeat):
+            member.is_kafka = True
             member.grace_s = max(CLOSED_GRACE_S, 2 * message.heartbeat_ms / 1000)  # it reconnects at a heartbeat
             self.plan_interval_s = message.assignment_interval_ms / 1000
         member.heard_at = now
@@ -329,6 +331,11 @@ class ConsumerGroup:
         """Return the unit's current or last owner epoch."""
         return self._cursor_of(unit).owner_epoch
 
+    def was_reset(self, unit: Unit) -> bool:
+        """Return whether the unit has had no owner since a reset. Its cursor does not say who may still hold it."""
+        cursor = self._cursor_of(unit)
+        return cursor.owner_epoch > 0 and not cursor.member
+
     @property
     def busy(self) -> bool:
         """Whether the group has work to do now."""
@@ -409,8 +416,9 @@ class ConsumerGroup:
             checks = dict.fromkeys(islice(self._to_check, CHECKS_MAX))
             self._to_check = dict.fromkeys(islice(self._to_check, CHECKS_MAX, None))
         found = []
+        holders = self._possible_holders({unit for unit in checks if self.was_reset(unit)})
         for unit in checks:
-            transfer = self._check_unit(unit, now)
+            transfer = self._check_unit(unit, now, holders)
             if transfer is not None:
                 self.transferring[unit] = transfer.member
                 self._given.add(unit)
@@ -480,7 +488,7 @@ class ConsumerGroup:
         moving = self.transferring or self._leaving or self._barred or self._failed
         return "rebalancing" if moving or self.busy else "stable"
 
-    def _check_unit(self, unit: Unit, now: float) -> Transfer | None:
+    def _check_unit(self, unit: Unit, now: float, holders: Mapping[Unit, str]) -> Transfer | None:
         cursor = self._cursor_of(unit)
         owner = cursor.member
         wanted = self._target.get(unit)
@@ -505,17 +513,25 @@ class ConsumerGroup:
         if wanted is None or barred:
             self._end_move(unit)
             return None
-        if cursor.owner_epoch and not owner:
-            owner = self._possible_holder(unit, wanted)
+        owner = holders.get(unit, owner)
         if owner in self.members and not self._revoke(unit, owner, now):
             return None
         self._end_move(unit)
         return Transfer(unit, cursor.owner_epoch + 1, wanted)
 
-    def _possible_holder(self, unit: Unit, wanted: str) -> str:
-        """Return another member that may still hold a unit, or "". After a reset, its cursor names no member."""
-        names = (name for name, member in self.members.items() if member.held is None or unit in member.held)
-        return next((name for name in names if name != wanted), "")
+    def _possible_holders(self, units: set[Unit]) -> dict[Unit, str]:
+        """Return a member that must first release each of these reset units, if there is one.
+
+        A native member may keep a unit, because it notices the new owner epoch. A KIP-848 member would not.
+        """
+        holders: dict[Unit, str] = {}
+        for name, member in self.members.items() if units else ():
+            if member.held is None:
+                return dict.fromkeys(units, name)
+            for unit in member.held & units:
+                if member.is_kafka or name != self._target.get(unit):
+                    holders[unit] = name
+        return holders
 
     def _revoke(self, unit: Unit, name: str, now: float) -> bool:
         """Take the unit from a member. Return whether it has released the unit, or has run out of time."""
