@@ -10,7 +10,7 @@ from corgi.base import levels
 from corgi.client.core.requests import RequestTracker
 from corgi.client.publish import timers as timer_api
 from corgi.client.transport.requests import ask_for, route_of
-from corgi.wire.steering_messages import FireTimersReply
+from corgi.wire.steering_messages import FireTimers, FireTimersReply
 from corgi.wire.together_messages import PublishTogether, PublishTogetherReply
 
 pytestmark = pytest.mark.long
@@ -146,20 +146,52 @@ async def test_id_of_a_submitted_job_spares_its_replacement(mq, monkeypatch, cal
     assert await pending(mq, "t") == 1
 
 
-async def test_named_timer_counts_as_fired_after_a_lost_reply(mq, monkeypatch):
+def lose_reply_to_firing(monkeypatch):
+    """Lose the first reply to a request that may have fired a timer."""
     answered, lost = RequestTracker._answered, []
 
     def lose_reply(tracker, asked, sent_at, answer, payload):
-        if isinstance(answer, FireTimersReply) and answer.count:
+        if isinstance(answer, FireTimersReply) and acts_on_a_timer(asked.message) and not lost:
             lost.append(answer)
             answer = corgi.CorgiError("outcome-unknown")
         answered(tracker, asked, sent_at, answer, payload)
 
+    monkeypatch.setattr(RequestTracker, "_answered", lose_reply)
+    return lost
+
+
+async def test_named_timer_counts_as_fired_after_a_lost_reply(mq, monkeypatch):
     await mq.topics.create("t")
     await mq.publish("t", b"x", delay="1h", timer_id="name")
-    monkeypatch.setattr(RequestTracker, "_answered", lose_reply)
+    lost = lose_reply_to_firing(monkeypatch)
     await mq.timers.fire("name", topic="t")
     assert (len(lost), await values(mq, "t")) == (1, [b"x"])
+
+
+@pytest.mark.parametrize("ending", ["replaced", "cancelled"])
+async def test_lost_reply_does_not_report_an_ended_timer_as_fired(mq, monkeypatch, ending):
+    async def end_timer(shell, request, *arguments, **options):
+        if isinstance(request, FireTimers) and acts_on_a_timer(request):
+            if ending == "replaced":
+                await mq.publish("t", b"new", delay="1h", timer_id="name", replace=True)
+            else:
+                await mq.timers.cancel("name", topic="t")
+        return await ask_for(shell, request, *arguments, **options)
+
+    await mq.topics.create("t", partitions=1)
+    await mq.publish("t", b"old", delay="1h", timer_id="name")
+    monkeypatch.setattr(timer_api, "ask_for", end_timer)
+    lose_reply_to_firing(monkeypatch)
+    assert await code_of(mq.timers.fire("name", topic="t")) == "outcome-unknown"
+    assert await values(mq, "t") == []
+
+
+async def test_submitted_job_is_known_to_be_replaced_after_a_lost_reply(mq, monkeypatch):
+    await mq.topics.create("t", kind="jobs", results="1h")
+    job = await mq.submit("t", b"old", delay="1h", timer_id="name")
+    replace_before(monkeypatch, mq, bool, 1)
+    lose_reply_to_firing(monkeypatch)
+    assert await code_of(mq.jobs.run_now(job.id, group="workers")) == "job-over"
 
 
 async def test_late_copy_of_a_replacement_changes_nothing(mq, requests):

@@ -41,6 +41,7 @@ from corgi.state.timers import encode_ended
 from corgi.wire.steering_messages import FireTimers, FireTimersReply
 
 FIRED_MAX = 20_000  # timers in one request
+FIRINGS_MAX = 256  # remembered requests that have fired a named timer
 TIMER_COST = 2_048  # of finding or reading one timer, in bytes of the delivery schedule's budget
 
 
@@ -51,6 +52,8 @@ class EarlyRelease(Service):
         self._host = host
         self._router = router
         self._delivering = delivering
+        # The state does not record how a named timer has ended, so only this node can answer a repeated request.
+        self._firings: deque[FireTimers] = deque(maxlen=FIRINGS_MAX)
 
     @handles(FireTimers, permission=rules.may_fire, audit=rules.audit_fire)
     def fire(self, client: ClientSession, message: FireTimers) -> Awaitable[FireTimersReply]:
@@ -66,7 +69,11 @@ class EarlyRelease(Service):
                 if message.id is not None and not _named(group, message):
                     raise CorgiError("timer-over")
                 return FireTimersReply(OK, "", 0, group.machine.partitions[DELAY, int(group.id)].end, more=True)
+            if message in self._firings:
+                return FireTimersReply(OK, "", 1, message.before)
             count, more = await self._fire_all(group, message)
+        if count and is_named(message.id or b""):
+            self._firings.append(message)
         if message.id is not None and group.machine.timers.history.cancelled(message.id):
             raise CorgiError("timer-over", "the delayed message was cancelled")
         return FireTimersReply(OK, "", count, message.before, more)

@@ -289,9 +289,9 @@ class Jobs:
             try:
                 await fire_timer(self._shell, route, partition, place, timer_offset)
             except CorgiError as error:
-                if error.code != "timer-over" or not is_submitted(id):
+                if error.code not in ("timer-over", "outcome-unknown") or not is_submitted(id):
                     raise
-                await self.run_now(id, group=group)  # it has fallen due meanwhile, or was replaced
+                await self.run_now(id, group=group)  # it has been published meanwhile, or was replaced
             return
         request = s.ExpediteJobs(route.topic, partition, group_name(group), place, by=self._by())
         home = int(route.groups[partition])

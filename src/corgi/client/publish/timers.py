@@ -220,7 +220,8 @@ class Timers:
         """Publish a delayed message now, on any kind of topic. The arguments are those of `cancel`.
 
         Raises:
-            CorgiError: "timer-over" if the message is no longer pending.
+            CorgiError: "timer-over" if the message is no longer pending. For a message with a `timer_id`,
+                "outcome-unknown" if a reply was lost and the leader cannot tell whether this call published it.
         """
         if topic is None:
             topic, partition, id_ = timer_parts(id)
@@ -341,7 +342,7 @@ async def fire_timer(shell: Shell, route: TopicRoute, partition: int, id_: bytes
 
     async def fire(up_to: int) -> None:
         request = FireTimers(route.topic, partition, id_, Offset(up_to + 1))
-        await ask(request, error_of=_error_unless_fired, ok_if_repeated="timer-over")
+        await ask(request, error_of=_error_unless_fired, unknown_if_repeated="timer-over")
 
     if not is_named(id_):
         await _fire(shell, route, partition, id_)

@@ -31,7 +31,8 @@ class TimersForwarders:
         """Publish a delayed message now, on any kind of topic. The arguments are those of `cancel`.
 
         Raises:
-            CorgiError: "timer-over" if the message is no longer pending.
+            CorgiError: "timer-over" if the message is no longer pending. For a message with a `timer_id`,
+                "outcome-unknown" if a reply was lost and the leader cannot tell whether this call published it.
         """
         self._thread.call(lambda: self._timers.fire(id, topic=topic))
 
