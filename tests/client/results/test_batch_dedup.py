@@ -93,6 +93,32 @@ async def test_interrupted_submit_leaves_the_id_free(virtual_cluster, monkeypatc
     assert (batch.duplicate, (await submit(mq)).id, await values(mq)) == (False, batch.id, [b"x"] * 2)
 
 
+async def copy_ids_without_batches(cluster, mq, topic):
+    """Give another topic the IDs of BATCHES and their proofs, like a standby that lacks the messages."""
+    source, target = [(await mq.topics.describe(name)).id for name in (BATCHES, topic + ".batches")]
+    for number in cluster.nodes.up():
+        machines = [group.machine for group in cluster.nodes.process_of(number).node.groups]
+        entries = [entry for one in machines for entry in one.dedup_ids.freeze().portable(one.elapsed_ms) if entry]
+        rows = b"".join(row for place, row in entries if place == (source, 0))
+        [machine] = [one for one in machines if (target, 0) in one.partitions]
+        assert rows
+        machine.dedup_ids.copy(target, 0, rows, machine.elapsed_ms, machine.level)
+
+
+@pytest.mark.parametrize("missing", [1, 3])
+async def test_copied_id_without_its_batch_is_free(virtual_cluster, missing):
+    mq = await connected(virtual_cluster, partitions=1)
+    await mq.topics.create("standby", partitions=1, queues=True, keyless=True, results="1h")
+    for topic in [TOPIC, "standby"] + [TOPIC] * (missing - 1):
+        await mq.submit_batch(topic, [b"earlier"])
+    await submit(mq)
+    await asyncio.sleep(1)
+    await copy_ids_without_batches(virtual_cluster, mq, "standby")
+    first, again = [await mq.submit_batch("standby", [b"x"], dedup_id="report") for _ in range(2)]
+    assert (first.duplicate, again.id) == (False, first.id)
+    assert [message.value for message in await stored(mq, "standby")] == [b"earlier", b"x"]
+
+
 async def test_id_is_held_while_the_deleted_batch_may_still_commit(virtual_cluster, monkeypatch):
     take, rivals = BatchClaim.take, []
 

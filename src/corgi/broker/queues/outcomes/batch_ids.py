@@ -3,7 +3,7 @@
 A submitter takes the ID while its transaction is open, and commits afterwards. So the ID may name a batch that never
 came to exist, and each later submitter checks how that transaction has ended.
 
-Invariant: an ID is freed only if its batch was aborted, so at most one batch commits within a window.
+Invariant: an ID is freed only if its batch was aborted or was never copied, so at most one commits within a window.
 """
 
 from __future__ import annotations
@@ -62,10 +62,10 @@ class BatchIds(Service):
             if first is not None and is_held and await self._has_committed(part, results, first):
                 self._host.count("messages_deduplicated")
                 return ClaimBatchIdReply(OK, "", first.token, first.offset)
+            if first is not None and is_held:  # now, because on a standby the caller's batch may get the same offset
+                await self._write(part, Freed((key,), first.token))
             if message.offset < 0:
                 return ClaimBatchIdReply(OK)
-            if first is not None and is_held:
-                await self._write(part, Freed((key,), first.token))
             retention_ms = results.settings.retention_ms
             window_ms = message.window_ms if retention_ms == UNLIMITED else min(message.window_ms, retention_ms)
             await self._write(part, BatchEntry(digest, message.token, window_ms, portable=key, offset=message.offset))
