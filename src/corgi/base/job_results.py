@@ -34,7 +34,8 @@ TOKEN_CHARACTERS = 24
 RESULT_BYTES_MAX = 512 * KIB
 PROGRESS_BYTES_MAX = 4 * KIB
 BATCH_JOBS_MAX = 100_000
-COPIES_MAX = 200  # of one job, whose offsets are recorded
+COPIES_MAX = 10_000  # of one job, whose offsets are recorded
+RECENT_COPIES = 200  # these stay recorded after their messages are deleted
 
 State = Literal[
     "delayed", "ready", "running", "retrying",
@@ -107,10 +108,11 @@ def offset_key(token: bytes) -> bytes:
     return token + b"/offset"
 
 
-def encode_offsets(offsets: Iterable[int]) -> bytes:
-    """Return the value under an ``offset_key``."""
+def encode_offsets(offsets: Iterable[int], log_start: int) -> bytes:
+    """Return the value under an ``offset_key``. An old message is kept while a reset can still reopen it."""
     newest = sorted(set(offsets), reverse=True)[:COPIES_MAX]
-    return b" ".join([b"%d" % offset for offset in newest])
+    older = [offset for offset in newest[RECENT_COPIES:] if offset >= log_start]
+    return b" ".join([b"%d" % offset for offset in newest[:RECENT_COPIES] + older])
 
 
 def decode_offsets(value: bytes | None) -> list[int]:

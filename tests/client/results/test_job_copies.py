@@ -10,7 +10,8 @@ from aiokafka import AIOKafkaProducer
 
 import corgi
 from backup.backup_support import RestoredCluster
-from corgi.base import levels
+from corgi.base import job_results, levels
+from corgi.broker.queues.outcomes import reports
 from corgi.client.admin import letter_copies
 from corgi.testing.embedded import Broker
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
@@ -117,6 +118,37 @@ async def test_cancellation_reaches_every_reopened_message(virtual_cluster, dela
     assert await (mq.jobs.cancel(job.id, group=GROUP) if by_id else job.cancel())
     assert await state_of(job) == "cancelled"
     assert [message.value for message in await acknowledge_all(mq)] == [b"other"]
+
+
+async def test_cancellation_reaches_the_oldest_of_many_copies(virtual_cluster, monkeypatch):
+    monkeypatch.setattr(job_results, "RECENT_COPIES", 2)
+    mq = await connected(virtual_cluster, partitions=1)
+    job = await mq.submit(TOPIC, b"x")
+    for _ in range(4):
+        await reject_all(mq)
+        await mq.dead_letters(TOPIC, group=GROUP).replay()
+    await mq.groups.reset(GROUP, TOPIC, to="earliest")
+    assert await job.cancel()
+    assert await state_of(job) == "cancelled"
+    assert [message.offset for message in await acknowledge_all(mq)] == []
+
+
+def test_record_of_copies_drops_only_old_deleted_messages():
+    for log_start, oldest in ((0, 0), (50, 50), (290, 100)):
+        value = job_results.encode_offsets(range(300), log_start)
+        assert sorted(job_results.decode_offsets(value)) == list(range(oldest, 300))
+
+
+async def test_status_follows_copies_whose_records_exceed_one_read(virtual_cluster, monkeypatch):
+    mq = await connected(virtual_cluster, partitions=1)
+    jobs = [await mq.submit(TOPIC, b"x") for _ in range(3)]
+    await reject_all(mq)
+    await mq.dead_letters(TOPIC, group=GROUP).replay()
+    monkeypatch.setattr(reports, "REPLY_BYTES_MAX", 1)
+    results = asyncio.gather(*[job.result() for job in jobs])
+    await asyncio.sleep(1)
+    async with working(mq, upper):
+        assert await results == [b"X"] * 3
 
 
 async def reopened_beside_dead_copies(mq, position, delay=None):

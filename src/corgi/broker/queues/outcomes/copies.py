@@ -38,7 +38,7 @@ class JobCopies:
         try:
             known = await self._recorded(part, results, token)
             known = known or await self._with_originals(part, token, {offset}, strict=False)
-            value = job_results.encode_offsets([offset, *known])
+            value = job_results.encode_offsets([offset, *known], part.log.start)
             batch = encode_batch([(job_results.offset_key(token), value, (), self._host.wall_ms())])
             body = encode_data([(results.topic, results.partition, batch)])
             outcome = await submit(

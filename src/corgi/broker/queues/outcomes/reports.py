@@ -229,8 +229,10 @@ class Inquiry:
         if not indexes:
             return []
         keys = [offset_key(self.unfinished[index].token) for index in indexes]
-        records = await self._readers.results.read(self._group.id, self._results, keys, REPLY_BYTES_MAX)
-        for index, record in zip(indexes, records, strict=False):
+        records: list[KeyRecord | None] = []
+        while unread := keys[len(records) :]:
+            records += await self._readers.results.read(self._group.id, self._results, unread, REPLY_BYTES_MAX)
+        for index, record in zip(indexes, records, strict=True):
             if record is not None:
                 self._messages[index] = [at for at in decode_offsets(record.value) if at < self._part.log.end]
         current = {index: self._current_of(self._messages.get(index, [])) for index in indexes}
