@@ -15,6 +15,7 @@ NUMBERS = frozenset({int, float, bool, type(None)})
 SEQUENCES = (list, tuple, set, frozenset, deque)
 GROWING = (dict, list, set, frozenset, deque, array, bytearray)
 KEYED_BY_CLUSTER = re.compile(r"(?:self\.|^    )(\w+): (?:dict|set|Counter)\[(?:GroupId|NodeId)\b", re.MULTILINE)
+ALWAYS_COUNTED = frozenset({"GroupWatch._selected"})  # bounded, but each entry costs time in every periodic scan
 
 
 class Census:
@@ -111,7 +112,8 @@ def _tables(kind, *attributes):
     members = [item for base in kind.__mro__ for item in vars(base).items()]
     slots = [name for name, member in members if isinstance(member, MemberDescriptorType)]
     bounded = {name for base in filter(_is_product, kind.__mro__) for name in _keyed_by_cluster(base.__module__)}
-    return [(name, f"{kind.__name__}.{name}", name not in bounded) for name in (*slots, *attributes)]
+    tables = {name: f"{kind.__name__}.{name}" for name in (*slots, *attributes)}
+    return [(name, table, name not in bounded or table in ALWAYS_COUNTED) for name, table in tables.items()]
 
 
 @cache

@@ -45,6 +45,9 @@ BOUNDED = {
     "one entry for each counter, kind of request or service": (
         "Node.counters", "Requests._counts", "Agenda._deadlines",
     ),
+    "the Paxos groups that have ever stored an object": ("Probe._watch", "Offloading._watch"),
+    "the Paxos groups with a compacted internal topic of several batches": ("Compaction._watch",),
+    "the Paxos groups with a recent command, which may be a tick": ("Ticks._watch",),
     "one entry for each object store": ("Probe._probed",),
     "a fixed amount for each node or Paxos group": (
         "Machine.windows", "Coordinators.by_home", "Sender._groups", "FailureDetector.stalls", "Retention._quiet",
@@ -63,6 +66,7 @@ class LeakCheck:
         self._cluster = cluster
         self._mq = mq
         self._initial = self._census().entries
+        del self._initial["GroupWatch._selected"]  # a new cluster is still raising its feature level
 
     async def verify(self):
         try:

@@ -7,6 +7,8 @@ import pytest
 
 from corgi.broker.consumers.owners import Owners
 from corgi.broker.queues import sessions
+from corgi.broker.service.changes import GroupChanges
+from corgi.broker.transactions.decisions import Decisions
 from corgi.client.core.routing import Routing
 from corgi.state.settled_sets import SettledSets
 from model import leaks
@@ -31,6 +33,15 @@ def test_census_counts_nested_entries_but_no_bounded_ones():
     assert census.mentions == {"Routing.topics": 1}
 
 
+def test_census_counts_the_groups_that_a_scan_still_visits():
+    changes = GroupChanges(["a", "b"])
+    watch = changes.watch()
+    for _ in range(3):
+        changes.recent |= {0, 1}
+        watch.select(bool)
+    assert Census([watch]).entries["GroupWatch._selected"] == 2
+
+
 @pytest.mark.long
 def test_remains_of_a_consumer_group_are_found(monkeypatch):
     monkeypatch.setattr(Owners, "prune", lambda *_: None)
@@ -45,6 +56,13 @@ def test_remains_of_a_topic_are_found(monkeypatch):
 
     monkeypatch.setattr(SettledSets, "close", keep_partitions)
     with pytest.raises(Mismatch, match=r"a leak in SettledSets\.by_partition"):
+        JobRun.check(*PROGRAM)
+
+
+@pytest.mark.long
+def test_scan_that_keeps_visiting_an_idle_group_is_found(monkeypatch):
+    monkeypatch.setattr(Decisions, "_has_records", lambda *_: True)
+    with pytest.raises(Mismatch, match=r"a leak in GroupWatch\._selected"):
         JobRun.check(*PROGRAM)
 
 
