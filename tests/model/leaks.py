@@ -48,6 +48,7 @@ BOUNDED = {
     "the Paxos groups that have ever stored an object": ("Probe._watch", "Offloading._watch"),
     "the Paxos groups with a compacted internal topic of several batches": ("Compaction._watch",),
     "the Paxos groups with a recent command, which may be a tick": ("Ticks._watch",),
+    "the Paxos groups that await their preferred leader, since a leap looks like a slow link": ("Leadership._watch",),
     "one entry for each object store": ("Probe._probed",),
     "a fixed amount for each node or Paxos group": (
         "Machine.windows", "Coordinators.by_home", "Sender._groups", "FailureDetector.stalls", "Retention._quiet",
