@@ -341,6 +341,25 @@ def test_calls_per_published_message() -> None:
     assert found["awaited"] < 12, found
 
 
+async def test_calls_per_submitted_job(virtual_cluster) -> None:
+    """Count the calls until each of 50 callers waits for its answer."""
+    async with corgi.connect(virtual_cluster.servers) as mq:
+        await mq.topics.create("t", kind="jobs", results="1h")
+        await mq.submit("t", b"")
+        calls = [mq.submit("t", b"") for _ in range(50)]
+        work = Work()
+        with work.counted():
+            for call in calls:
+                call.send(None)
+        await mq.flush()
+        await asyncio.sleep(1)
+        with work.counted():
+            for call in calls:
+                with pytest.raises(StopIteration):
+                    call.send(None)
+    assert work.calls / len(calls) < 35
+
+
 def test_calls_per_consumed_message() -> None:
     batch = encode_batch([(None, b"x" * 100, [], 1_700_000_000_000)] * MANY)
     delivery = Delivery(0, memoryview(batch), 0, MANY, -1, MANY)  # type: ignore[arg-type]

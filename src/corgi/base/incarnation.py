@@ -6,6 +6,7 @@ history under that id. It is created when a cluster is founded, restored from a 
 
 from __future__ import annotations
 
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Annotated, Literal
 
@@ -102,6 +103,7 @@ def same_history(one: str, other: str) -> bool:
     return one == other or ("" in (one, other) and (one or other).startswith(UPGRADED))
 
 
+@lru_cache(maxsize=64)
 def history_id(cluster: str, incarnation: str) -> str:
     """Return the name of a history in handles that outlast a connection, such as receipts.
 

@@ -42,6 +42,8 @@ class KeyedPartitions(dict[bytes, int]):
         self.count = count
 
     def __missing__(self, key: bytes) -> int:
+        if self.count == 1:
+            return 0
         if len(self) >= CACHED_KEYS_MAX:
             self.clear()
         partition = self[bytes(key)] = partition_of(key, self.count)

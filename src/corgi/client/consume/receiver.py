@@ -57,9 +57,11 @@ class Receiver(Generic[V]):
         """
         pump, timeout_s = self._pump, receive_timeout(limit, timeout)
         pump.shell.check_loop()
+        if (messages := pump.take(limit, 0)) or timeout_s == 0:
+            return messages
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while not (messages := pump.take(limit, 0)) and timeout_s != 0:
+                while not (messages := pump.take(limit, 0)):
                     await pump.wait()
                 return messages
         return []

@@ -39,7 +39,7 @@ class TopicRoute:
 
     __slots__ = (
         "available", "batch_bytes_max", "groups", "info", "keyed", "name", "needs_key", "partitions", "priorities",
-        "queues", "topic",
+        "queues", "settings", "topic",
     )  # fmt: skip
 
     def __init__(self, info: TopicInfo) -> None:
@@ -49,7 +49,7 @@ class TopicRoute:
         self.groups = info.groups
         self.partitions = len(info.groups)
         self.keyed = KeyedPartitions(self.partitions)
-        settings = info.settings
+        settings = self.settings = info.settings
         self.queues = settings.queues
         self.available = settings.is_available
         self.needs_key = not settings.accepts_keyless if settings.queues else settings.compacted

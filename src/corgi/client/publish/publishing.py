@@ -319,7 +319,7 @@ class Publisher:
     def _check_job_options(self, topic: str, priority: int | None, expires: Expiry | None) -> None:
         route = self._shell.core.routing.topics.get(topic)
         if route is not None:
-            check_job_options(topic, route.info.settings, priority, expires=expires is not None)
+            check_job_options(topic, route.settings, priority, expires=expires is not None)
 
     def _enqueue(
         self,

@@ -33,6 +33,7 @@ logger = logging.getLogger("corgi.client")
 
 WORKER_WAIT_S = 0.5  # for a worker that is starting, or is attaching to a new leader
 NAME_ATTEMPTS = 5  # for a timer's name whose holders keep ending
+_NOT_ONCE = Once(None, None, None, None, None)
 
 
 class RequestOptions(TypedDict, total=False):
@@ -60,7 +61,7 @@ class SubmitOptions(RequestOptions, total=False):
 async def route_with_results(shell: Shell, topic: str) -> TopicRoute:
     """Return a topic's route. Raises "unknown-topic", or "invalid-argument" if it has no results."""
     route = shell.core.routing.topics.get(topic_name(topic)) or await route_of(shell, topic)
-    if not route.info.settings.results_group:
+    if not route.settings.results_group:
         hint = 'create the topic with queues=True and results="1d"'
         raise CorgiError("invalid-argument", f"the topic {topic!r} was created without results", hint=hint)
     return route
@@ -90,11 +91,11 @@ class Submitter:
         headers = with_token(job_headers(options.get("headers"), priority, expires, self._shell.wall), token)
         if request:
             headers.append((job_results.REQUEST, b"true"))
-        check_job_options(topic, route.info.settings, priority, expires=expires is not None)
-        once = Once(*map(options.get, Once._fields))  # type: ignore[arg-type]
+        check_job_options(topic, route.settings, priority, expires=expires is not None)
+        once = Once(*map(options.get, Once._fields)) if options else _NOT_ONCE  # type: ignore[arg-type]
         if options.get("replace", False) is not False:
             return await self._replace(topic, value, decode, options, headers, once)
-        if any(option is not None for option in once):
+        if once != _NOT_ONCE:
             return await self._submit_once(topic, value, decode, options, headers, once)
         receipt = await self._publisher.publish(
             topic, value, key=options.get("key"), headers=headers, partition=options.get("partition"),
@@ -217,5 +218,5 @@ async def _withdraw(submitting: asyncio.Task[SubmittedJob[R]]) -> None:
 
 
 def _check_options(options: RequestOptions, allowed: frozenset[str], call: str) -> None:
-    if unknown := sorted(options.keys() - allowed):
+    if options and (unknown := sorted(options.keys() - allowed)):
         raise CorgiError("invalid-argument", f"{call} has no option {', '.join(unknown)}")

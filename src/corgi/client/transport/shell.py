@@ -7,7 +7,6 @@ import contextlib
 import logging
 import os
 import random
-import secrets
 import socket
 import time
 import weakref
@@ -56,7 +55,7 @@ class Shell:
         seeds: Sequence[Address],
         *,
         chance: Callable[[], float] = random.random,
-        token: Callable[[], str] = lambda: secrets.token_hex(8),
+        token: Callable[[], str] = lambda: os.urandom(8).hex(),
         wall: Callable[[], float] = time.time,
         process_name: str = "",
         encrypt: Callable[[Connection, str], asyncio.BaseProtocol] = lambda connection, _: connection,
