@@ -23,6 +23,7 @@ from corgi.client.consume.timed import cached_settings, finish_with_result, open
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.core.routing import TopicRoute
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.publish.first_values import publish_first
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.prepared import Draft
 from corgi.client.publish.transaction_api import prepared_messages_of
@@ -79,6 +80,7 @@ __all__ = [
     "open_lender",
     "prepared_messages_of",
     "provider_timeout_s",
+    "publish_first",
     "receive_leases",
     "renew_login",
     "replay_copies",

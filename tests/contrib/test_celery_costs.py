@@ -8,25 +8,27 @@ import celery_tasks
 import pytest
 from celery import states
 
+from corgi._internal import publish_first
 from corgi.client.core.client import Client
 from corgi.contrib import jobs
-from corgi.contrib.celery import settlements
-from corgi.contrib.celery.settlements import BUSY_LINGER_S, BUSY_TASKS, LINGER_S, Settlements
-from corgi.wire.lookup_messages import LookUpKey
+from corgi.contrib.jobs import settlements
+from corgi.contrib.jobs.settlements import BUSY_LINGER_S, BUSY_TASKS, LINGER_S, Settlements
+from corgi.wire.lookup_messages import LookUpKey, PublishFirst
 from waiting import PATIENCE_S
 
 
 @pytest.fixture
 def backend(servers, name, patient_adapters):
     with celery_tasks.create(f"corgi://{servers}/{name[-60:].strip('-')}") as app:
-        app.backend.mark_as_done("creates the topic", 0)
+        for task in ("creates the topic", "starts its index"):
+            app.backend.mark_as_done(task, 0)
         yield app.backend
     jobs.close_clients()
 
 
 @pytest.fixture
 def costs(backend, monkeypatch):
-    """Count the visits to the client's thread, and the reads by key."""
+    """Count the visits to the client's thread, the reads by key, and the writes that need no read."""
     counts, wait_for, ask = Counter(), jobs.ProcessClient.wait_for, Client.ask
 
     def visit(*arguments):
@@ -34,7 +36,8 @@ def costs(backend, monkeypatch):
         return wait_for(*arguments)
 
     def request(core, message, *arguments, **options):
-        counts["reads"] += isinstance(message, LookUpKey)
+        if kind := {LookUpKey: "reads", PublishFirst: "first values"}.get(type(message)):
+            counts[kind] += 1
         return ask(core, message, *arguments, **options)
 
     monkeypatch.setattr(jobs.ProcessClient, "wait_for", visit)
@@ -43,9 +46,39 @@ def costs(backend, monkeypatch):
 
 
 @pytest.mark.long
-def test_first_result_takes_one_visit(backend, costs):
+def test_first_result_takes_one_request(backend, costs):
     backend.mark_as_done("task", 1)
-    assert costs == {"visits": 1, "reads": 1}
+    assert costs == {"visits": 1, "first values": 1}
+    assert backend.get_task_meta("task", cache=False)["result"] == 1
+
+
+@pytest.mark.long
+def test_result_after_a_state_is_not_tried_as_the_first(backend, costs):
+    backend.mark_as_started("task")
+    backend.mark_as_done("task", 1)
+    assert costs == {"visits": 3, "reads": 2}
+
+
+@pytest.mark.long
+def test_success_with_a_lost_reply_is_stored_once(backend, monkeypatch):
+    async def lose_reply(*arguments):
+        assert await publish_first(*arguments)
+        return False
+
+    monkeypatch.setattr("corgi.contrib.jobs.results.publish_first", lose_reply)
+    backend.mark_as_done("task", 1)
+    seen = []
+    backend.wait_for("task", on_message=seen.append)
+    assert [meta["result"] for meta in seen] == [1]
+
+
+@pytest.mark.long
+def test_forgotten_task_gets_a_new_result(backend):
+    for task, result in (("task", 1), ("other", 0)):
+        backend.mark_as_done(task, result)
+    backend.forget("task")
+    backend.mark_as_done("task", 2)
+    assert backend.get_task_meta("task", cache=False)["result"] == 2
 
 
 @pytest.mark.long
@@ -54,6 +87,7 @@ def test_first_result_takes_one_visit(backend, costs):
 def test_only_a_success_is_never_replaced(backend, first, second):
     for state, text in ((first, "first"), (second, "second")):
         backend.store_result("task", ValueError(text) if state in states.EXCEPTION_STATES else text, state)
+        backend.mark_as_done(f"a task after the {text} state", 0)
     meta = backend.get_task_meta("task", cache=False)
     assert (meta["status"], str(meta["result"])) == (
         (first, "first") if first == states.SUCCESS else (second, "second")
@@ -86,6 +120,20 @@ def test_waiting_for_a_result_takes_one_read(backend, costs, monkeypatch):
     assert costs == {"visits": 1, "reads": 2}
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("tasks", "acks_late", "is_sent"), [(1, True, True), (2, True, False), (1, False, False)])
+def test_idle_worker_sends_a_late_acknowledgement_at_once(backend, monkeypatch, tasks, acks_late, is_sent):
+    monkeypatch.setattr(Settlements, "_linger", lambda *_: None)
+    with backend.app.connection() as connection, connection.SimpleQueue("tasks") as queue:
+        for _ in range(tasks):
+            queue.put("task")
+        message, *_ = [queue.get(timeout=PATIENCE_S) for _ in range(tasks)]
+        message.acks_late = acks_late
+        message.ack()
+        message.source.broker.call(lambda _: asyncio.sleep(0))
+        assert message.arrival.lease.settled == is_sent
+
+
 class Loop:
     """A clock and one timer."""
 
@@ -114,7 +162,7 @@ def loop(monkeypatch):
 
 
 def settlements_with(unstarted):
-    return Settlements(SimpleNamespace(post=lambda function, *arguments: function(*arguments)), lambda: unstarted)
+    return Settlements(lambda function, *arguments: function(*arguments), lambda: unstarted)
 
 
 @pytest.mark.parametrize(

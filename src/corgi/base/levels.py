@@ -127,6 +127,7 @@ RENEWED_TRANSACTIONS = Level(8)  # a producer can ask for a short life of its tr
 BATCH_IDS = Level(8)  # a deduplication entry can name a batch that is not committed yet
 SLEEPING_BATCHES = Level(8)  # a leader ends the postponement of a batch when one of its jobs ends
 RESERVE_REPORTS = Level(8)  # full nodes report what their reserves admit, so that more than deletions can pass
+FIRST_VALUES = Level(8)  # every node knows the request that stores the first message of a key
 BATCH_CANCELLATION = Level(8)  # one request cancels a batch's jobs, which the results topic keeps for a cancelled batch
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.

@@ -241,7 +241,7 @@ class _Consumer(Consumer):
         error = private.exception_of(message)
         if error is not None:  # the Retries middleware has enqueued another message
             self.source.settle(partial(message.received.record_failure, error))
-        self.source.settle(message.received.ack)
+        self.source.acknowledge(message.received)
 
     def nack(self, message: MessageProxy) -> None:
         if message.actor_name not in self._broker.actors:  # the Results middleware would store nothing

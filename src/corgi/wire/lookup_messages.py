@@ -1,4 +1,4 @@
-"""The request that reads the messages of one key."""
+"""The requests that read the messages of one key, and that store its first one."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 from corgi.base.ids import TopicId
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.queue_bounds import KEY_BYTES_MAX
-from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_partition, check_range
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_batches, check_partition, check_range
 
 HISTORY_MAX = 10_000  # messages in one reply
 WAIT_MS_MAX = 30_000
@@ -55,3 +55,26 @@ class LookUpKeyReply(WireMessage, frozen=True, array_like=True, gc=False):
     error: int
     message: str = ""
     more: bool = False
+
+
+class PublishFirst(WireRequest, frozen=True, array_like=True, gc=False):
+    """Stores the one message in the payload, if the leader can tell at once that its key has had none."""
+
+    TYPE: ClassVar[int] = 360
+    topic: TopicId
+    partition: int
+    length: int
+    timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+
+    def check_payload(self, payload: memoryview) -> None:
+        check_batches([self.length], payload)
+
+
+class PublishFirstReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 488
+    error: int
+    message: str = ""

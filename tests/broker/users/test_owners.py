@@ -35,6 +35,7 @@ from corgi.wire import transaction_messages as t
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.delay_messages import PublishLater
 from corgi.wire.filter_messages import SetFilter
+from corgi.wire.lookup_messages import PublishFirst
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules
 from corgi.wire.spool_messages import Spool
 from corgi.wire.user_messages import CERTIFICATE, Login
@@ -322,6 +323,18 @@ def test_audit_entries_have_one_style_and_no_internals() -> None:
         ("delete-topic", "jobs", ""),
         ("put-schedule", "tick", "topic=news, cron=@yearly, zone=UTC"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("grants", "is_denied"),
+    [({"consume": ["results"]}, True), ({"publish": ["results"]}, True),
+     ({"consume": ["results"], "publish": ["results"]}, False)],
+)  # fmt: skip
+def test_first_value_needs_read_and_write(grants: dict[str, list[str]], is_denied: bool) -> None:
+    world = OwnershipFixture()
+    request = PublishFirst(world.create("results", cleanup="compact"), 0, len(BATCH))
+    assert not world.admin.change(Edit("grant", rules=tuple(map(record_of, expand("reader", **grants)))))
+    assert (world.reader.code(request, BATCH) == DENIED) == is_denied
 
 
 def test_publisher_cannot_hide_a_message_from_a_foreign_group() -> None:

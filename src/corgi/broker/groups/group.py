@@ -115,6 +115,12 @@ class Group:
         return self.machine.epoch if self.is_serving or announced is None else max(announced.epoch, self.machine.epoch)
 
     @property
+    def has_every_write(self) -> bool:
+        """See ``PaxosGroup``. A follower can acknowledge a forwarded command before the leader applies it."""
+        has_earlier_ballots = self.replica.leading and self.machine.leader_ballot == self.replica.ballot
+        return has_earlier_ballots and not self.forwarded and not self.proposals.abandoned_to
+
+    @property
     def newest_set(self) -> ReplicaSet:
         """The latest replica set that this node has applied or heard of."""
         own, announced = self.machine.replica_set, self.announced

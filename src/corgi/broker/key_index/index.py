@@ -104,6 +104,11 @@ class KeyIndex:
             return self.tail.expiring
         return any((part if isinstance(part, Memtable) else part.footer).expiring for part in self._parts(first, end))
 
+    def has_unreadable(self) -> bool:
+        """Return whether the key of a stored message is unknown, because its batch is lost."""
+        is_complete = self.tail.complete and all(run.footer.complete for run in self.runs)
+        return not is_complete and bool(self.find(UNREADABLE, self.log.start, self.log.end, 1)[0])
+
     def covered_to(self, offset: int) -> Offset:
         """Return the end of the covered range that starts at ``offset``."""
         offset = max(offset, self.log.start)

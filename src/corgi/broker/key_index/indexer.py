@@ -26,7 +26,7 @@ from corgi.broker.key_index.memtable import Memtable
 from corgi.broker.key_index.merging import choose_merge, merge
 from corgi.broker.key_index.runs import Run, StalledRun
 from corgi.broker.service.tasks import WAIT, Steps, Task
-from corgi.delivery.turns import Job
+from corgi.delivery.turns import Job, Turn
 from corgi.delivery.values import Values
 from corgi.state.index import Entry
 
@@ -78,6 +78,11 @@ class Indexer:
     def wake(self) -> None:
         """The log has changed."""
         self._follower.wake()
+
+    def catch_up(self) -> None:
+        """Index the next few batches now, instead of at the end of the iteration."""
+        if self._follower.run(Turn(1, STEP_COST)):
+            self._follower.wake()
 
     def retry(self) -> None:
         """Retry reads and writes that failed, and look for maintenance work. Called periodically."""

@@ -10,7 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.limits import MIB
 from corgi.base.records import read_batch
-from corgi.broker.key_index.index import UNREADABLE, KeyIndex
+from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.indexer import RECORD_COST
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.delivery.values import Values
@@ -90,7 +90,7 @@ class KeySearch:
 
     def _check_complete(self) -> Steps[None]:
         """Raise "record-lost" instead of reporting that a key is absent, if it may be in a lost batch."""
-        if self._index.find(UNREADABLE, self._log.start, self._log.end, 1)[0]:
+        if self._index.has_unreadable():
             raise CorgiError("record-lost", "the key was not found, but some messages of its partition are lost")
         yield LOOKUP_COST
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable
@@ -93,7 +94,10 @@ class Memtable:
             self._scanned += len(self.hashes) - start
             positions = (np.frombuffer(self.hashes, np.int64)[start:] == key_hash).nonzero()[0][:limit]
             return [self.offsets[start + i] for i in positions.tolist()]
-        return [self.offsets[i] for i, one in enumerate(self.hashes[start:], start) if one == key_hash][:limit]
+        hashes = self.hashes[start:]
+        if key_hash.to_bytes(8, sys.byteorder, signed=True) not in hashes.tobytes():  # much faster than the loop
+            return []
+        return [self.offsets[i] for i, one in enumerate(hashes, start) if one == key_hash][:limit]
 
     def between(self, first: int, end: int) -> tuple[list[int], list[int]]:
         """Return the offsets from ``first`` to before ``end`` that hold a message, and their hashes."""

@@ -120,6 +120,12 @@ class KeyIndexes(Service):
             self._looked_up_at[log] = self._host.clock.now()
         return index
 
+    def catch_up(self, log: PartitionLog) -> None:
+        """Index a partition's last few batches now. No task may call this."""
+        indexer = self.indexers.get(log)
+        if indexer is not None and indexer.index.tail.end < log.end:
+            indexer.catch_up()
+
     def sets_of(self, group: GroupId, log: PartitionLog) -> Collection[Settled]:
         """Return the settled sets of a partition's consumer groups."""
         hosted = self._host.groups[group]
@@ -188,9 +194,7 @@ class KeyIndexes(Service):
             indexer.wake()
             for appended in self.when_appended:
                 appended(log)
-        elif log.end - indexer.index.tail.end >= UNUSED_LAG:
-            indexer.wake()
-        elif indexer.index.grown is not None:
+        elif indexer.index.grown is not None or log.end - indexer.index.tail.end >= UNUSED_LAG:
             self._host.later(indexer.wake)  # so that the publisher's reply does not wait for indexing and dispatch
 
     # -- searching ----------------------------------------------------------------------------------------------------

@@ -35,6 +35,7 @@ from corgi.broker.election.liveness import LivenessChecks
 from corgi.broker.groups.object_reads import ObjectReads
 from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.groups.values import Values
+from corgi.broker.key_index.first_values import FirstValues
 from corgi.broker.key_index.lookups import KeyLookups
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.key_index.service import KeyIndexes
@@ -379,6 +380,7 @@ class Services:
             self.traces,
             self.key_indexes,
             self.key_lookups,
+            FirstValues(node, self.router, self.key_indexes),
             self.queue_files,
             self.led_partitions,
             self.queues,

@@ -100,6 +100,14 @@ class PaxosGroup(Protocol):
         ...
 
     @property
+    def has_every_write(self) -> bool:
+        """Whether this node leads, and has applied every write that was acknowledged or given up so far.
+
+        A deposed leader may believe so too, so only a fenced command may depend on this.
+        """
+        ...
+
+    @property
     def newest_set(self) -> ReplicaSet: ...
 
     @property

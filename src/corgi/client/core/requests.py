@@ -30,6 +30,7 @@ from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.group_messages import Commit, GroupHeartbeat
+from corgi.wire.lookup_messages import PublishFirst
 from corgi.wire.messages import Fetch, InitProducer, Metadata, WireMessage
 from corgi.wire.poll_messages import Poll
 from corgi.wire.queue_messages import SettleMessages, Work
@@ -47,7 +48,7 @@ ANY_GROUP = 0  # requests that concern no partition go to the metadata group
 # another has replaced it as leader, they are sent again without waiting for the connection to time out.
 _HEDGED = frozenset({
     PublishLater, PublishOnce, PublishTogether, CancelTimer, Metadata, InitProducer, Commit, SettleMessages,
-    Atomic, Transact, OpenTransaction, EndTransaction, Prepare, Settle,
+    Atomic, Transact, OpenTransaction, EndTransaction, Prepare, Settle, PublishFirst,
 })  # fmt: skip
 _CONSUMING = (Work, GroupHeartbeat, SettleMessages, Commit)  # consumers repeat these, so no caller may see their errors
 DISK_FULL_WARNING_S = 60.0  # between warnings that consumers wait for disk space

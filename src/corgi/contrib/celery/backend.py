@@ -59,6 +59,7 @@ class CorgiBackend(private.Backend):
             connect_timeout_s=conf.broker_connection_timeout,
         )
         self._read_ahead: dict[bytes, bytes | None] = {}
+        self._last_key = b""  # of the task whose state was stored last
         failures = conf.get("result_failure_expires")
         self._failure_expires = None if failures is None else self.prepare_expires(failures)
         self._chords_expire = getattr(self, "chord_expires", self.expires)
@@ -127,9 +128,13 @@ class CorgiBackend(private.Backend):
             return
         results = self._results
         expires_s = self._failure_expires if state == states.FAILURE else None
-        if (stored := self._write(lambda mq: results.add(mq, key, _bytes(value), expires_s=expires_s))) is None:
-            return
-        if self.decode_result(stored)["status"] != states.SUCCESS:
+        is_first_state = key != self._last_key
+        self._last_key = key
+        add = (
+            results.add_new if state == states.SUCCESS and is_first_state else partial(results.add, expires_s=expires_s)
+        )
+        stored = self._write(lambda mq: add(mq, key, _bytes(value)))
+        if stored is not None and self.decode_result(stored)["status"] != states.SUCCESS:
             self.set(key, value, expires_s)
 
     def delete(self, key: bytes) -> None:

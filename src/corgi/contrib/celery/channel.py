@@ -28,8 +28,8 @@ from corgi.contrib.celery.errors import ClusterUnavailable, RequestRefused, tran
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.routes import is_reply_name
 from corgi.contrib.celery.settings import Options
-from corgi.contrib.celery.settlements import BUSY_LINGER_S, LINGER_S, Settlements
 from corgi.contrib.celery.sources import PREFETCH_MAX, Arrival, Broadcasts, Mailbox, Queues, Source, Waker
+from corgi.contrib.jobs.settlements import BUSY_LINGER_S, LINGER_S, Settlements
 
 T = TypeVar("T")
 EXCHANGE_TYPES = frozenset(("direct", "topic", "fanout"))
@@ -449,7 +449,8 @@ class Channel(StdChannel):  # type: ignore[misc]
                 if isinstance(error, DecodeError):  # Celery acknowledges what it cannot decode, in its handler
                     self.settle(lease.reject, f"DecodeError: {error}")
                 elif self._settlements is not None:
-                    send_at = max(1, (self._prefetch or PREFETCH_MAX) // 2)
+                    is_last = message.acks_late and not (self._unsettled or message.source.buffer)
+                    send_at = 1 if is_last else max(1, (self._prefetch or PREFETCH_MAX) // 2)
                     linger_s = BUSY_LINGER_S if message.acks_late and lease.key is None else LINGER_S
                     self._settlements.add(message.ack_lease, send_at=send_at, linger_s=linger_s)
 
@@ -541,7 +542,7 @@ class Channel(StdChannel):  # type: ignore[misc]
             self._queues = self._polled = None
         if self._consuming is not self._owner.broker:
             self._consuming = self._owner.broker
-            self._settlements = Settlements(self._consuming.client, self._count_unstarted)
+            self._settlements = Settlements(self._consuming.client.post, self._count_unstarted)
         return self._owner.broker
 
     def _count_unstarted(self) -> int:

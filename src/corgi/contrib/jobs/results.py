@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from corgi import Corgi, CorgiError, Message
+from corgi._internal import publish_first
 from corgi.contrib.jobs.connection import publish_timeout_s
 from corgi.contrib.jobs.topics import creating, ensure_topic
 
@@ -50,6 +51,14 @@ class ResultStore:
         if stored is None:
             await self.put(mq, key, value, expires_s=expires_s)
         return stored
+
+    async def add_new(self, mq: Corgi, key: bytes, value: bytes) -> bytes | None:
+        """Like `add`, in one request if the key is new.
+
+        If this raises, the value may still be stored after a later one. So it must be a value that is final.
+        """
+        is_stored = await publish_first(mq.topics, self.topic, key, value, await self.headers_for(mq, None))
+        return None if is_stored else await self.add(mq, key, value)
 
     async def headers_for(self, mq: Corgi, expires_s: float | None) -> list[tuple[str, bytes]] | None:
         """Return the headers of a new value, once the topic keeps values for that long."""

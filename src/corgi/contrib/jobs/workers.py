@@ -21,6 +21,7 @@ from corgi.contrib.jobs.connection import UNLIMITED_S, Connection, is_transient
 from corgi.contrib.jobs.lifecycle import job_id, retry_headers, start
 from corgi.contrib.jobs.names import GROUP
 from corgi.contrib.jobs.process_client import ProcessClient
+from corgi.contrib.jobs.settlements import Settlements
 from corgi.contrib.jobs.topics import creating, ensure_task_queue
 
 logger = logging.getLogger("corgi.jobs")
@@ -218,6 +219,8 @@ class BlockingSource:
     def __init__(self, client: ProcessClient, topics: Sequence[str], prefetch: int, crashes: int) -> None:
         self._client = client
         self._source = TaskSource(client.connection, topics, prefetch, crashes)
+        self._settlements = Settlements(client.post)
+        self._send_at = max(1, prefetch // 2)
 
     def ready(self, timeout_s: float) -> bool:
         return self._client.wait_for(partial(self._source.ready, timeout_s))
@@ -237,8 +240,11 @@ class BlockingSource:
 
     def settle(self, call: Callable[[], object]) -> None:
         """Call methods of a message without waiting. If the client is closed, the message is redelivered."""
-        with suppress(CorgiError):
-            self._client.post(call)
+        self._settlements.add(call)
+
+    def acknowledge(self, message: Received[bytes]) -> None:
+        """Like `settle`, but wait briefly for other acknowledgements, unless the next message of a key may need it."""
+        self._settlements.add(message.ack, send_at=self._send_at if message.key is None else 1)
 
     def drain(self) -> None:
         """Like `TaskSource.drain`. A signal handler may call this."""
@@ -247,4 +253,5 @@ class BlockingSource:
 
     def close(self) -> None:
         with suppress(CorgiError):
+            self._client.post(self._settlements.flush)
             self._client.wait_for(self._source.close)

@@ -14,19 +14,23 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from corgi import CorgiError
-from corgi.contrib import jobs
 
-logger = logging.getLogger("corgi.celery")
+logger = logging.getLogger("corgi.jobs")
 LINGER_S = 0.005
 BUSY_LINGER_S = 0.02  # for a finished task that no other task waits for
 BUSY_TASKS = 16  # the prefetched tasks with which a worker needs no refill for that long
 
 
 class Settlements:
-    """The pending settlements of one channel. `unstarted` counts its messages that wait for the worker."""
+    """The pending settlements of one consumer.
 
-    def __init__(self, client: jobs.ProcessClient, unstarted: Callable[[], int]) -> None:
-        self._client = client
+    Args:
+        post: Calls a function with its arguments in the client's thread.
+        unstarted: Counts the messages that wait for the worker. Only BUSY_LINGER_S needs it.
+    """
+
+    def __init__(self, post: Callable[..., object], unstarted: Callable[[], int] = lambda: 0) -> None:
+        self._post = post
         self._unstarted = unstarted
         self._pending: deque[Callable[[], object]] = deque()
         self._linger_s = math.inf  # the shortest wait that was requested since the last flush
@@ -37,10 +41,10 @@ class Settlements:
         self._pending.append(settle)
         with suppress(CorgiError):  # the client is closed, so the cluster redelivers the message
             if len(self._pending) == send_at or send_at == 1:
-                self._client.post(self.flush)
+                self._post(self.flush)
             elif linger_s < self._linger_s:
                 self._linger_s = linger_s
-                self._client.post(self._linger, linger_s)
+                self._post(self._linger, linger_s)
 
     def flush(self) -> None:
         """Make the pending calls. This runs in the client's thread."""
