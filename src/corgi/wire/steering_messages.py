@@ -211,6 +211,7 @@ class FireTimers(WireRequest, frozen=True, array_like=True, gc=False):
 
     ``before`` is as in PurgeQueues: a request with -1 only returns the value for the next ones. ``group``: refuse
     a caller who may not also end this consumer group's backoffs, so that a call for both is not half done.
+    ``token`` is the same for all attempts of one request, and otherwise unique.
     """
 
     TYPE: ClassVar[int] = 75
@@ -219,10 +220,12 @@ class FireTimers(WireRequest, frozen=True, array_like=True, gc=False):
     id: bytes | None = None
     before: Offset = Offset(-1)
     group: str = ""
+    token: bytes = b""
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
         check_range("the length of a timer's id", len(self.id or b""), 0, TOKEN_BYTES_MAX)
+        check_range("the length of the token", len(self.token), 0, TOKEN_BYTES_MAX)
         check_range("before", self.before, -1, I64)
         check_range("the length of a consumer group's name", len(self.group), 0, NAME_CHARS_MAX)
 

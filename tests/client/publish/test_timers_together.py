@@ -186,6 +186,41 @@ async def test_lost_reply_does_not_report_an_ended_timer_as_fired(mq, monkeypatc
     assert await values(mq, "t") == []
 
 
+@pytest.mark.parametrize("renewed", [False, True])
+async def test_firing_is_not_taken_for_that_of_another_call(mq, monkeypatch, renewed):
+    async def fire_in_between(shell, request, *arguments, **options):
+        if isinstance(request, FireTimers) and acts_on_a_timer(request) and not overtaken:
+            overtaken.append(request)
+            await mq.timers.fire("name", topic="t")
+            if renewed:
+                await mq.publish("t", b"new", delay="1h", timer_id="name")
+        return await ask_for(shell, request, *arguments, **options)
+
+    overtaken = []
+    await mq.topics.create("t", partitions=1)
+    await mq.publish("t", b"old", delay="1h", timer_id="name")
+    monkeypatch.setattr(timer_api, "ask_for", fire_in_between)
+    if renewed:
+        await mq.timers.fire("name", topic="t")
+    else:
+        assert await code_of(mq.timers.fire("name", topic="t")) == "timer-over"
+    assert await values(mq, "t") == [b"old", b"new"][: 1 + renewed]
+
+
+async def test_unknown_outcome_in_one_partition_does_not_spare_the_others(mq, monkeypatch):
+    async def lose_first(shell, route, partition, id_):
+        if not partition:
+            raise corgi.CorgiError("outcome-unknown")
+        await fire_timer(shell, route, partition, id_)
+
+    fire_timer = timer_api.fire_timer
+    await mq.topics.create("t", partitions=2)
+    await mq.publish("t", b"x", delay="1h", timer_id="name", partition=1)
+    monkeypatch.setattr(timer_api, "fire_timer", lose_first)
+    await mq.timers.fire("name", topic="t")
+    assert await values(mq, "t") == [b"x"]
+
+
 async def test_submitted_job_is_known_to_be_replaced_after_a_lost_reply(mq, monkeypatch):
     await mq.topics.create("t", kind="jobs", results="1h")
     job = await mq.submit("t", b"old", delay="1h", timer_id="name")

@@ -72,7 +72,7 @@ class EarlyRelease(Service):
             if message in self._firings:
                 return FireTimersReply(OK, "", 1, message.before)
             count, more = await self._fire_all(group, message)
-        if count and is_named(message.id or b""):
+        if count and message.token:
             self._firings.append(message)
         if message.id is not None and group.machine.timers.history.cancelled(message.id):
             raise CorgiError("timer-over", "the delayed message was cancelled")

@@ -279,7 +279,7 @@ class Jobs:
             topic: As for `cancel`.
 
         Raises:
-            CorgiError: As for `cancel`.
+            CorgiError: As for `cancel`, or "outcome-unknown" as for `timers.fire`.
         """
         if topic is not None:
             await _unless_over(partial(self._steer_task, topic, group, id, partial(self.run_now, group=group)))

@@ -231,15 +231,18 @@ class Timers:
         route = await route_of(self._shell, topic_name(topic))
         id_ = named_timer_id(route.topic, name)
         fired = False
+        failure = CorgiError("timer-over", f"{topic} has no pending timer {id!r}")
         for partition in range(route.partitions):
             try:
                 await fire_timer(self._shell, route, partition, id_)
                 fired = True
             except CorgiError as error:
-                if error.code != "timer-over":
+                if error.code == "outcome-unknown":
+                    failure = error
+                elif error.code != "timer-over":
                     raise
         if not fired:
-            raise CorgiError("timer-over", f"{topic} has no pending timer {id!r}")
+            raise failure
 
     async def fire_all(self, topic: str) -> int:
         """Publish all delayed messages of a topic now, in the order of their due times in each partition.
@@ -341,7 +344,7 @@ async def fire_timer(shell: Shell, route: TopicRoute, partition: int, id_: bytes
         return reply.before - 1
 
     async def fire(up_to: int) -> None:
-        request = FireTimers(route.topic, partition, id_, Offset(up_to + 1))
+        request = FireTimers(route.topic, partition, id_, Offset(up_to + 1), token=shell.token().encode())
         await ask(request, error_of=_error_unless_fired, unknown_if_repeated="timer-over")
 
     if not is_named(id_):

@@ -92,7 +92,7 @@ class Jobs:
             topic: As for `cancel`.
 
         Raises:
-            CorgiError: As for `cancel`.
+            CorgiError: As for `cancel`, or "outcome-unknown" as for `timers.fire`.
         """
         self._thread.call(lambda: self._jobs.run_now(id, group=group, topic=topic))
 
