@@ -1,16 +1,18 @@
 """The acknowledgements of a blocking worker share thread switches and requests, and none is left behind."""
 
+import dramatiq
 import pytest
 
 import corgi
 from corgi.client.core.client import Client
 from corgi.contrib import jobs
+from corgi.contrib.dramatiq import CorgiBroker
 from corgi.contrib.jobs import settlements
-from corgi.contrib.jobs.workers import BlockingSource
+from corgi.contrib.jobs.workers import BlockingSource, current_task
 from corgi.wire.queue_messages import SettleMessages
 from waiting import PATIENCE_S, eventually_sync
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 PREFETCH = 16
 
 
@@ -48,19 +50,36 @@ def started(source, servers, topic, count, key=None):
 
 def test_half_of_the_prefetch_shares_a_request(source, servers, name, requests):
     for message in started(source, servers, name, PREFETCH // 2):
-        source.acknowledge(message)
+        source.acknowledge(message, is_busy=True)
     eventually_sync(lambda: requests)
     assert requests == [PREFETCH // 2]
 
 
 def test_task_with_a_key_is_acknowledged_at_once(source, servers, name, requests):
-    source.acknowledge(*started(source, servers, name, 1, b"key"))
+    source.acknowledge(*started(source, servers, name, 1, b"key"), is_busy=True)
     eventually_sync(lambda: requests == [1])
+
+
+def test_dramatiq_waits_only_while_it_has_tasks_to_start(servers, name, requests):
+    broker = CorgiBroker(servers, prefix=name[-40:], middleware=[])
+    for _ in range(3):
+        broker.enqueue(dramatiq.Message("default", "actor", (), {}, {}))
+    consumer = broker.consume("default", PREFETCH)
+    try:
+        for delivery in [next(consumer) for _ in range(3)]:
+            broker.emit_before("process_message", delivery)
+            consumer.ack(delivery)
+        eventually_sync(lambda: requests)
+        assert requests == [3]
+    finally:
+        current_task.set(None)
+        consumer.close()
+        jobs.close_clients()
 
 
 def test_closing_stores_the_waiting_acknowledgements(source, servers, name, requests):
     for message in started(source, servers, name, 3):
-        source.acknowledge(message)
+        source.acknowledge(message, is_busy=True)
     source.close()
     with corgi.connect_sync(servers) as mq:
         stats = mq.queues.stats(name, group=jobs.GROUP)

@@ -42,11 +42,9 @@ class KeyedPartitions(dict[bytes, int]):
         self.count = count
 
     def __missing__(self, key: bytes) -> int:
-        if self.count == 1:
-            return 0
         if len(self) >= CACHED_KEYS_MAX:
             self.clear()
-        partition = self[bytes(key)] = partition_of(key, self.count)
+        partition = self[bytes(key)] = 0 if self.count == 1 else partition_of(key, self.count)
         return partition
 
 

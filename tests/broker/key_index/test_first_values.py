@@ -10,6 +10,7 @@ from corgi.base import errors
 from corgi.base.records import encode_batch
 from corgi.broker.key_index import memtable
 from corgi.broker.key_index.index import UNREADABLE
+from corgi.client.publish import first_values
 from corgi.client.publish.first_values import VALUE_BYTES_MAX
 from corgi.paxos.messages import Accepted
 from corgi.wire.lookup_messages import PublishFirst
@@ -159,7 +160,7 @@ async def test_client_declines_what_needs_the_usual_path(virtual_cluster):
         await mq.publish("results", b"", key="old")
 
         async def first(key, value=b"value", topic="results"):
-            return await publish_first(mq.topics, topic, key, value, None)
+            return await publish_first(mq.topics, topic, key, value, ())
 
         await first(b"starts the index")
         assert await asyncio.gather(*[first(b"%d" % number) for number in range(100)]) == [True] * 100
@@ -170,3 +171,18 @@ async def test_client_declines_what_needs_the_usual_path(virtual_cluster):
         mq._shell.core.routing.level = 7
         assert not await first(b"key")
         assert await mq.get("results", "key") is None
+
+
+async def test_client_compresses_with_its_codec(virtual_cluster, monkeypatch):
+    async def record_size(shell, request, **options):
+        sizes.append(request.length)
+        return await ask(shell, request, **options)
+
+    sizes, ask = [], first_values.ask
+    monkeypatch.setattr(first_values, "ask", record_size)
+    async with corgi.connect(virtual_cluster.servers, compression="gzip") as mq:
+        await mq.topics.create("results", cleanup="compact")
+        await mq.get("results", "starts the index")
+        assert await publish_first(mq.topics, "results", b"key", bytes(10_000), ())
+        assert (await mq.get("results", "key")).value == bytes(10_000)
+    assert sizes[0] < 1_000

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
@@ -11,10 +13,10 @@ from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import ask
 from corgi.wire.lookup_messages import PublishFirst, PublishFirstReply
 
-VALUE_BYTES_MAX = 16 * KIB  # a refused value is sent again, and the producer may compress it
+VALUE_BYTES_MAX = 16 * KIB  # a refused value is sent again
 
 
-async def publish_first(topics: Topics, topic: str, key: bytes, value: bytes, headers: list[Header] | None) -> bool:
+async def publish_first(topics: Topics, topic: str, key: bytes, value: bytes, headers: Sequence[Header]) -> bool:
     """Store a message in a compacted topic if its leader can tell at once that the key is new. Pass `mq.topics`.
 
     Returns:
@@ -27,7 +29,8 @@ async def publish_first(topics: Topics, topic: str, key: bytes, value: bytes, he
     route = shell.core.routing.topics.get(topic)
     if route is None or shell.core.routing.level < levels.FIRST_VALUES or len(value) > VALUE_BYTES_MAX:
         return False
-    batch = encode_batch([(key, value, with_current_trace(headers) or (), int(shell.wall() * 1000))])
+    record = key, value, with_current_trace(list(headers)) or (), int(shell.wall() * 1000)
+    batch = encode_batch([record], codec=shell.options.compression)
     partition = route.keyed[key]
     request = PublishFirst(route.topic, partition, len(batch))
     try:

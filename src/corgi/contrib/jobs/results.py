@@ -57,7 +57,8 @@ class ResultStore:
 
         If this raises, the value may still be stored after a later one. So it must be a value that is final.
         """
-        is_stored = await publish_first(mq.topics, self.topic, key, value, await self.headers_for(mq, None))
+        headers = await self.headers_for(mq, None)
+        is_stored = await publish_first(mq.topics, self.topic, key, value, headers or ())
         return None if is_stored else await self.add(mq, key, value)
 
     async def headers_for(self, mq: Corgi, expires_s: float | None) -> list[tuple[str, bytes]] | None:

@@ -242,9 +242,13 @@ class BlockingSource:
         """Call methods of a message without waiting. If the client is closed, the message is redelivered."""
         self._settlements.add(call)
 
-    def acknowledge(self, message: Received[bytes]) -> None:
-        """Like `settle`, but wait briefly for other acknowledgements, unless the next message of a key may need it."""
-        self._settlements.add(message.ack, send_at=self._send_at if message.key is None else 1)
+    def acknowledge(self, message: Received[bytes], *, is_busy: bool) -> None:
+        """Like `settle`. While the worker has other tasks to start, wait briefly for more acknowledgements.
+
+        That of a message with a key never waits, because the key's next message may need it.
+        """
+        may_wait = is_busy and message.key is None
+        self._settlements.add(message.ack, send_at=self._send_at if may_wait else 1)
 
     def drain(self) -> None:
         """Like `TaskSource.drain`. A signal handler may call this."""
