@@ -355,3 +355,10 @@ REPLACEMENT = Publish(2, delay_s=14.0, named=True, replace=True)
 )
 def test_calls_on_a_named_timer_take_effect_in_one_order(race):
     JobRun.check(Publish(1, delay_s=14.0, named=True), race)
+
+
+def test_two_readers_of_one_queue_do_not_race():
+    """The newer one would fence the older one, which the model leaves out."""
+    race = Together(StartWorker(1, kind="reader", key="c"), StartWorker(2, kind="reader", key="c"))
+    with pytest.raises(AssertionError, match="a step does not apply"):
+        JobRun.check(race)

@@ -75,6 +75,8 @@ class JobRun(Run):
         kinds = {type(first), type(second)}
         if kinds == {administration.Reset, consuming.StartWorker} and first.group == second.group:
             return False
+        if kinds == {consuming.StartWorker} and first.key and (first.group, first.key) == (second.group, second.key):
+            return False  # the newer reader fences the older one, which the model leaves out
         return super().can_race(first, second)
 
     def report(self, text, event):
