@@ -6,7 +6,7 @@ from model import known_failures, shrinking
 from model.steps import During, Fault
 from model.streams.rules import OUTPUTS
 from model.streams.run import StreamRun
-from model.streams.steps import JoinShareMember, KillWorker, Publish, Reset, StartWorker, StopWorker
+from model.streams.steps import Finish, JoinShareMember, KillWorker, Publish, Reset, SetFilter, StartWorker, StopWorker
 
 
 def check_seed(seed, **choices):
@@ -59,4 +59,17 @@ def test_partition_waits_for_its_holder_after_an_interrupted_reset():
         seed=764640175,
         features=["transactions", "two_groups"],
         partitions=3,
+    )
+
+
+@pytest.mark.long
+def test_new_filter_keeps_acknowledgements_above_the_committed_offset():
+    StreamRun.check(
+        StartWorker(24, order="none"),
+        Publish(30, kind="y"),
+        Publish(31),
+        Finish(31),
+        StopWorker(24),
+        SetFilter(kind="y"),
+        StartWorker(54),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -182,3 +183,12 @@ def test_a_commit_reports_each_handled_offset_once_and_no_others() -> None:
     for offset in (5, 21):
         progress.done(offset)
     assert progress.take_handled(progress.checkpoint()) == ((5, 6), (21, 22))
+
+
+@pytest.mark.parametrize(("offsets", "position"), [([0], 3), ([0], 6), ([0, 5], 6)])
+def test_restored_range_stays_complete_if_a_filter_hides_its_records(offsets: list[int], position: int) -> None:
+    progress = Progress(0, [(2, 4)])
+    progress.register_received(offsets, position)
+    offset, [(first, end)] = progress.checkpoint()
+    assert offset == 0
+    assert first <= 2 < 4 <= end

@@ -49,15 +49,21 @@ class Progress:
             return offsets
         wanted = []
         for offset in offsets:
-            while self._restored and self._restored[0][1] <= offset:
-                self._restored.popleft()
+            self._pass_restored(offset)
             if not self._restored or offset < self._restored[0][0]:
                 wanted.append(offset)
                 self.open[offset] = self._count
             self._count += 1
-        while self._restored and self._restored[0][1] <= self.position:
-            self._restored.popleft()
+        self._pass_restored(self.position)
         return wanted
+
+    def _pass_restored(self, end: int) -> None:
+        """Count each restored range below ``end`` as a record, so that it stays complete if a filter hides its own."""
+        while self._restored and self._restored[0][0] < end:
+            self._count += 1
+            if self._restored[0][1] > end:
+                break
+            self._restored.popleft()
 
     def skip(self, offsets: Iterable[int]) -> None:
         """Note records that a filter has left out, so that no commit reports them as handled."""
