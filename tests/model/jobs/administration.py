@@ -4,7 +4,7 @@ import asyncio
 
 from model.jobs.records import ALL, KEYS, MAIN, OUTPUTS, TOPIC, Group, View
 from model.jobs.steering import GroupStep
-from model.states import Refusal
+from model.states import Refusal, either
 from model.steps import SHORT_S, Step, pick
 
 LIMITS = {"key_concurrency": (2, 3), "concurrency": (3, 6), "key_rate": (4,), "rate": (5,)}
@@ -192,6 +192,9 @@ class Trim(Step):
 
     def apply(self, state):
         for job in state.log:
+            for group, view in job.views.items():
+                if view.may_end == "expired" and state.has("expiry_letters") and not job.deleted and either():
+                    state.settle(job, group, "expired")  # just before the trim, so it has a dead letter
             job.deleted = True
             for group in state.groups:
                 state.remove(job, group, "expired")
