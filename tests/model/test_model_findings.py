@@ -2,7 +2,17 @@
 
 import pytest
 
-from model.jobs.administration import Alter, Configure, DeleteGroup, Pause, RecreateTopic, Resume, SetFilter, Trim
+from model.jobs.administration import (
+    Alter,
+    Configure,
+    DeleteGroup,
+    Pause,
+    RecreateTopic,
+    Reset,
+    Resume,
+    SetFilter,
+    Trim,
+)
 from model.jobs.consuming import Finish, KillWorker, Poll, SetPrefetch, Settle, StartWorker, StopWorker
 from model.jobs.publishing import (
     FollowUp,
@@ -18,7 +28,7 @@ from model.jobs.publishing import (
 )
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
-from model.jobs.steering import Cancel, CancelSubmitted, Purge, Reopen, ReplayLetter, RetryLetter
+from model.jobs.steering import Cancel, CancelAll, CancelSubmitted, Purge, PurgeAll, Reopen, ReplayLetter, RetryLetter
 from model.jobs.timing import CancelTimer, FireTimer, PutSchedule
 from model.steps import LONG_S, SHORT_S, During, Fault, Together, Wait
 
@@ -362,3 +372,42 @@ def test_two_readers_of_one_queue_do_not_race():
     race = Together(StartWorker(1, kind="reader", key="c"), StartWorker(2, kind="reader", key="c"))
     with pytest.raises(AssertionError, match="a step does not apply"):
         JobRun.check(race)
+
+
+# A caller's query starts the expiry of job 5, which the last steps race.
+BEFORE_EXPIRY = (
+    Publish(2, key="c", kind="y", submit=True),
+    Together(PublishNowait(3, plan="retry"), Poll(limit=5, lease_s=16.0), after_ms=2),
+    Purge(key="b"),
+    Fault("full disk", node=3),
+    Fault("kill"),
+    Poll(limit=5),
+    Poll(),
+    Publish(5, key="b", kind="y", priority=1, submit=True, expires=True, delay_s=14.0),
+)
+EXPIRY_FEATURES = ["expiry_letters", "priorities", "results"]
+
+
+@pytest.mark.parametrize("filtering", [[], [SetFilter("x")]], ids=["trim", "filter"])
+def test_job_is_not_dead_if_it_ends_before_its_dead_letter_is_stored(filtering):
+    JobRun.check(
+        *BEFORE_EXPIRY,
+        Purge(key="b"),
+        Fault("snapshot"),
+        FireTimer(5),
+        CancelAll(),
+        Fault("kill", node=2),
+        PurgeAll(delayed=True),
+        PurgeAll(),
+        Reset(),
+        Fault("power", node=2),
+        *filtering,
+        Trim(),
+        seed=428498709,
+        features=EXPIRY_FEATURES,
+    )
+
+
+def test_overdue_job_may_become_a_dead_letter_just_before_a_trim():
+    steps = Fault("snapshot"), Fault("kill", node=2), Reset(), Fault("power", node=2), Trim()
+    JobRun.check(*BEFORE_EXPIRY, *steps, seed=428498709, features=EXPIRY_FEATURES)

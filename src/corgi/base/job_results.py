@@ -126,8 +126,8 @@ def ending_key(token: bytes) -> bytes:
     The leader writes it before it cancels, purges or expires the job. That is not atomic with the settlement, so the
     record counts only for a job that has ended without a result, and only if the history has no ending for it.
 
-    With a dead letter, the leader writes the error, and no header ``ENDING``. Below feature level 8 the worker also
-    does, although an operator may have ended the job first.
+    With a dead letter, the command that settles the job writes the error, and no header ``ENDING``. Below feature
+    level 8 the leader or the worker writes it separately, although the job may end in another way first.
     """
     return token + b"/ending"
 

@@ -226,6 +226,8 @@ class _Writer:
         self._host = host
         self._reason = reason
         self._error = error
+        # A dead letter's own command stores its ending, because a filter or a reset may still end the job first.
+        self._stores_endings = not error or host.meta.level < levels.LETTER_ENDINGS
         self._for_notices: list[RecordFields] = []
         self._for_results: dict[int, list[RecordFields]] = {}  # by partition
         self._count = 0
@@ -249,9 +251,10 @@ class _Writer:
         _, value, headers, _ = job
         if self._results is not None and (token := job_results.token_of(headers)) is not None:
             state = self._reason if due_ms is None else CANCELLED  # as in the history of timers
-            self.add_endings([token], partition, state)
+            if self._stores_endings:
+                self.add_endings([token], partition, state)
             if self._keeps_batches:
-                self._for_results[partition].append((job_results.batch_key(token), value, [], now_ms))
+                self._for_results.setdefault(partition, []).append((job_results.batch_key(token), value, [], now_ms))
         if self._notices is None:
             self.total_bytes += dead_letters.size_of(job)
         else:
