@@ -411,3 +411,19 @@ def test_job_is_not_dead_if_it_ends_before_its_dead_letter_is_stored(filtering):
 def test_overdue_job_may_become_a_dead_letter_just_before_a_trim():
     steps = Fault("snapshot"), Fault("kill", node=2), Reset(), Fault("power", node=2), Trim()
     JobRun.check(*BEFORE_EXPIRY, *steps, seed=428498709, features=EXPIRY_FEATURES)
+
+
+def test_follow_up_of_a_job_that_a_thread_has_abandoned():
+    JobRun.check(
+        StartWorker(2, kind="threads", slots=2),
+        Configure(limit="key_concurrency", value=3),
+        Publish(16, key="b", named=True),
+        Publish(17, key=None, kind="y", expires=True, named=True),
+        Finish(17, verdict="raise"),
+        StartWorker(19, slots=2),
+        StopWorker(2),
+        FollowUp(21, parent=17),
+        seed=816010972,
+        features=["cleanup", "expiry", "expiry_letters", "keyless", "names", "small_limits", "three_nodes"],
+        partitions=2,
+    )

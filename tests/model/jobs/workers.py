@@ -1,7 +1,6 @@
 """Consumers of each kind. They report every start to the model, and stay in a job until a step gives its verdict."""
 
 import asyncio
-from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple
@@ -230,9 +229,10 @@ class Consumer:
                 message.ack()
 
     def _forget(self, seen):
-        if self._attempts.pop(seen, None):
-            with suppress(KeyError):  # only after a failure
-                del self._run.attempts[self._step.group, seen.id]
+        attempt = self._attempts.pop(seen, None)
+        job = self._step.group, seen.id
+        if attempt and self._run.attempts.get(job) is attempt:  # another worker may have started an abandoned job
+            del self._run.attempts[job]
 
     # Events for the model
 
