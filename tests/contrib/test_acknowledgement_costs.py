@@ -60,7 +60,7 @@ def test_task_with_a_key_is_acknowledged_at_once(source, servers, name, requests
     eventually_sync(lambda: requests == [1])
 
 
-def test_dramatiq_waits_only_while_it_has_tasks_to_start(servers, name, requests):
+def test_dramatiq_waits_only_while_it_holds_other_tasks(servers, name, requests):
     broker = CorgiBroker(servers, prefix=name[-40:], middleware=[])
     for _ in range(3):
         broker.enqueue(dramatiq.Message("default", "actor", (), {}, {}))

@@ -178,18 +178,14 @@ class CorgiBroker(Broker):
 
 
 class _Delivery(MessageProxy):
-    def __init__(
-        self, message: Message[Any], received: Received[bytes], source: BlockingSource, unstarted: set[int]
-    ) -> None:
+    def __init__(self, message: Message[Any], received: Received[bytes], source: BlockingSource) -> None:
         super().__init__(message)
-        self._unstarted = unstarted
         self.received = received
         self.source = source
         self.withdrawn = False
 
     def start(self) -> None:
         """Skip the message if its lease ended while it waited in the worker's queue."""
-        self._unstarted.discard(id(self))
         if not self.source.start(self.received):
             self.withdrawn = True
             raise SkipMessage("its lease has ended, so it will be delivered again")
@@ -213,7 +209,7 @@ class _Consumer(Consumer):
         self._timeout_s = timeout_s
         self._on_close = on_close
         self._waiting: deque[Received[bytes]] = deque()
-        self._unstarted: set[int] = set()  # the deliveries in the worker's queue, by their id()
+        self._unsettled: set[int] = set()  # the deliveries that wait or run in the worker, by their id()
 
     def __next__(self) -> MessageProxy | None:
         if not self._waiting:
@@ -228,9 +224,9 @@ class _Consumer(Consumer):
             logger.error("offset %d of %s is not a Dramatiq message", received.offset, received.topic)
             self.source.settle(partial(received.reject, error))
             return None
-        delivery = _Delivery(message.copy(queue_name=self._queue_name), received, self.source, self._unstarted)
+        delivery = _Delivery(message.copy(queue_name=self._queue_name), received, self.source)
         if not received.exhausted:
-            self._unstarted.add(id(delivery))
+            self._unsettled.add(id(delivery))
             return delivery
         delivery.fail()
         delivery.stuff_exception(lost_workers(received))
@@ -242,16 +238,16 @@ class _Consumer(Consumer):
         return None
 
     def ack(self, message: MessageProxy) -> None:
-        self._unstarted.discard(id(message))
+        self._unsettled.discard(id(message))
         if message.withdrawn:
             return
         error = private.exception_of(message)
         if error is not None:  # the Retries middleware has enqueued another message
             self.source.settle(partial(message.received.record_failure, error))
-        self.source.acknowledge(message.received, is_busy=bool(self._unstarted))
+        self.source.acknowledge(message.received, is_busy=bool(self._unsettled))
 
     def nack(self, message: MessageProxy) -> None:
-        self._unstarted.discard(id(message))
+        self._unsettled.discard(id(message))
         if message.actor_name not in self._broker.actors:  # the Results middleware would store nothing
             with suppress(CorgiError):
                 _store_failure(self._broker, message, ActorNotFound(message.actor_name))
@@ -260,7 +256,7 @@ class _Consumer(Consumer):
 
     def requeue(self, messages: Iterable[MessageProxy]) -> None:
         for message in messages:
-            self._unstarted.discard(id(message))
+            self._unsettled.discard(id(message))
             self.source.settle(message.received.release)
 
     def close(self) -> None:

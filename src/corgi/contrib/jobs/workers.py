@@ -243,7 +243,7 @@ class BlockingSource:
         self._settlements.add(call)
 
     def acknowledge(self, message: Received[bytes], *, is_busy: bool) -> None:
-        """Like `settle`. While the worker has other tasks to start, wait briefly for more acknowledgements.
+        """Like `settle`. While the worker holds other tasks, wait briefly for more acknowledgements.
 
         That of a message with a key never waits, because the key's next message may need it.
         """
