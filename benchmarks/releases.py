@@ -47,8 +47,9 @@ RETURN_S = 7.0  # for leadership to return to a node that has restarted, or was 
 PAUSE_S = 1.5
 PARTS = (
     "idle", "publish", "queue", "bulk", "stream", "awaited", "steady", "keyed", "keyless", "ordered", "trickle",
-    "receiver", "atomic", "results", "pause", "failover", "get",
+    "receiver", "atomic", "results", "pause", "failover", "get", "shares",
 )  # fmt: skip
+SHARE_ROWS = {"share_jobs": "share consumers, jobs/s", "share_job_cpu": "share consumers, CPU µs"}
 STREAM_ROWS = {
     "published_1024": "stream: published/s",
     "read_1024": "stream: read/s",
@@ -343,6 +344,7 @@ def main() -> None:
         "stream": partial(workload, test="throughput", seconds=2.0, rows=STREAM_ROWS),
         "awaited": partial(workload, test="awaited", seconds=8.0, rows=AWAITED_ROWS),
         "steady": partial(workload, test="steady", seconds=3.0, rows=STEADY_ROWS),
+        "shares": partial(workload, test="shares", seconds=3.0, rows=SHARE_ROWS),
         "keyed": partial(jobs, count=options.jobs, keys=10_000, way="run"),
         "keyless": partial(jobs, count=options.jobs, keys=0, way="run"),
         "ordered": partial(jobs, count=options.jobs // 6, keys=1, way="run"),
