@@ -6,6 +6,7 @@ as None, and the group's members rejoin.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from hashlib import sha256
 
 import msgspec
@@ -18,6 +19,7 @@ from corgi.state.consumer_groups import GROUP_NAME_MAX, SETTINGS_PREFIX
 _LEVEL_2_MEMBER_FIELDS = 6
 
 
+@lru_cache(maxsize=1024)  # each request of a share consumer needs it
 def settings_key(group: str) -> str:
     """Return the key of the record that holds a consumer group's settings. It is stored with the group's own."""
     return SETTINGS_PREFIX + sha256(group.encode()).hexdigest()
