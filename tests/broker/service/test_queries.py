@@ -16,6 +16,7 @@ from corgi.broker.service.new_producers import LOG_TIME
 from corgi.broker.service.producer_ids import COUNTER_BITS, EPOCH_MS, NODE_BITS
 from corgi.broker.service.queries import ASKED_MAX, QueryResults
 from corgi.paxos.node_messages import Answer, Question
+from corgi.sim.injected import InjectedError
 from corgi.state.consumer_groups import encode_group
 from corgi.wire import messages as m
 from fake_connection import Connection
@@ -288,3 +289,24 @@ def test_each_query_keeps_its_own_timeout() -> None:
     answers.confirm(0, 0.5, hasty.append)
     cluster.run(0.7)
     assert (len(patient), len(hasty)) == (0, 1)
+
+
+@pytest.mark.parametrize("cause", ["refusal", "lost leader"])
+def test_exception_in_a_later_attempt_disconnects_the_caller(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise InjectedError("read")
+
+    cluster, client, failures = started(), Connection(), []
+    node = cluster.nodes[TWO]
+    cluster.filter = lambda _, __, message: not isinstance(message, Question)
+    assert cluster.request(m.ListOffsets(((GROUPS, 0, -1),)), client=client, member=TWO, run_s=0.01) is None
+    queries = node.services.queries
+    (number,) = queries._sent
+    node.scopes.admit = lambda _: None  # as in a server
+    monkeypatch.setattr(type(queries._answers), "read", fail)
+    monkeypatch.setattr(client, "fail", failures.append)
+    if cause == "refusal":
+        node.peer_message(ONE, Answer(number, errors.NOT_LEADER, ONE), memoryview(b""))
+    else:
+        cluster.partition(ONE, TWO)
+    assert [error.code for error in failures] == ["invariant-failed"]

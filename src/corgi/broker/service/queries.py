@@ -38,6 +38,7 @@ from corgi.broker.service.barriers import memory_in_use
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.peer_handlers import PeerHandlers
+from corgi.broker.service.scopes import Owner
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline
 from corgi.paxos.node_messages import Answer, Question
@@ -83,11 +84,15 @@ class QueryResults(Generic[R]):
 
 
 class PendingQuery:
-    """One caller's query, and the number of groups that have not answered yet."""
+    """One caller's query, and the number of groups that have not answered yet.
 
-    __slots__ = ("_done", "forget", "left", "over", "results")
+    Every attempt runs in the scope of its ``owner``, who would otherwise wait for ever after an exception in one.
+    """
 
-    def __init__(self, left: int, done: Callable[[QueryResults[Any]], None]) -> None:
+    __slots__ = ("_done", "forget", "left", "over", "owner", "results")
+
+    def __init__(self, left: int, done: Callable[[QueryResults[Any]], None], owner: Owner) -> None:
+        self.owner = owner
         self.left = left
         self.results: QueryResults[Any] = QueryResults()
         self.over = False
@@ -241,7 +246,7 @@ class Queries(Service):
         if not asked:
             done(QueryResults())
             return
-        asking = PendingQuery(len(asked) + topics, self._host.scopes.bind(done))
+        asking = PendingQuery(len(asked) + topics, self._host.scopes.bind(done), self._host.scopes.current)
         if client is not None:
             self._keep(client, asking)
         deadline = self._host.clock.now() + timeout_s
@@ -346,10 +351,8 @@ class Queries(Service):
         self._sent.pop(one.number, None)
         if one.asking.over:
             return
-        if one.current or not self._host.groups[one.group].is_serving:
-            self._begin(one)
-        else:
-            self._read(one)
+        needs_leader = one.current or not self._host.groups[one.group].is_serving
+        self._host.scopes.call_as(one.asking.owner, self._begin if needs_leader else self._read, one)
 
     # -- events and timers ---------------------------------------------------------------------------------------------
 
@@ -422,7 +425,6 @@ class Queries(Service):
         one.refusals += 1
         if one.asking.over:
             return
-        if leader in self._able and leader != one.peer and one.refusals < REFUSALS_MAX:
-            self._send_to(leader, one)
-        else:
-            self._read(one)
+        is_redirected = leader in self._able and leader != one.peer and one.refusals < REFUSALS_MAX
+        attempt = partial(self._send_to, leader) if is_redirected else self._read
+        self._host.scopes.call_as(one.asking.owner, attempt, one)
