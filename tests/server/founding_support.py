@@ -48,7 +48,8 @@ class FixedCommandCluster(ProcessCluster):
         self.wait_for_replication()
         for node in map(self.node, numbers):
             node.process.terminate()
-            node.process.communicate(timeout=PATIENCE_S)
+            assert node.process.wait(PATIENCE_S) == 0
+            node.process.communicate()  # only now: closing its input is a second signal, which ends it at once
 
     def wipe(self, *numbers: int) -> None:
         for number in numbers:
