@@ -59,14 +59,14 @@ class Users(Service):
     def lacks_administrator(self) -> bool:
         """Whether this node requires a login and knows of no administrator.
 
-        A new node that has yet to get the directory from its peers cannot tell, so this is false for it.
+        This is false on a new node until it has received the user directory from its peers.
         """
         policy, options = self.authority.policy, self._host.options
         knows = self.copy.directory.version or (options.node in options.first_replicas and not options.recovering)
         return policy.files.native == "required" and bool(knows) and not policy.access.superusers
 
     def check_administrator(self) -> None:
-        """Raise CorgiError "invalid-configuration" if this node would lock everybody out.
+        """Raise CorgiError "invalid-configuration" if this node would refuse every login.
 
         Administrators who cannot log in are only logged, because the other users of such a cluster may be at work.
         """
@@ -113,7 +113,7 @@ class Users(Service):
         return caller.permits("/metrics", Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
 
     def owner_for(self, client: ClientSession, topic: TopicId, level: levels.Level) -> Owner | None:
-        """Return the owner to record for what a client will have published, or None if it is no user.
+        """Return the owner of a client's future messages, or None if the client is not a user.
 
         For an outside identity, that is the entry which lets it publish, since its token will not be there to ask.
         The subject is recorded beside it, for a lockout. ``level`` is that of the Paxos group that stores the owner.
@@ -206,7 +206,7 @@ class Users(Service):
             reply = replace(reply, person=outside.person, claims=tuple(claims))
         client.reply(correlation, reply)
 
-    @handles(u.ChangeUsers, permission=logged_in)  # the handler decides: everybody may manage their own tokens
+    @handles(u.ChangeUsers, permission=logged_in)  # the handler decides: users may manage their own tokens
     def _change(self, client: ClientSession, message: u.ChangeUsers) -> Awaitable[u.ChangeUsersReply]:
         caller = self._caller(client)
         wait_s = timeout_s(message.timeout_ms)
@@ -265,7 +265,7 @@ class Users(Service):
     def _copy_users(self, client: ClientSession, message: u.CopyUsers) -> Awaitable[u.ChangeUsersReply]:
         return _reply_after(self.changes.copy(self._caller(client), message.copy, timeout_s(message.timeout_ms)))
 
-    @handles(u.ListTokens, permission=logged_in)  # the handler decides: everybody may list their own tokens
+    @handles(u.ListTokens, permission=logged_in)  # the handler decides: users may list their own tokens
     def _list_tokens(self, client: ClientSession, correlation: int, message: u.ListTokens) -> None:
         caller, user, now_ms = self._caller(client), message.user, self._host.timekeeper.bounds_ms()[0]
         if user not in ("", caller.principal.user):
@@ -277,7 +277,7 @@ class Users(Service):
         ]
         client.reply(correlation, u.ListTokensReply(tuple(map(_public, tokens))))
 
-    @handles(u.ListDenials, permission=on_cluster(Operation.ALTER))  # denials name everybody's topics and groups
+    @handles(u.ListDenials, permission=on_cluster(Operation.ALTER))  # denials name all users' topics and groups
     def _list_denials(self, client: ClientSession, correlation: int, _: u.ListDenials) -> None:
         client.reply(correlation, u.ListDenialsReply(self._host.options.node, self.authority.denials.recent()))
 

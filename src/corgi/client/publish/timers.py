@@ -221,7 +221,7 @@ class Timers:
 
         Raises:
             CorgiError: "timer-over" if the message is no longer pending. For a message with a `timer_id`,
-                "outcome-unknown" if a reply was lost and the leader cannot tell whether this call published it.
+                "outcome-unknown" if a reply was lost and the leader has no record that this call published it.
         """
         if topic is None:
             topic, partition, id_ = timer_parts(id)

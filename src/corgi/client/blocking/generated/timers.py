@@ -32,7 +32,7 @@ class TimersForwarders:
 
         Raises:
             CorgiError: "timer-over" if the message is no longer pending. For a message with a `timer_id`,
-                "outcome-unknown" if a reply was lost and the leader cannot tell whether this call published it.
+                "outcome-unknown" if a reply was lost and the leader has no record that this call published it.
         """
         self._thread.call(lambda: self._timers.fire(id, topic=topic))
 
