@@ -131,6 +131,12 @@ def test_write_of_the_same_iteration_is_indexed_first(cluster, monkeypatch, key,
     assert cluster.first(key) == error
 
 
+def test_slow_paxos_group_leaves_the_write_to_backpressure(cluster):
+    cluster.nodes[cluster.leader()].groups[0].backlog.limited_until = cluster.clock.time + 60
+    assert cluster.first(b"key") == errors.UNSETTLED
+    assert cluster.values(b"key") == []
+
+
 def test_key_may_be_in_a_lost_batch(cluster):
     cluster.produce(b"key")
     cluster.index.tail.hashes[-1] = UNREADABLE

@@ -7,6 +7,7 @@ import pytest
 
 import corgi
 from corgi.base import levels
+from corgi.broker.delays import early
 from corgi.client.core.requests import RequestTracker
 from corgi.client.publish import timers as timer_api
 from corgi.client.transport.requests import ask_for, route_of
@@ -166,6 +167,19 @@ async def test_named_timer_counts_as_fired_after_a_lost_reply(mq, monkeypatch):
     lost = lose_reply_to_firing(monkeypatch)
     await mq.timers.fire("name", topic="t")
     assert (len(lost), await values(mq, "t")) == (1, [b"x"])
+
+
+async def test_forgotten_firing_has_an_unknown_outcome(mq, virtual_cluster, monkeypatch):
+    await mq.topics.create("t")
+    await mq.publish("t", b"x", delay="1h", timer_id="name")
+    monkeypatch.setattr(early, "FIRINGS_MAX", 0)
+    for node in virtual_cluster.nodes.up():
+        for service in virtual_cluster.nodes.process_of(node).node.services.registered:
+            if isinstance(service, early.EarlyRelease):
+                service.__init__(service._host, service._router, service._delivering)
+    lose_reply_to_firing(monkeypatch)
+    assert await code_of(mq.timers.fire("name", topic="t")) == "outcome-unknown"
+    assert await values(mq, "t") == [b"x"]
 
 
 @pytest.mark.parametrize("ending", ["replaced", "cancelled"])
