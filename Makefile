@@ -26,10 +26,10 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test everything long integration check fast newest pythons lint docs demo bench campaign model contract compat containers kubernetes clients coverage format lock lowest wheels release clean
+.PHONY: help venv test everything long integration check fast newest pythons lint docs demo bench campaign model contract compat containers kubernetes clients coverage format lock lowest wheels release-checks release clean
 
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo "Settings: PYTHON=python3.12 (for a new .venv), PYTEST_FLAGS='-n 3 --dist worksteal', HYPOTHESIS_PROFILE=quick|default|deep"
 
 venv: $(READY) ## Create .venv, or bring it up to date
@@ -90,7 +90,7 @@ bench: $(READY) ## Measure a cluster on this machine: make bench ARGS="echo --ra
 	$(BIN)/python -m corgi bench $(ARGS)
 
 campaign: $(READY) ## Run the next part of the tests with fresh seeds and the simulations in full: make campaign MINUTES=55
-	CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "campaign or not integration" --journal=build/campaign --minutes=$(MINUTES) $(ARGS)
+	PATH="$$PATH:$(CURDIR)/.programs/bin" CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "campaign or not integration" --journal=build/campaign --minutes=$(MINUTES) $(ARGS)
 
 model: $(READY) ## Compare Corgi with the model of its manual, with fresh seeds
 	PYTHONHASHSEED=1 PYTHONPATH=tests $(BIN)/python -m model $(ARGS)
@@ -126,6 +126,9 @@ lowest: $(READY) ## Run the tests of the dependencies with their lowest supporte
 
 wheels: $(READY) ## Check that every pinned package has wheels for Linux on x86-64 and ARM, and for macOS
 	$(BIN)/python -m tools.wheels
+
+release-checks: $(READY) ## Run or continue the four hours of checks before a release: make release-checks ARGS=--status
+	$(BIN)/python -m tools.release_checks $(ARGS)
 
 release: $(READY) ## Set the version, or build, test and date a release: make release ARGS="start 1.2.0", ARGS=finish
 	$(BIN)/python -m tools.release $(ARGS)

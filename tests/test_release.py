@@ -241,7 +241,7 @@ def test_no_runtime_dependency_is_excused_from_having_wheels() -> None:
 
 
 def test_workflow_only_calls_make_targets() -> None:
-    targets = re.findall(r"^([a-z]+):.*## ", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
+    targets = re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
     commands = re.findall(r"\brun: (.*)", (ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8"))
     assert "make test" in commands
     assert set(commands) <= {f"make {target}" for target in targets}
