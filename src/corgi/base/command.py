@@ -233,10 +233,6 @@ def value_crc(value: Buffer) -> int:
     return int(VALUE_HEADER.unpack_from(value)[5])
 
 
-def value_timestamp_ms(value: Buffer) -> int:
-    return int(VALUE_HEADER.unpack_from(value)[4])
-
-
 def iter_commands(value: Buffer) -> Iterator[Command]:
     """Yield the commands of a verified value, in order.
 

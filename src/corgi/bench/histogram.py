@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 SUB_BITS = 7
-SUB_COUNT = 1 << SUB_BITS
 RESOLUTION_S = 1e-6
 
 

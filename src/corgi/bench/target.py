@@ -19,7 +19,6 @@ from corgi.runtime import platform
 from corgi.server.local import LocalCluster, LocalOptions
 
 NODES = 3
-MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
 
 
 @dataclass(frozen=True, slots=True)

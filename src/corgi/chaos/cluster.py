@@ -10,7 +10,6 @@ import shutil
 import signal
 import ssl
 import subprocess
-from pathlib import Path
 from typing import Any
 
 from corgi.base.errors import CorgiError
@@ -57,10 +56,6 @@ class ChaosCluster(LocalCluster):
     def tls_context(self) -> ssl.SSLContext | None:
         """Return the context with which a raw connection logs in, if the nodes use TLS."""
         return None
-
-    @property
-    def wal_folders(self) -> dict[int, Path]:
-        return {node.node: node.folder / "wal" for node in self.nodes}
 
     @property
     def client_namespace(self) -> str:

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from corgi.history.model import NEVER, OK, Fault, History, Partition, Send
 
-RATE_MIN = 50.0  # publishes per second and partition; below this rate pauses are imprecise
 AFTERMATH_S = 2.0  # waits that begin this soon after a fault are attributed to it
 
 

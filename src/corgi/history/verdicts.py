@@ -6,7 +6,7 @@ A check without any data is ``idle`` rather than clean. A check that gave up is 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from itertools import islice
 from typing import Literal, TypeAlias
@@ -138,9 +138,3 @@ _SUBJECTS: dict[str, Callable[[History], int]] = {
     "stuck": lambda history: history.operations(),
 }
 assert set(_SUBJECTS) == set(CHECKS)
-
-
-def offending(verdicts: list[Verdict]) -> Iterator[Violation]:
-    """Yield the violations and undecided cases that the verdicts kept."""
-    for verdict in verdicts:
-        yield from verdict.first

@@ -64,7 +64,6 @@ class Fixed:
 
 
 CLEANUP = "cleanup.policy"
-CLEANUP_GROUPS = "corgi.cleanup.groups"
 DIRTY_RATIO = "min.cleanable.dirty.ratio"
 MIN_ISR = "min.insync.replicas"
 TIMESTAMP_TYPE = "message.timestamp.type"
