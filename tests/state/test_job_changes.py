@@ -164,6 +164,22 @@ def test_lease_flags_are_not_stored_below_their_level():
     assert job_state.encode([2, "g", (), b"", ()]) in encode_copied_jobs([entry], level=levels.LEASE_FLAGS - 1)
 
 
+def test_examined_offset_is_not_stored_below_level_8():
+    entry = JobEntry(TOPIC, 0, 0, 1, items=(Progress("g", 0, 1, b"", examined=3),))
+    assert job_state.encode([1, "g", 0, 1, b""]) in encode_copied_jobs([entry], level=7)
+
+
+def test_examined_offset_is_copied():
+    standby = Standby(levels.NEWEST)
+    assert not standby.write(*set_changes("g", None, Settled(examined=3), 0))
+    assert standby.machine.settled.find(SettledKey("g", TOPIC, 0)).examined == 3
+
+
+def test_examined_offset_follows_the_settlements():
+    *_, last = set_changes("g", Settled(), Settled(floor=2, examined=3), 0)
+    assert last.examined == 3
+
+
 def timer(id_, partition=0, due_ms=5):
     return timers.timer_record(id_, due_ms, TOPIC, partition, b"message", 1)
 

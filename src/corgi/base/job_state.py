@@ -41,12 +41,14 @@ class Progress(_Item, frozen=True, tag=1):
     """Which offsets from ``first`` to before ``end`` a consumer group has settled.
 
     ``bits`` is little-endian, and bit 0 stands for ``first``. None means all of them.
+    ``examined`` is that of the group's filter, or -1 to keep it. It is not stored below level 8.
     """
 
     group: _Name
     first: _Offset
     end: _Offset
     bits: Annotated[bytes, Meta(max_length=8_192)] | None
+    examined: Annotated[int, Meta(ge=-1, le=OFFSET_MAX)] = -1
 
 
 class Retries(_Item, frozen=True, tag=2, omit_defaults=True):

@@ -28,6 +28,7 @@ from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import HandoverInfo
 
 CHECK_S = 0.05
+REPORT_S = 0.3  # a worker reports within a third of this that an acknowledged job is still running
 TOPICS_AT_ONCE = 16
 NAMES_MAX = 5
 REFUSALS = ("unsupported-version", "permission-denied", "topic-mirrored")  # which a retry does not cure
@@ -304,14 +305,17 @@ async def _running_jobs(freezer: Freezer, topics: Sequence[SourceTopic]) -> list
     for (name, _), one in (await freezer.handovers(topics)).items():
         counts[name] = counts.get(name, 0) + one.in_flight
     return [
-        f"workers still had {plural(count, 'job')} of {name} at the freeze; they run again here"
+        f"workers still had {plural(count, 'job')} of {name} at the freeze; they run again here unless acknowledged"
         for name, count in sorted(counts.items())
         if count
     ]
 
 
 async def _unfinished_work(freezer: Freezer, topics: Sequence[SourceTopic]) -> list[str]:
-    return await _running_jobs(freezer, topics) or _undecided(await freezer.handovers(topics))
+    if found := await _running_jobs(freezer, topics) or _undecided(await freezer.handovers(topics)):
+        return found
+    await asyncio.sleep(REPORT_S)
+    return await _running_jobs(freezer, topics)
 
 
 def _undecided(partitions: Mapping[Place, HandoverInfo]) -> list[str]:

@@ -9,6 +9,7 @@ from typing import Literal
 
 from corgi.base import mirrors
 from corgi.base.errors import CorgiError
+from corgi.base.job_results import BATCHES_SUFFIX, RESULTS_SUFFIX, source_of
 from corgi.base.mirrors import EVERYTHING
 from corgi.base.topic_names import check_topic_name
 from corgi.mirror.source import Settings, SourceTopic
@@ -94,6 +95,13 @@ def plan_topic(source: SourceTopic, target: TopicInfo | None, settings: Settings
     wanted = {**dict.fromkeys(own), **settings.values, **link}
     changes = {key: value for key, value in wanted.items() if target.config.get(key) != value}
     return TopicPlan(source, target, action, settings, changes)
+
+
+def companions(info: TopicInfo) -> list[str]:
+    """Return the topics that store the results and batches of a topic's jobs."""
+    if not info.settings.results_group or source_of(info.name, info.config):
+        return []
+    return [info.name + RESULTS_SUFFIX, info.name + BATCHES_SUFFIX]
 
 
 def relation(source: SourceTopic, target: TopicInfo) -> tuple[Action, str]:

@@ -43,7 +43,7 @@ from corgi.mirror.freezing import TO_BE_FROZEN, Freezing, await_promises, freeze
 from corgi.mirror.groups import read_offsets
 from corgi.mirror.job_promotion import JobPromotion, unverified_jobs
 from corgi.mirror.matching import DELETED, Matcher, Matching
-from corgi.mirror.plan import Selection
+from corgi.mirror.plan import Selection, companions
 from corgi.mirror.remedies import NOT_READY, is_refused_login, remedy
 from corgi.mirror.source import Bounds, Place, Position, Settings, Source
 from corgi.mirror.target import Target, Write
@@ -306,6 +306,7 @@ class _Promoter:
         matcher = Matcher(self._target, self._is_selected, self._is_wanted, problems)
         self._matching = await matcher.match(source, self._topics, self._result.topics)
         self.source_is_running()
+        await self._check_companions()
         if self._force:
             return ""
         early = early_topics(await self.messages.copies())
@@ -355,6 +356,14 @@ class _Promoter:
         if force or not problems:
             await self._copy_last_changes(source, jobs, frozen)
         return hint
+
+    async def _check_companions(self) -> None:
+        """Report the topics with results whose workers could store none after this promotion."""
+        opened = {name for name, info in (await self._target.topics()).items() if not info.settings.is_following}
+        findings = self._result.warnings if self._force else self._result.problems
+        for info in self._topics:
+            if left := [name for name in companions(info) if not (name in opened or self._is_wanted(name))]:
+                findings.append(f"the jobs of {info.name} need {' and '.join(left)}; mirror and promote these too")
 
     async def _check_gaps(self, source: Source) -> str:
         """Wait until a mirror has confirmed the gaps that this promotion cannot. Return the remedy, or "".

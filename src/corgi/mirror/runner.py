@@ -26,7 +26,7 @@ from corgi.mirror.groups import copy_offsets
 from corgi.mirror.jobs import JobCopier, Selected
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
-from corgi.mirror.plan import Selection, TopicPlan, plan_topic
+from corgi.mirror.plan import Selection, TopicPlan, companions, plan_topic
 from corgi.mirror.results import await_results, awaits_stopped, hidden_topics, lacking_text
 from corgi.mirror.source import Settings, Source, SourceTopic
 from corgi.mirror.stalls import Stalls
@@ -308,6 +308,9 @@ class Mirror:
                 found.copies.append(
                     Copy(plan.target, problem if plan.action == "follow" else "", plan.settings.dropped)
                 )
+                for name in companions(plan.target):
+                    if name in self._listed and not (name in self._present or self._selection.has_topic(name)):
+                        found.missing[name] = f"the jobs of {plan.source.name} need it, but it is not selected"
         for name in filter(self._selection.has_topic, self._listed.keys() - {plan.source.name for plan in plans}):
             found.missing[name] = "the source has not returned its settings"
         for name in sorted(filter(self._selection.has_topic, self._present.keys() - self._listed.keys())):

@@ -58,6 +58,8 @@ def encode_copied_jobs(
 def _level_7_form(item: Item) -> object:
     if isinstance(item, Retries):
         return item.__struct_config__.tag, item.group, item.cleared, item.rows, item.postponements
+    if isinstance(item, Progress):
+        return item.__struct_config__.tag, item.group, item.first, item.end, item.bits
     return item
 
 
@@ -179,6 +181,8 @@ def copied_set(settled: Settled, item: Progress | Retries | GroupControls, end: 
         bits = None if item.bits is None else int.from_bytes(item.bits, "little")
         if bits != 0 and (item.end if bits is None else item.first + bits.bit_length()) > end:
             raise CorgiError("offset-out-of-range")
+        if item.examined >= 0:
+            settled = settled._replace(examined=min(item.examined, end))
         return sets.assigned(settled, item.first, item.end, bits)
     if len(item.rows) % job_state.RETRY.size:
         raise CorgiError("invalid-argument")

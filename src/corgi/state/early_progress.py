@@ -64,7 +64,8 @@ def rewind(state: GroupState, log: PartitionLog, mirror: MirrorState) -> None:
             key = SettledKey(group, log.topic, log.partition)
             if group not in mirror.own and (present := state.settled.find(key)) is not None:
                 state.work += 1 + len(recorded.pieces)
-                state.settled.put(key, _from_start(_intersection(present, _decoded(recorded)), log.start))
+                earlier = _intersection(present, _decoded(recorded))._replace(examined=0)
+                state.settled.put(key, _from_start(earlier, log.start))
         state.settled.changed.restarted[log.topic, log.partition] = None
     if mirror.early_offsets is not None:
         for name, cursor in mirror.early_offsets.cursors.items():

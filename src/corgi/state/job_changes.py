@@ -119,6 +119,8 @@ def set_changes(group: str, old: Settled | None, new: Settled, elapsed_ms: int) 
         yield from _all_pieces(group, new)
     elif old.pieces is not new.pieces:
         yield from _piece_changes(group, old, new)
+    if old is None or old.examined != new.examined:  # it comes last, because it vouches for the settlements before it
+        yield Progress(group, OFFSET_MAX - 1, OFFSET_MAX, b"", new.examined)
 
 
 def _all_pieces(group: str, settled: Settled) -> Iterator[Progress]:

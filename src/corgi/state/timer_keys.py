@@ -57,10 +57,9 @@ def is_topic_key(key: bytes) -> bool:
 
 
 def own_id(id_: bytes, topic: int, config: Mapping[str, str]) -> bytes:
-    """Translate the id of a named timer that was started in the primary, before this topic was promoted."""
-    primary = mirrors.primary_topic_id(config)
-    name = timer_name(id_) or b""
-    if primary is None or as_topic_id(id_) != named_timer_id(primary, name):
+    """Translate the id of a named timer in a promoted topic. It may be from any of the topic's earlier clusters."""
+    name = timer_name(id_)
+    if name is None or mirrors.primary_topic_id(config) is None:
         return id_
     own = named_timer_id(topic, name)
     return as_partition_id(own) if is_partition_id(id_) else own

@@ -54,10 +54,8 @@ def survives_move(kind, state):
         return False
     if kind == "backup and restore":
         return True
-    for name, group in state.groups.items():
-        for job, view in state.waiting(name):
-            if group.filter not in ("", job.kind):  # "the present filter applies to all jobs that wait"
-                return False
+    for name in state.groups:
+        for _, view in state.waiting(name):
             if view.postponed and view.attempts:  # it then counts as failing
                 return False
     return all(set(caller.endings) <= {"succeeded"} for caller in state.callers.values())  # the history is not copied

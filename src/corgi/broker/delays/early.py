@@ -12,6 +12,8 @@ from collections import deque
 from collections.abc import Awaitable
 from functools import partial
 
+from msgspec.structs import replace
+
 from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.compression import CODEC_NAMES
@@ -35,7 +37,7 @@ from corgi.broker.service.timer_messages import TimerMessages
 from corgi.broker.service.validation import check_not_mirrored
 from corgi.broker.service.waits import barrier, write
 from corgi.state.commands import guard_timers_at
-from corgi.state.timer_keys import current_key
+from corgi.state.timer_keys import current_key, own_id
 from corgi.state.timer_table import NamedTimer
 from corgi.state.timers import encode_ended
 from corgi.wire.steering_messages import FireTimers, FireTimersReply
@@ -60,6 +62,9 @@ class EarlyRelease(Service):
         """Raises CorgiError if the request is refused before anything is proposed."""
         place = self._router.to_write(message.topic, message.partition)
         check_not_mirrored(place)
+        if message.id is not None:
+            config = self._host.meta.topics.by_id[message.topic].config
+            message = replace(message, id=own_id(message.id, message.topic, config))
         return self._fire(self._host.groups[place.group], message)
 
     async def _fire(self, group: PaxosGroup, message: FireTimers) -> FireTimersReply:

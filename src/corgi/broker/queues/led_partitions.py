@@ -27,6 +27,7 @@ from corgi.broker.queues.partition import DISPATCHER, Capacity, GroupConsumers, 
 from corgi.broker.queues.resting_groups import RestingGroups
 from corgi.broker.queues.settlement.settlements import SUBMIT_S, submit_settlement
 from corgi.broker.queues.storage.queue_files import QueueFiles
+from corgi.broker.queues.workers import continuing_jobs
 from corgi.broker.service import waits
 from corgi.broker.service.batch_cache import BatchCache
 from corgi.broker.service.delivering import DeliveryService
@@ -268,6 +269,7 @@ class LedPartitions(Service):
         count = sum([len(settled.workers) for name, settled in sets.items() if name not in works])
         for work in works.values():
             count += len(work.dispatch.in_flight.before(work.part.log.end)) + len(work.absent)
+            count += len(continuing_jobs(work))
         return count
 
     def consumers_of(self, part: Partition, name: str) -> GroupConsumers:

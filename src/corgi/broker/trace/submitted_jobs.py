@@ -91,7 +91,8 @@ def _ending_of(assembled: Assembled, consumers: str, token: bytes, log: Partitio
         return Ending("deleted")
     if trace.record is not None and token_of(trace.record.headers) != token:
         return Ending("deleted")
-    is_complete = not trace.history_start_ms
+    is_copied = log.mirror is not None or trace.offset < log.promoted_at  # it may have ended in the primary
+    is_complete = not (trace.history_start_ms or is_copied)
     ending = None
     for position, event in assembled.endings:
         is_sweep = event.by in _SWEEPS and event.kind not in ("done", "dead")

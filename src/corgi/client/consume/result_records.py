@@ -11,7 +11,7 @@ from corgi.base.records import Header
 from corgi.client.consume.delivered import Result, result_in
 from corgi.client.core.routing import TopicRoute
 from corgi.client.results.submitting import route_with_results
-from corgi.client.transport.requests import route_of
+from corgi.client.transport.requests import info_of, route_of
 from corgi.client.transport.shell import Shell
 
 
@@ -26,6 +26,8 @@ async def result_routes(shell: Shell, routes: Sequence[TopicRoute], group: str) 
         target = targets[route.name] = await route_of(shell, job_results.results_topic(route.name, route.info.config))
         if target.groups != route.groups or not job_results.source_of(target.name, target.info.config):
             raise CorgiError("invalid-argument", f"{target.name!r} is not the results topic of {route.name!r}")
+        if target.info.settings.is_following and (await info_of(shell, target.name)).settings.is_following:
+            raise CorgiError("topic-mirrored", f"{target.name!r} is a copy, and stores no results until it is promoted")
     return targets
 
 

@@ -6,7 +6,7 @@ was looked up. Both are in one Paxos group, so a result that is missing then wil
 Invariant: a job that is reported as ended can no longer start (``holders``). Until that is certain, a settled job is
 *in doubt*, and is not reported at all, because an earlier leader may have reported its ending.
 
-A job's offset is only a hint. Another message can have it in a new topic or after a restore, and the copy of a dead
+A job's offset is only a hint. Another message can have it in a new, restored or promoted topic, and the copy of a dead
 letter continues the job at a later one. A query has an ``expires_ms`` once its offset is known to hold its token.
 
 A job with several messages (``copies``) is unfinished while any of them is open, and then has their latest ending.
@@ -398,7 +398,8 @@ class Inquiry:
         may_follow_restore = epoch_max >= LOST_EPOCHS_MAX and not self._host.options.original_history
         topic = self._host.meta.topics.by_id.get(log.topic)
         reuses_name = topic is None or bool(topic.reuses_name)
-        return is_always_stored or may_follow_restore or reuses_name or index in self._foreign
+        may_replace_lost = 0 <= log.promoted_at <= job.offset  # the promotion may have been forced
+        return is_always_stored or may_follow_restore or may_replace_lost or reuses_name or index in self._foreign
 
     async def _revise_old_endings(self, known: dict[int, Ending], oldest_ms: int) -> None:
         """Account for copies that have outlasted the records of their offsets. Open jobs are removed from ``known``."""
