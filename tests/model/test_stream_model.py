@@ -6,7 +6,16 @@ from model import known_failures, shrinking
 from model.steps import During, Fault
 from model.streams.rules import OUTPUTS
 from model.streams.run import StreamRun
-from model.streams.steps import Finish, JoinShareMember, KillWorker, Publish, Reset, SetFilter, StartWorker, StopWorker
+from model.streams.steps import DeleteGroup, (
+    Finish,
+    JoinShareMember,
+    KillWorker,
+    Publish,
+    Reset,
+    SetFilter,
+    StartWorker,
+    StopWorker,
+)
 
 
 def check_seed(seed, **choices):
@@ -72,4 +81,31 @@ def test_new_filter_keeps_acknowledgements_above_the_committed_offset():
         StopWorker(24),
         SetFilter(kind="y"),
         StartWorker(54),
+    )
+
+
+@pytest.mark.long
+def test_reset_whose_reply_is_lost():
+    StreamRun.check(
+        Fault(kind="full disk", node=2),
+        SetFilter(kind="x"),
+        StartWorker(worker=1, kind="pattern"),
+        StartWorker(worker=2, kind="exactly_once", order="none"),
+        DeleteGroup(),
+        Publish(number=3),
+        DeleteGroup(),
+        Finish(number=3),
+        Publish(number=4, keys="ccb", partitions=(0, 0, 0), plan="ack", how="commit"),
+        Publish(number=7, keys="b", kind="y"),
+        Publish(number=8, keys="cca", partitions=(0, 0, 0), kind="y", how="commit"),
+        Publish(number=11),
+        Finish(number=11, verdict="reject"),
+        Publish(number=13),
+        Fault(kind="isolate"),
+        Publish(number=14, keys="cac", partitions=(0, 0, 0), kind="y", how="commit"),
+        Finish(number=13),
+        Publish(number=17, keys="b", kind="y", plan="ack"),
+        During(step=Reset(), fault=Fault(kind="disconnect", node=2), after_ms=3),
+        seed=12006940,
+        features=["colocated", "quick_handlers", "transactions"],
     )

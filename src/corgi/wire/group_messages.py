@@ -305,16 +305,18 @@ class ResetGroup(WireRequest, frozen=True, array_like=True, gc=False):
     """Sets the checkpoints of all slices of each (topic, partition) to an offset.
 
     Members lose those units first and get them back after the reset. A classic group must be empty, because its members
-    would not notice.
+    would not notice. Requests with the same ``token`` reset each partition only once.
     """
 
     TYPE: ClassVar[int] = 21
     group: str
     offsets: tuple[tuple[TopicId, int, Offset], ...]
     timeout_ms: int = 10_000
+    token: str = ""
 
     def check(self) -> None:
         _check_group_request(self)
+        check_text("token", self.token)
         _check_count("offsets", len(self.offsets), ENTRIES_MAX)
         for topic, partition, offset in self.offsets:
             check_partition(topic, partition)

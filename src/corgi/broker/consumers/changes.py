@@ -2,13 +2,16 @@
 
 Both first revoke each unit with an OWNER command that has no member and the next owner epoch, and then write the change
 under that epoch. A concurrent transfer makes the change fail, so a unit is never left half changed.
+Consumers may continue before a reset is repeated, so each of its writes has a deduplication ID.
 Every reason for a refusal is checked before the first write. ``deletions`` orders the steps of a deletion.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from hashlib import blake2b
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -38,11 +41,16 @@ from corgi.broker.service.waits import barrier, stepwise, write
 from corgi.state.commands import Owner, guard_group_at
 from corgi.state.consumer_groups import ABSENT, fence_key
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.state.data_records import request_entry
+from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
 from corgi.state.outcomes import Outcome
 from corgi.state.settled_sets import SESSION_PROBE
 from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 COMMANDS_COST = 3  # step cost of the two commands per unit
+RESETS_MAX = 256  # remembered after their end, so that a repeated one does not interrupt the members
+
+_Items = Sequence[tuple[int, bytes]]  # the guards or the records of a command
 
 
 class _Move(NamedTuple):
@@ -84,6 +92,7 @@ class GroupChanges:
         self._classic = classic
         self._shares = shares
         self._queries = queries
+        self._resets: deque[tuple[str, str]] = deque(maxlen=RESETS_MAX)  # consumer group and token
 
     async def delete_if_unused(self, name: str, version: int) -> bool:
         """Delete this version of a group's record and return True, unless the group has members or progress."""
@@ -130,16 +139,20 @@ class GroupChanges:
             guards = [guard_group_at(fence_key(name), fences[number])] if fences else []
             commands.append(self._append(number, encode_settlement(key, None, self._host.wall_ms()), timeout_s, guards))
         moves = self._deletion_moves(term, name, places)
-        await stepwise(self._host, in_steps(moves, partial(self._move, term, commands, timeout_s)))
+        await stepwise(self._host, in_steps(moves, partial(self._move, term, commands, timeout_s, "")))
         await _all_applied(commands)
         term.owners.ended(name)
         await self._forget(term, name, version, timeout_s)
 
-    async def reset(self, name: str, wanted: Iterable[tuple[TopicId, int, Offset]], timeout_s: float) -> None:
+    async def reset(
+        self, name: str, wanted: Iterable[tuple[TopicId, int, Offset]], timeout_s: float, token: str = ""
+    ) -> None:
         """Set a group's checkpoints. Owners lose the units and get them back afterwards.
 
         Raises the errors of ``Coordinator.group``, "group-not-empty", "unsettled", or one for an unknown partition.
         """
+        if token and (name, token) in self._resets:
+            return
         offsets = [
             (self._router.to_write(topic, partition).group, topic, partition, offset)
             for topic, partition, offset in wanted
@@ -183,11 +196,12 @@ class GroupChanges:
             try:
                 moves = _reset_moves(group, places, units)
                 resetting = chain(
-                    in_steps(moves, partial(self._move, term, commands, timeout_s)),
-                    in_steps(sets, partial(self._reset_set, commands, timeout_s)),
+                    in_steps(moves, partial(self._move, term, commands, timeout_s, token)),
+                    in_steps(sets, partial(self._reset_set, commands, timeout_s, token)),
                 )
                 await stepwise(self._host, resetting)
                 await _all_applied(commands)
+                self._resets.append((name, token))
             finally:
                 group.unbar(barred)
 
@@ -209,22 +223,39 @@ class GroupChanges:
                 moves[key] = _Move(self._router.topics.group_of(key.topic, key.partition), key, epoch + 1, None)
         return list(moves.values())
 
-    def _move(self, term: Term, commands: list[Future[Any]], timeout_s: float, move: _Move) -> int:
+    def _move(self, term: Term, commands: list[Future[Any]], timeout_s: float, token: str, move: _Move) -> int:
         """Revoke a unit and write its checkpoint, and add both to ``commands``. Return the cost in a step."""
         key = move.key
         owner = Owner(key.group, key.topic, key.partition, key.slice, move.owner_epoch, "")
         commands.append(self._host.driver.start(term.owners.transfer(move.group, owner, timeout_s)))
-        commands.append(self._append(move.group, encode_checkpoint(key, move.record, self._host.wall_ms()), timeout_s))
+        batch = encode_checkpoint(key, move.record, self._host.wall_ms())
+        commands.append(self._host.driver.start(self._append_once(move.group, key, batch, timeout_s, token)))
         return COMMANDS_COST
 
     def _reset_set(
-        self, commands: list[Future[Any]], timeout_s: float, reset: tuple[GroupId, SettledKey, Offset]
+        self, commands: list[Future[Any]], timeout_s: float, token: str, reset: tuple[GroupId, SettledKey, Offset]
     ) -> int:
         number, key, offset = reset
         settlement = Settlement(cause=Cause.RESET, reset=offset)
         batch = encode_settlement(key, settlement, self._host.wall_ms(), self._host.meta.level)
-        commands.append(self._append(number, batch, timeout_s))
+        commands.append(self._host.driver.start(self._append_once(number, key, batch, timeout_s, token)))
         return COMMANDS_COST
+
+    async def _append_once(
+        self, number: GroupId, key: CursorKey | SettledKey, batch: bytes, timeout_s: float, token: str
+    ) -> None:
+        """Write the change of a cursor or a settled set, unless a request with this token already has."""
+        level = self._host.groups[number].level
+        id_ = blake2b(repr(("reset", token, *key)).encode(), digest_size=ID_BYTES).digest()
+        has_id = token and level >= levels.RESERVED_DEDUP_IDS
+        records = [request_entry(DedupEntry(id_, bytes(TOKEN_BYTES), 0), level)] if has_id else []
+        try:
+            await self._append(number, batch, timeout_s, records=records)
+        except CorgiError as error:
+            if error.code == "too-many-dedup-ids":
+                await self._append(number, batch, timeout_s)
+            elif error.code != "duplicate":
+                raise
 
     def _check_own(self, sets: Sequence[tuple[GroupId, SettledKey]]) -> None:
         """Raise "topic-mirrored" if a mirror copies one of these settled sets."""
@@ -238,9 +269,9 @@ class GroupChanges:
                 raise CorgiError("topic-frozen")
 
     def _append(
-        self, number: GroupId, batch: bytes, timeout_s: float, guards: Sequence[tuple[int, bytes]] = ()
+        self, number: GroupId, batch: bytes, timeout_s: float, guards: _Items = (), records: _Items = ()
     ) -> Future[Outcome]:
-        body = encode_data([(CHECKPOINTS, int(number), batch)], guards)
+        body = encode_data([(CHECKPOINTS, int(number), batch)], guards, records)
         return write(self._host, number, CommandKind.DATA, body, timeout_s=timeout_s, fence=Unfenced.REQUEST)
 
     async def _forget(self, term: Term, name: str, version: int, timeout_s: float) -> None:

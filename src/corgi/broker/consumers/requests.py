@@ -192,7 +192,7 @@ class GroupRequests(Service):
     async def reset(self, client: ClientSession, message: g.ResetGroup) -> g.ResetGroupReply:
         if not message.offsets:
             raise CorgiError("invalid-argument", "a reset must name at least one partition")
-        await self.changes.reset(message.group, message.offsets, timeout_s(message.timeout_ms))
+        await self.changes.reset(message.group, message.offsets, timeout_s(message.timeout_ms), message.token)
         return g.ResetGroupReply(OK, "")
 
     @handles(g.Sessions, permission=logged_in, reply_filter=rules.visible_sessions)

@@ -313,7 +313,7 @@ class Groups:
         info = await info_of(self._shell, topic_name(topic))
         offsets = await self._resolve_offsets(info, to, partitions)
         entries = tuple([(TopicId(info.topic), number, Offset(offset)) for number, offset in offsets.items()])
-        message = ResetGroup(name, entries, int(timeout_s * 1000))
+        message = ResetGroup(name, entries, int(timeout_s * 1000), self._shell.token())
         await ask_for(
             self._shell, message, ResetGroupReply, group=self._shell.core.routing.home(name), timeout_s=timeout_s
         )

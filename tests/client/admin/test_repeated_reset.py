@@ -1,0 +1,67 @@
+"""A reset whose reply is lost takes effect once, although consumers have continued before the request is repeated."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+import corgi
+from corgi.client.admin import groups
+from corgi.state import dedup
+from corgi.wire.group_messages import ResetGroup
+
+pytestmark = pytest.mark.parametrize("queues", [False, True], ids=["plain", "queues"])
+
+
+async def consume(mq):
+    handled = []
+
+    async def handle(message):
+        handled.append(message.value)
+
+    await mq.run(handle, "t", group="g", start="earliest", until_idle=True)
+    return sorted(handled)
+
+
+async def restart(cluster):
+    for node in cluster.nodes.members:
+        cluster.world.after(0, partial(cluster.nodes.kill, node, power=False))
+        cluster.world.after(1, cluster.nodes.start, node)
+    await asyncio.sleep(5)
+
+
+async def consumed_topic(cluster, queues):
+    mq = await corgi.connect(cluster.servers)
+    await mq.topics.create("t", partitions=2, queues=queues)
+    for key in "abcd":
+        await mq.publish("t", key, key=key)
+    assert len(await consume(mq)) == 4
+    return mq
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["same coordinator", "new coordinator"])
+async def test_repeated_request_does_not_rewind_again(virtual_cluster, monkeypatch, queues, restarts):
+    async def send_twice(shell, request, *arguments, **options):
+        if isinstance(request, ResetGroup):
+            await ask_for(shell, request, *arguments, **options)
+            assert len(await consume(mq)) == 4
+            if restarts:
+                await restart(virtual_cluster)
+        return await ask_for(shell, request, *arguments, **options)
+
+    ask_for = groups.ask_for
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        with monkeypatch.context() as patch:
+            patch.setattr(groups, "ask_for", send_twice)
+            await mq.groups.reset("g", "t", "earliest")
+        assert await consume(mq) == []
+        await mq.groups.reset("g", "t", "earliest")
+        assert len(await consume(mq)) == 4
+
+
+async def test_reset_works_with_a_full_deduplication_table(virtual_cluster, monkeypatch, queues):
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        monkeypatch.setattr(dedup, "IDS_MAX", 0)
+        monkeypatch.setattr(dedup, "RESERVED_MAX", 0)
+        await mq.groups.reset("g", "t", "earliest")
+        assert len(await consume(mq)) == 4
