@@ -6,7 +6,8 @@ from model import known_failures, shrinking
 from model.steps import During, Fault
 from model.streams.rules import OUTPUTS
 from model.streams.run import StreamRun
-from model.streams.steps import DeleteGroup, (
+from model.streams.steps import (
+    DeleteGroup,
     Finish,
     JoinShareMember,
     KillWorker,
