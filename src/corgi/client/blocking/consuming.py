@@ -5,7 +5,7 @@ Each call that settles a message costs a switch to the event loop's thread. A ba
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Generic, Self, TypeVar
 
@@ -22,7 +22,22 @@ from corgi.client.messages import Message
 V = TypeVar("V")
 
 
-class Subscription(SubscriptionForwarders[V]):
+class _ClosingIterator:
+    close: Callable[[], None]
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+class Subscription(SubscriptionForwarders[V], _ClosingIterator):
     """The synchronous form of `corgi.Subscription`. Use it with `with`, or call `close()`."""
 
     def __init__(self, thread: LoopThread, subscription: AsyncSubscription[V]) -> None:
@@ -30,14 +45,11 @@ class Subscription(SubscriptionForwarders[V]):
         self._messages: Iterator[Message[V]] = iter(())
         self.topic = subscription.topic
 
-    def __iter__(self) -> Iterator[Message[V]]:
-        return self
-
     def __next__(self) -> Message[V]:
         while True:
             for message in self._messages:
                 return message
-            batch = self._thread.call(self._next_batch)
+            batch = self._thread.call(self._subscription.next_batch)
             if batch is None:
                 raise StopIteration
             self._messages = iter(batch)
@@ -47,41 +59,19 @@ class Subscription(SubscriptionForwarders[V]):
         rest = list(self._messages)
         if rest:
             yield rest
-        while (batch := self._thread.call(self._next_batch)) is not None:
+        while (batch := self._thread.call(self._subscription.next_batch)) is not None:
             if batch:
                 yield batch
 
-    def __enter__(self) -> Self:
-        return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
-
-    async def _next_batch(self) -> list[Message[V]] | None:
-        return await self._subscription.next_batch()
-
-
-class QueueReader(QueueReaderForwarders[V]):
+class QueueReader(QueueReaderForwarders[V], _ClosingIterator):
     """The synchronous form of `corgi.QueueReader`. Use it with `with`, or call `close()`."""
-
-    def __iter__(self) -> Iterator[BlockingDelivered[V]]:
-        return self
 
     def __next__(self) -> BlockingDelivered[V]:
         try:
             return blocking_copy(self._thread.call(self._reader.__anext__), self._thread.call_sync)
         except StopAsyncIteration:
             raise StopIteration from None
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
 
 class Batch(list[BlockingDelivered[V]], Generic[V]):
@@ -105,16 +95,13 @@ class Batch(list[BlockingDelivered[V]], Generic[V]):
         return bool(self._thread.call(lambda: self._batch.__aexit__(kind, error, trace)))
 
 
-class GroupSubscription(GroupSubscriptionForwarders[V]):
+class GroupSubscription(GroupSubscriptionForwarders[V], _ClosingIterator):
     """The synchronous form of `corgi.GroupSubscription`. Use it with `with`, or call `close()`."""
 
     def __init__(self, thread: LoopThread, subscription: AsyncGroupSubscription[V]) -> None:
         super().__init__(thread, subscription)
         self._batches = subscription.batches()
         self.topics = subscription.topics
-
-    def __iter__(self) -> Iterator[BlockingDelivered[V]]:
-        return self
 
     def __next__(self) -> BlockingDelivered[V]:
         try:
@@ -127,14 +114,6 @@ class GroupSubscription(GroupSubscriptionForwarders[V]):
         """Yield batches of messages, each from one partition and in order."""
         while (batch := self._thread.call(self._next_batch)) is not None:
             yield Batch(self._thread, batch)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     async def _next_batch(self) -> AsyncBatch[V] | None:
         return await anext(self._batches, None)
