@@ -14,9 +14,11 @@ from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import renew_login
 from corgi.client.arguments import Headers, as_bytes, as_datetime, between, seconds, seconds_in, topic_name
 from corgi.client.blocking.bridge import call_asynchronous
+from corgi.client.consume.handlers.supervision import handler_pool
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
+from corgi.client.consume.partitions.start_offsets import retrieve_exception
 from corgi.client.consume.received import finish_running, keep_running
 from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
@@ -70,6 +72,7 @@ __all__ = [
     "finish_running",
     "finish_with_result",
     "group_warnings_to",
+    "handler_pool",
     "history_of",
     "is_replaced",
     "job_by_id",
@@ -86,6 +89,7 @@ __all__ = [
     "replay_copies",
     "request_json",
     "retries_of",
+    "retrieve_exception",
     "seconds",
     "seconds_in",
     "session_milliseconds",

@@ -398,6 +398,32 @@ async def test_locked_or_read_only_row_uses_no_attempt(shop, setting):
     assert len(calls) == 2
 
 
+@pytest.mark.parametrize("driver", [case(driver) for driver in SERVER_DRIVERS])
+async def test_frozen_owner_blocks_only_its_partition(shop, driver, caplog):
+    """The run has one thread and one connection, whose settings it must restore."""
+    setting = "SELECT @@innodb_lock_wait_timeout" if driver == MYSQL else "SHOW lock_timeout"
+    settings = set()
+
+    def handler(connection, messages):
+        settings.add(connection.exec_driver_sql(setting).scalar())
+        book(connection, messages)
+
+    async with shop.running(book):
+        pass
+    await shop.publish(range(COUNT))
+    with shop.observer.connect() as frozen:
+        [row] = frozen.exec_driver_sql("SELECT * FROM corgi_checkpoints WHERE partition_number = 0")
+        key = " AND ".join(f"{name} = :{name}" for name in row._fields[:4])
+        frozen.execute(sa.text(f"UPDATE corgi_checkpoints SET owner_epoch = -2 WHERE {key}"), row._asdict())
+        async with shop.running(handler, sa.create_engine(shop.url, poolclass=sa.StaticPool), backoff="200ms"):
+            try:
+                await eventually(lambda: "frozen" in caplog.text and len(shop.execute("SELECT n FROM booked")) == 3)
+            finally:
+                frozen.rollback()
+    await shop.check()
+    assert settings == set(shop.execute(setting))
+
+
 # Lost commits
 
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 from contextlib import asynccontextmanager, suppress
+from unittest.mock import AsyncMock
 
 import pytest
 import sqlalchemy as sa
@@ -531,3 +533,26 @@ async def test_refused_message_holds_back_its_key_with_a_named_partition(shop):
     shop.publish("a2", partition=0)
     await shop.flush()
     assert await shop.values() == []
+
+
+def test_transaction_that_outlasts_its_caller_fails_silently(monkeypatch, caplog):
+    """The loop is a real one, because the virtual loop keeps its tasks from being collected."""
+    monkeypatch.setattr(relay, "CLOSE_S", 0.01)
+
+    async def close_during_a_transaction():
+        started, closed = asyncio.Event(), asyncio.Event()
+
+        async def fail_late(_work):
+            started.set()
+            await closed.wait()
+            raise ConnectionError
+
+        running = Relay(AsyncMock(), fail_late, "shop")
+        await started.wait()
+        await running.close()
+        closed.set()
+        await asyncio.sleep(0)
+
+    asyncio.run(close_during_a_transaction())
+    gc.collect()
+    assert "never retrieved" not in caplog.text

@@ -46,6 +46,17 @@ async def offloads(mq):
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, log.info, "cleaned up")
     await mq.run(handle, TOPIC, group="workers")
 
+async def books(mq):
+    import sqlalchemy
+    from corgi.contrib.sqlalchemy import Database
+
+    def handle(connection, messages):
+        log.info("working")
+        threading.Event().wait()
+
+    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.StaticPool)
+    await Database(engine).run(mq, handle, TOPIC, group="workers", start="earliest")
+
 async def leaves_a_thread(mq):
     import __main__
     __main__.EXIT_S = 0.5
@@ -160,6 +171,15 @@ def test_stop_returns_the_job_of_a_thread_that_never_ends(start, client, name, f
     assert worker.events("finalized")[0]["order"] == 7
     with client.receiver(name, group="workers") as receiver:
         assert [job.attempt for job in receiver.receive(timeout=PATIENCE_S)] == [1]
+
+
+def test_stop_abandons_a_database_handler(start, client, name):
+    client.topics.create(name, partitions=1)
+    client.publish(name, b"")
+    worker = start("app:books", "--grace", "0s")
+    worker.wait_for("working")
+    worker.stop()
+    assert not worker.events("exit-forced")
 
 
 def test_forced_exit_names_the_threads(start, client, name):

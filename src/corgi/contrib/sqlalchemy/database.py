@@ -18,7 +18,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -29,8 +29,8 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 
 from corgi import Corgi, CorgiError, Delivered, Topic
-from corgi._internal import between
-from corgi.contrib.sqlalchemy.handler_transaction import lent, transaction, watch
+from corgi._internal import between, handler_pool, retrieve_exception
+from corgi.contrib.sqlalchemy.handler_transaction import lent, own_transaction, transaction, watch
 from corgi.contrib.sqlalchemy.offset_histories import OffsetHistories
 from corgi.contrib.sqlalchemy.sql_errors import blames_message, exceeds_packet_limit, is_transient
 from corgi.integration import (
@@ -264,7 +264,7 @@ class _Store:
         self._histories = database._histories
         self._handler = future_safe(handler)
         self._topic = topic
-        self._pool = ThreadPoolExecutor(database.concurrency, thread_name_prefix="corgi-database")
+        self._pool = handler_pool(database.concurrency, "corgi-database")
         self._own_work: set[Future[Any]] = set()  # calls no handler, and continues if its caller is cancelled
 
     async def close(self) -> None:
@@ -315,7 +315,7 @@ class _Store:
 
     def _forget_owner(self, unit: LocalUnit) -> None:
         lowest = sa.case((self._table.c.owner_epoch < 0, ~0), else_=0)
-        with self._engine.begin() as connection:
+        with own_transaction(self._engine) as connection:
             connection.execute(sa.update(self._table).where(self._row(unit)).values(owner_epoch=lowest))
 
     async def _bookkeeping(self, work: Callable[[], T]) -> T:
@@ -346,7 +346,7 @@ class _Store:
         move = _Move(unit, owner_epoch, expected_offset, next_offset)
         work = partial(copy_context().run, self._act, move, messages, cancelled)
         future = self.in_thread(work, calls_handler=bool(messages))
-        future.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may be abandoned at shutdown
+        future.add_done_callback(retrieve_exception)  # it may be abandoned at shutdown
         try:
             await asyncio.shield(future)
         except asyncio.CancelledError:
@@ -357,12 +357,12 @@ class _Store:
             raise
 
     def _claim(self, unit: LocalUnit, owner_epoch: int) -> int:
-        """Write the owner epoch. The UPDATE waits for an open transaction of the previous owner."""
+        """Write the owner epoch. This fails for as long as the previous owner has an open transaction."""
         mine, t = self._row(unit), self._table.c
         claim = (
             sa.update(self._table).where(mine, t.owner_epoch.between(0, owner_epoch)).values(owner_epoch=owner_epoch)
         )
-        with transaction(self._engine) as connection:
+        with own_transaction(self._engine) as connection:
             connection.execute(claim)
             offset = self._stored_offset(connection, unit, owner_epoch)
             if offset is not None:
@@ -385,7 +385,7 @@ class _Store:
             if messages:
                 self._transact(move, messages, cancelled)
             else:
-                with transaction(self._engine) as connection:
+                with own_transaction(self._engine) as connection:
                     self._update_expected(connection, move, next_offset=move.next_offset)
         except Exception as error:
             if is_transient(error):

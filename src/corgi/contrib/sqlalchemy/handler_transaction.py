@@ -11,8 +11,14 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
-from corgi.contrib.sqlalchemy.sql_errors import is_consequence, is_read_only
+from corgi.contrib.sqlalchemy.sql_errors import is_consequence, is_lock_timeout, is_read_only
+from corgi.integration import StoreTroubleError
 
+LOCK_WAIT_S = 1
+_LOCKED = (
+    "another database session has locked this partition's checkpoint; if this lasts, its previous consumer is frozen: "
+    "end that session, or set idle_in_transaction_session_timeout (on MariaDB, idle_transaction_timeout)"
+)
 _SQLITE_LEGACY_CONTROL = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL, from Python 3.12
 _PSYCOPG2_IDLE = 0  # TRANSACTION_STATUS_IDLE
 _BOUNDARY = re.compile(r"\s*(?:(?P<commit>COMMIT|END)|BEGIN|START)(?:\s+(?:WORK|TRANSACTION))?[\s;]*", re.IGNORECASE)
@@ -41,6 +47,27 @@ def transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
                     restore.close()
             except Exception:  # noqa: BLE001 - the outcome of the transaction stands
                 connection.invalidate()
+
+
+@contextmanager
+def own_transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
+    """Like ``transaction``, for one without a handler. It frees its thread if a frozen consumer holds a lock."""
+    with transaction(engine) as connection:
+        execute, session_wait_s = connection.exec_driver_sql, None
+        if engine.dialect.name == "postgresql":
+            execute(f"SET LOCAL lock_timeout = '{LOCK_WAIT_S}s'")
+        elif engine.dialect.name in ("mysql", "mariadb"):  # they have no setting for one transaction
+            session_wait_s = execute("SELECT @@innodb_lock_wait_timeout").scalar_one()
+            execute(f"SET innodb_lock_wait_timeout = {LOCK_WAIT_S}")
+        try:
+            yield connection
+        except sa.exc.DBAPIError as error:
+            if is_lock_timeout(error):
+                raise StoreTroubleError(_LOCKED) from error
+            raise
+        finally:
+            if session_wait_s is not None and not connection.invalidated:
+                execute(f"SET innodb_lock_wait_timeout = {session_wait_s}")
 
 
 def _suspend_autocommit(connection: sa.Connection, restore: ExitStack) -> None:

@@ -7,11 +7,13 @@ create or use it gets a warning, and no protection.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IdentifierError
 
-from corgi.contrib.sqlalchemy.handler_transaction import transaction
+from corgi.contrib.sqlalchemy.handler_transaction import own_transaction, transaction
 from corgi.contrib.sqlalchemy.sql_errors import is_table_unusable
 from corgi.integration import LocalUnit
 
@@ -44,36 +46,27 @@ class OffsetHistories:
 
     def read(self, unit: LocalUnit) -> str:
         """Return the history of a partition's offset, or "" if it is unknown."""
-        if not self._is_usable:
-            return ""
-        try:
-            with self._engine.connect() as connection:
+        if self._is_usable:
+            with self._unless_unusable(), self._engine.connect() as connection:
                 return str(connection.scalar(sa.select(self._table.c.history).filter_by(**_key(unit))) or "")
-        except DBAPIError as error:
-            if not is_table_unusable(error):
-                raise
-            self._give_up(error)
-            return ""
+        return ""
 
     def write(self, unit: LocalUnit, history: str) -> None:
-        if not self._is_usable:
-            return
-        try:
-            with transaction(self._engine) as connection:
+        if self._is_usable:
+            with self._unless_unusable(), own_transaction(self._engine) as connection:
                 connection.execute(sa.delete(self._table).filter_by(**_key(unit)))
                 connection.execute(sa.insert(self._table).values(**_key(unit), topic=unit.topic, history=history))
-        except DBAPIError as error:
-            if not is_table_unusable(error):
-                raise
-            self._give_up(error)
 
     def forget(self, **columns: str | int) -> None:
         """Delete the rows with these values, so that their offsets are trusted."""
-        if not self._exists():
-            return
-        try:
-            with transaction(self._engine) as connection:
+        if self._exists():
+            with self._unless_unusable(), transaction(self._engine) as connection:
                 connection.execute(sa.delete(self._table).filter_by(**columns))
+
+    @contextmanager
+    def _unless_unusable(self) -> Iterator[None]:
+        try:
+            yield
         except DBAPIError as error:
             if not is_table_unusable(error):
                 raise

@@ -16,7 +16,15 @@ from typing import TYPE_CHECKING, Any, Self, TypedDict, TypeVar, Unpack
 import sqlalchemy as sa
 
 from corgi import Corgi, CorgiError, sync
-from corgi._internal import CHECK_MS_MAX, CHECK_MS_MIN, Draft, call_asynchronous, prepared_messages_of, seconds
+from corgi._internal import (
+    CHECK_MS_MAX,
+    CHECK_MS_MIN,
+    Draft,
+    call_asynchronous,
+    prepared_messages_of,
+    retrieve_exception,
+    seconds,
+)
 from corgi.contrib.outbox import messages
 from corgi.contrib.outbox.relay import Relay
 from corgi.contrib.outbox.rows import Row, row_for
@@ -263,6 +271,7 @@ class _Sender:
         transaction: asyncio.Future[T] = asyncio.ensure_future(self._transact(work))
         self._transactions.add(transaction)
         transaction.add_done_callback(self._transactions.discard)
+        transaction.add_done_callback(retrieve_exception)  # its caller may have been cancelled
         return await asyncio.shield(transaction)
 
 

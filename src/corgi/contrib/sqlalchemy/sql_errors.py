@@ -72,6 +72,10 @@ def is_consequence(error: Exception) -> bool:
     return type(error) is InvalidRequestError or _ALREADY_ABORTED in _codes(error)
 
 
+def is_lock_timeout(error: Exception) -> bool:
+    return bool(_codes(error) & {"55P03", 1205})
+
+
 def is_read_only(error: Exception) -> bool:
     return bool(_codes(error) & _READ_ONLY)
 

@@ -15,7 +15,7 @@ from math import inf
 from typing import Any, TypeVar
 
 from corgi import Check, Corgi, CorgiError
-from corgi._internal import prepared_messages_of
+from corgi._internal import prepared_messages_of, retrieve_exception
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.stored_outbox.rows import Lane
 from corgi.contrib.stored_outbox.runs import EnsureTopic, OvertakenError, Runs, Transact
@@ -216,6 +216,7 @@ class Relay:
         await self._database.acquire()
         self._transaction = transaction = asyncio.create_task(self._transact_now(work))
         transaction.add_done_callback(lambda _: self._database.release())
+        transaction.add_done_callback(retrieve_exception)  # its caller may have been cancelled
         return await asyncio.shield(transaction)
 
     def _warn(self, error: Exception) -> None:

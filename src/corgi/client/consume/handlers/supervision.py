@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Protocol, Self
 
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
+from corgi.client.consume.handlers.threads import DaemonPool
 from corgi.client.consume.retry_policy import Postponed, Rejected
 
 LATE_START_S = 1.0  # delays a run during a stop, where it returns at once, so that a loop around it cannot spin
@@ -116,3 +118,8 @@ def _outcome(job: Delivered[Any], error: BaseException | None) -> str:
     if isinstance(ending, asyncio.CancelledError):
         return "abandoned"
     return "failed" if isinstance(ending, BaseException) else "done"
+
+
+def handler_pool(size: int, name: str) -> ThreadPoolExecutor:
+    """Return an executor for handlers. Under ``corgi worker``, the process exits without waiting for them."""
+    return (ThreadPoolExecutor if SupervisedRun.supervision is None else DaemonPool)(size, name)

@@ -96,6 +96,9 @@ class DaemonPool(ThreadPoolExecutor):
         return call
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        if cancel_futures:
+            for call in self._calls.copy():
+                call.cancel()
         for _ in range(self._started):
             self._waiting.put(None)
         if wait:

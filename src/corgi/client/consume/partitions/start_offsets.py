@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import TopicId
@@ -76,7 +76,7 @@ class StartOffsets:
         if start != Start("earliest") and not shell.loop.is_closed():
             self._before = {topic: shell.loop.create_task(self._inspect(topic)) for topic in topics}
         for task in self._before.values():
-            task.add_done_callback(_retrieve_exception)
+            task.add_done_callback(retrieve_exception)
 
     def close(self) -> None:
         for task in self._before.values():
@@ -175,7 +175,7 @@ class StartOffsets:
         return self._shell.core.routing.group_of(unit.topic, unit.partition)
 
 
-def _retrieve_exception(task: asyncio.Task[_TopicAtJoin]) -> None:
+def retrieve_exception(task: asyncio.Future[Any]) -> None:
     """Mark a task's exception as retrieved. It matters only to callers that await the task."""
     if not task.cancelled():
         task.exception()
