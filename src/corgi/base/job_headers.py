@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 from corgi.base.errors import CorgiError
 from corgi.base.records import Header
@@ -21,7 +22,8 @@ PRIORITY = "corgi-priority"
 EXPIRES_AT = "corgi-expires-at"
 TASK_NAME = "task"  # the name of a framework's task
 RETRY_OF = "corgi-retry-of"  # the ID of the job that a framework retries with this one
-RETRY_FOR = "corgi-retry-for"  # on the copy of a retried dead letter: the consumer group whose filter it passes
+RETRY_FOR = "corgi-retry-for"  # on the copy of a retried dead letter: the only consumer group that should get it
+RETRY_CHECK = "corgi-retry-check"  # that copy's last header; see ``retry_check``
 _DIGITS_MAX = 15  # enough for any representable date
 
 
@@ -33,6 +35,11 @@ def priority_of(headers: Iterable[Header]) -> int:
 def expiry_of(headers: Iterable[Header]) -> int | None:
     """Return the expiry time in these headers in ms since 1970, or None if there is no valid one."""
     return _last_number(headers, EXPIRES_AT)
+
+
+def retry_check(topic: str, value: bytes | None) -> Header:
+    """Return the header that ties ``RETRY_FOR`` to one message, because dead letters and older SDKs pass headers on."""
+    return RETRY_CHECK, b"%d" % crc32(value or b"", crc32(topic.encode()))
 
 
 def check_job_headers(headers: Iterable[Header], priorities: int) -> None:

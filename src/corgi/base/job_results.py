@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Literal, NamedTuple
 
-from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR
+from corgi.base.job_headers import EXPIRES_AT, RETRY_CHECK, RETRY_FOR
 from corgi.base.limits import KIB
 from corgi.base.records import Header
 
@@ -23,7 +23,7 @@ GROUP_DEFAULT = "workers"
 TOKEN = "corgi-job-token"  # on a job: a random value in hexadecimal, which is the key of its result
 REQUEST = "corgi-request"  # on a job: do not start it after its expiry time
 FIRST_OFFSET = "corgi-job-offset"  # on a copy that continues a job: the offset of the job's first message
-IDENTITY = frozenset((TOKEN, REQUEST, FIRST_OFFSET, RETRY_FOR))  # these apply to one job, and are never passed on
+IDENTITY = frozenset((TOKEN, REQUEST, FIRST_OFFSET, RETRY_FOR, RETRY_CHECK))  # of one job; never passed on
 CALLBACK_TOPIC = "corgi-batch-topic"  # on a batch: the topic of its callback, to which its submitter may publish
 ENDING = "corgi-ending"  # on a record under ``ending_key``: the job's state
 KIND = "corgi-result"  # on a result that has no value: one of the next two

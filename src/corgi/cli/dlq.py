@@ -297,8 +297,8 @@ def retry(
 ) -> int:
     """Redeliver the original messages to this consumer group only.
 
-    This works only on topics with queues, and only while the topic still stores
-    the original messages and they have not expired. Otherwise, use corgi dlq replay.
+    This works only for the workers of a topic with queues, and only while the topic
+    stores the original messages and they have not expired. Otherwise, use corgi dlq replay.
 
     Example: corgi dlq retry inbox push --error ConnectionError
 

@@ -137,7 +137,7 @@ def _settle_copy(state: GroupState, entry: RetryEntry, offset: int) -> None:
         return
     declared = set(log.settings.settling_groups)
     groups = declared.intersection(entry.settled_for)
-    if groups:  # a retry is not meant for undeclared consumer groups either
+    if declared:  # a retry is not meant for undeclared consumer groups either
         groups |= set(state.settled.by_partition.get((log.topic, log.partition), ())) - declared
     for group in sorted(groups):
         key = SettledKey(group, log.topic, log.partition)

@@ -25,7 +25,7 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
         dedup_id: Refuses other calls with this ID in this partition for ``window_ms``.
         due_ms: The due time of a delayed message. If it is -1, ``delay_ms`` applies, unless that is -1 too.
         timer_name: Refuses other calls with this name in this partition while the timer is pending.
-        settled_for: Those of the topic's ``cleanup_groups`` that do not get the message (feature level 8).
+        settled_for: If set, these ``cleanup_groups`` and all undeclared groups do not get the message (level 8).
     """
 
     TYPE: ClassVar[int] = 108
@@ -40,7 +40,7 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
     timer_name: bytes = b""
     timeout_ms: int = 10_000
     repeat_until_ms: int = 0  # as in ``PublishLater``
-    settled_for: tuple[str, ...] = ()
+    settled_for: tuple[str, ...] | None = None
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
@@ -51,8 +51,8 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("due_ms", self.due_ms, -1, DUE_MS_MAX)
         check_range("delay_ms", self.delay_ms, -1, DUE_MS_MAX // 2)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
-        check_range("the length of settled_for", len(self.settled_for), 0, GROUPS_MAX)
-        if self.settled_for and max(self.due_ms, self.delay_ms) >= 0:
+        check_range("the length of settled_for", len(self.settled_for or ()), 0, GROUPS_MAX)
+        if self.settled_for is not None and max(self.due_ms, self.delay_ms) >= 0:
             raise CorgiError("invalid-argument", "settled_for cannot be combined with a delay")
         if self.timer_name and (self.dedup_id or max(self.due_ms, self.delay_ms) < 0):
             raise CorgiError("invalid-argument", "timer_name needs a delay, and cannot be combined with dedup_id")

@@ -62,7 +62,7 @@ class Deduplication(Service):
         check_repeatable(self._host, route.group, message.repeat_until_ms)
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
         dedup_entry = DedupEntry(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
-        if message.settled_for:
+        if message.settled_for is not None:
             dedup_entry = self._retry_entry(route.group, message, dedup_entry)
         named = b""
         if message.timer_name:
@@ -90,7 +90,7 @@ class Deduplication(Service):
     def _retry_entry(self, group: GroupId, message: PublishOnce, entry: DedupEntry) -> RetryEntry:
         self._host.require_level(self._host.groups[group].level, levels.CONTINUED_JOBS, "settled_for")
         return RetryEntry(
-            **asdict(entry), topic=message.topic, partition=message.partition, settled_for=message.settled_for
+            **asdict(entry), topic=message.topic, partition=message.partition, settled_for=message.settled_for or ()
         )
 
     async def _after_refusal(

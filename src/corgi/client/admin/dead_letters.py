@@ -40,6 +40,7 @@ from corgi.client.admin.letter_copies import LetterCopies
 from corgi.client.admin.queues import reopen_once
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
 from corgi.client.admin.topics import Topics
+from corgi.client.admin.unknown_groups import reads_by_offset
 from corgi.client.arguments import between, group_name, topic_name
 from corgi.client.consume.replay import replay_pieces
 from corgi.client.core.progress import RANGES_MAX, Progress
@@ -234,7 +235,7 @@ class DeadLetters:
         """Have only this group handle the original messages again. Letters whose original is gone or expired remain."""
         settings = (await info_of(self._shell, self._topic)).settings
         if settings.cleanup == "settled" and settings.cleanup_groups == (self._group,):
-            return await self._copy(select, is_retry=True, trust=False)  # no other group depends on the topic
+            return await self._copy(select, is_retry=True, trust=False)  # cleanup waits for no other group
         if await self._redriven() is not None:  # its letters do not name the consumer group that failed
             text = f"the letters of {self._topic!r} are in its redrive topic, and other consumer groups read it too"
             raise CorgiError("invalid-argument", text, hint="replay them, which all consumer groups receive")
@@ -378,7 +379,7 @@ class DeadLetters:
         two_phases = not self._shell.core.routing.two_phase_obstacle((route, dead))
         stored = await self._originals([letter for letter in chunk if letter.unverified or _omitted(letter)])
         needs_offsets = any(map(copies.token_of, chunk))  # a transaction reports them only after its commit
-        is_separate = needs_offsets or bool(copies.settled_for)
+        is_separate = needs_offsets or copies.settled_for is not None
 
         async def publish(letter: DeadLetter) -> bool:
             usable = not _omitted(letter) and (trust or not letter.unverified)
@@ -400,6 +401,9 @@ class DeadLetters:
 
     async def _reopen(self, chunk: Sequence[DeadLetter], _tx: Atomic) -> list[DeadLetter]:
         route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
+        if route.queues and await reads_by_offset(self._shell, route, self._group):
+            text = f"the consumer group {self._group!r} reads {self._topic!r} by offset, so a retry would not reach it"
+            raise CorgiError("invalid-argument", text, hint="replay the letters, which all consumer groups receive")
         recreated = dead.topic < route.topic  # then an offset in a letter may belong to an earlier topic of this name
         starts = await self._topics.offsets(self._topic, "earliest")
         found = await self._originals(chunk) if recreated else {}
@@ -411,20 +415,15 @@ class DeadLetters:
                 return False
             if route.queues and _has_expired(letter, age_ms, self._shell.wall() * 1000):
                 return False
-            return await self._reopened(dead, letter)
+            try:
+                await reopen_once(self._shell, self._topic, partition, offset, self._group, _token_of(dead, letter))
+            except CorgiError as error:
+                if error.code != "offset-out-of-range":
+                    raise
+                return False
+            return True
 
         return await _by_key(reopen, chunk)
-
-    async def _reopened(self, dead: TopicRoute, letter: DeadLetter) -> bool:
-        partition = _number(letter, letters.PARTITION)
-        offset = _number(letter, letters.OFFSET)
-        try:
-            await reopen_once(self._shell, self._topic, partition, offset, self._group, _token_of(dead, letter))
-        except CorgiError as error:
-            if error.code != "offset-out-of-range":
-                raise
-            return False
-        return True
 
     async def _originals(self, some: Sequence[DeadLetter]) -> dict[int, Message[bytes]]:
         """Return the messages that these letters were made from and that are still stored, by the letter's offset."""

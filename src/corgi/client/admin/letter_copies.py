@@ -15,7 +15,7 @@ from corgi.base import job_results, levels
 from corgi.base.errors import CorgiError
 from corgi.base.filters import filters_in
 from corgi.base.ids import Offset
-from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR, expiry_of
+from corgi.base.job_headers import EXPIRES_AT, RETRY_FOR, expiry_of, retry_check
 from corgi.base.records import Header, RecordFields, encode_batch
 from corgi.client.arguments import OwnHeaders
 from corgi.client.consume.dead_letters import publish_batch
@@ -41,7 +41,7 @@ class LetterCopies:
         self._is_active = shell.core.routing.level >= levels.CONTINUED_JOBS
         self._is_retry = is_retry
         others = [other for other in topic.settings.settling_groups if other != group]
-        self.settled_for = tuple(others) if is_retry else ()  # they have had the originals
+        self.settled_for = tuple(others) if is_retry and self._is_active else None  # they have had the originals
 
     def token_of(self, message: Message[bytes]) -> bytes | None:
         """Return the token of the job that a copy of this message continues, if any."""
@@ -64,11 +64,10 @@ class LetterCopies:
         if token and self._is_active:
             first_offset = original.header(job_results.FIRST_OFFSET) or letter.header(letters.OFFSET)
             headers.append((job_results.FIRST_OFFSET, first_offset))
-        if self._filter is not None:
-            if self._is_active:
-                headers.append((RETRY_FOR, self._group.encode()))
-            elif not self._filter.matches(headers):
-                return None
+        if self._is_retry and self._is_active:
+            headers += [(RETRY_FOR, self._group.encode()), retry_check(self._topic.name, original.value)]
+        elif self._filter is not None and not self._filter.matches(headers):
+            return None
         return headers
 
     def partition_of(self, letter: Message[bytes]) -> int | None:

@@ -347,32 +347,28 @@ class Queues:
             await self._reopen(route, partition, wanted, group)
 
     async def _reopen(self, route: TopicRoute, partition: int, wanted: Sequence[Offset], group: str) -> None:
-        topic = route.name
         refused: list[int] = []
         for at in range(0, len(wanted), FOUND_MAX):
-            some, by = tuple(wanted[at : at + FOUND_MAX]), self._shell.process_name[:NAME_CHARS_MAX]
+            some, token = tuple(wanted[at : at + FOUND_MAX]), self._shell.token().encode()
             try:
-                token = self._shell.token().encode()
-                message = SettleMessages(
-                    route.topic,
-                    partition,
-                    group_name(group),
-                    (),
-                    reopened=some,
-                    worker=by,
-                    token=token,
-                    cause=Cause.CONSUMER,
-                )
-                refused += (await self._settle(route, message)).refused
+                refused += (await self._reopen_once(route, partition, some, group, token)).refused
             except CorgiError as error:
                 if error.code != "offset-out-of-range":
                     raise
                 refused += some
         if refused:
-            text = (
-                f"{len(refused)} of {len(wanted)} messages are not stored in {topic}/{partition}, from {refused[0]} on"
-            )
+            place = f"{route.name}/{partition}"
+            text = f"{len(refused)} of {len(wanted)} messages are not stored in {place}, from {refused[0]} on"
             raise CorgiError("offset-out-of-range", text, hint="publish them again, for example with: corgi dlq replay")
+
+    async def _reopen_once(
+        self, route: TopicRoute, partition: int, offsets: tuple[Offset, ...], group: str, token: bytes
+    ) -> SettleMessagesReply:
+        by = self._shell.process_name[:NAME_CHARS_MAX]
+        request = SettleMessages(
+            route.topic, partition, group, (), reopened=offsets, worker=by, token=token, cause=Cause.CONSUMER
+        )
+        return await self._settle(route, request)
 
     async def page(
         self, topic: str, *, group: str, after: str | None = None, limit: int = 100
@@ -498,12 +494,7 @@ async def checked_stats(queues: Queues, topic: str, group: str) -> tuple[QueueSt
 async def reopen_once(shell: Shell, topic: str, partition: int, offset: int, group: str, token: bytes) -> None:
     """Like `mq.queues.reopen` for one message. Later calls with this token do nothing, for a day."""
     queues = Queues(shell)
-    route = await queues._route(topic)
-    by = shell.process_name[:NAME_CHARS_MAX]
-    request = SettleMessages(
-        route.topic, partition, group, (), reopened=(Offset(offset),), worker=by, token=token, cause=Cause.CONSUMER
-    )
-    await queues._settle(route, request)
+    await queues._reopen_once(await queues._route(topic), partition, (Offset(offset),), group, token)
 
 
 async def purge_with_leases(queues: Queues, topic: str, group: str) -> int:

@@ -1,13 +1,13 @@
-"""The warning about an action for a consumer group that the cluster does not know.
+"""The warnings about an action that may miss its target: a consumer group that is unknown, or reads by offset.
 
-Such an action succeeds, because the group may start later. With a misspelled name, it would silently miss its target.
+Such an action succeeds, because the group's queue workers may start later.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 
 from corgi.base.errors import CorgiError
@@ -15,7 +15,7 @@ from corgi.base.topic_settings import ParsedSettings
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
-from corgi.wire.group_messages import ListGroups, ListGroupsReply
+from corgi.wire import group_messages as g
 
 LIST_S = 2.0  # the warning is omitted if listing the groups takes longer
 KNOWN_S = 60.0  # for which a group that needed no warning is not checked again
@@ -44,16 +44,16 @@ class GroupCheck:
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
-        self._known: set[str] = set()
+        self._known: set[str | tuple[str, str]] = set()  # groups, and pairs of a group and a topic
         self._forget_at = 0.0
 
     @asynccontextmanager
     async def acting_for(self, route: TopicRoute, group: str) -> AsyncIterator[None]:
-        """Warn after a successful action if its group was unknown before it. Most actions create the group."""
+        """Check the group before the action, which may create it. Warn after the action has succeeded."""
         report = _report.get()
         warning = ""
         if report is not None and group not in ParsedSettings.of(route.info.config).settling_groups:
-            warning = await self.warning_about(group)
+            warning = await self.warning_about(group) or await self._offset_warning(route, group)
         yield
         if report is not None and warning:
             report(warning)
@@ -67,7 +67,7 @@ class GroupCheck:
         if group in self._known:
             return ""
         try:
-            reply = await ask_for(self._shell, ListGroups(int(LIST_S * 1000)), ListGroupsReply, timeout_s=LIST_S)
+            reply = await ask_for(self._shell, g.ListGroups(int(LIST_S * 1000)), g.ListGroupsReply, timeout_s=LIST_S)
         except CorgiError:
             self._known.add(group)  # so that an outage does not delay every action
             return ""
@@ -76,6 +76,28 @@ class GroupCheck:
             self._known.add(group)
             return ""
         return _warning(group, names)
+
+    async def _offset_warning(self, route: TopicRoute, group: str) -> str:
+        with suppress(CorgiError):
+            if (group, route.name) not in self._known and await reads_by_offset(self._shell, route, group, LIST_S):
+                return f"consumer group {group!r} reads {route.name!r} by offset, so only queue workers are affected"
+        self._known.add((group, route.name))
+        return ""
+
+
+async def reads_by_offset(shell: Shell, route: TopicRoute, group: str, timeout_s: float = 10.0) -> bool:
+    """Return whether a group ignores its settled sets: it has subscribers, or its offsets are ahead of the sets."""
+    request = g.Cursors(group, tuple([(route.topic, partition, 0) for partition in range(route.partitions)]))
+    cursors = (await ask_for(shell, request, g.CursorsReply, timeout_s=timeout_s)).cursors
+    if not any(cursor.owner_epoch or cursor.version for cursor in cursors):
+        return False
+    home = shell.core.routing.home(group)
+    described = await ask_for(shell, g.DescribeGroup(group), g.DescribeGroupReply, group=home, timeout_s=timeout_s)
+    if described.kind != "share" and any(route.name in member.topics for member in described.members):
+        return True
+    floors = {one.partition: one.done_to for one in described.settled if one.topic == route.topic}
+    ends = {one.partition: one.ranges[-1][1] if one.ranges else one.offset for one in cursors}
+    return any(end > floors.get(partition, 0) for partition, end in ends.items())
 
 
 def _warning(group: str, names: list[str]) -> str:

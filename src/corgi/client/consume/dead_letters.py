@@ -195,7 +195,7 @@ async def publish_batch(
     paxos_group: int,
     batch: bytes,
     dedup_id: bytes | None,
-    settled_for: tuple[str, ...] = (),
+    settled_for: tuple[str, ...] | None = None,
 ) -> tuple[int, bool]:
     """Store an encoded batch on a majority. Return its offset, and whether that is of an earlier one with this ID.
 

@@ -9,6 +9,7 @@ from typing import Any
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.filters import stored_filter
+from corgi.base.job_headers import RETRY_CHECK, RETRY_FOR, retry_check
 from corgi.base.records import read_batch
 from corgi.client.consume.delivered import AssignedUnit, Delivered, UnitState
 from corgi.client.core.slices import KeyedSlices
@@ -134,9 +135,17 @@ class PartitionStream:
             messages += self._of_unit(self.units[number], some, position)
         return messages
 
-    def _matching(self, unit: AssignedUnit, records: list[DecodedRecord], filter_text: str) -> list[DecodedRecord]:
-        group_filter = stored_filter(filter_text)
-        matching = [record for record in records if group_filter is None or group_filter.matches(record.headers)]
+    def _matching(self, unit: AssignedUnit, records: list[DecodedRecord], source: Subscription) -> list[DecodedRecord]:
+        """Leave out what the consumer group's filter refuses, and the copies that a retry made for other groups."""
+        group_filter = stored_filter(source.filter) if source.filter else None
+        group, _ = source.labels
+
+        def is_wanted(record: DecodedRecord) -> bool:
+            if _has_check(record) and record.headers[-1] == retry_check(source.topic, record.value):
+                return (RETRY_FOR, group.encode()) in record.headers
+            return group_filter is None or group_filter.matches(record.headers)
+
+        matching = list(filter(is_wanted, records))
         if len(matching) < len(records):
             unit.progress.skip({record.offset for record in records} - {record.offset for record in matching})
             self._filtered(unit)
@@ -154,8 +163,8 @@ class PartitionStream:
             records = records[first:]
             if records:
                 unit.not_before_ms = -1
-        if self.subscription is not None and self.subscription.filter:
-            records = self._matching(unit, records, self.subscription.filter)
+        if self.subscription is not None and (self.subscription.filter or any(map(_has_check, records))):
+            records = self._matching(unit, records, self.subscription)
         offsets = [record.offset for record in records]
         progress.slices = self._slices
         wanted = progress.register_received(offsets, position)
@@ -179,3 +188,7 @@ class PartitionStream:
             )
             for record in records
         ]
+
+
+def _has_check(record: DecodedRecord) -> bool:
+    return bool(record.headers) and record.headers[-1][0] == RETRY_CHECK

@@ -1,0 +1,133 @@
+"""Retries and controls on a topic with queues, for and beside consumer groups that read it by offset."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import corgi
+from corgi.client.arguments import OwnHeaders
+
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
+
+QUIET_S = 3
+MAIL = {"group": "mail"}
+CONTROLS = {
+    "pause": lambda mq, topic: mq.queues.pause(topic, **MAIL),
+    "configure": lambda mq, topic: mq.queues.configure(topic, rate="1/h", **MAIL),
+    "purge": lambda mq, topic: mq.queues.purge(topic, "a", **MAIL),
+    "purge_all": lambda mq, topic: mq.queues.purge_all(topic, **MAIL),
+    "reopen": lambda mq, topic: mq.queues.reopen(topic, 0, [0], **MAIL),
+    "cancel_all": lambda mq, topic: mq.jobs.cancel_all(topic, task_name="send", **MAIL),
+    "run_all_now": lambda mq, topic: mq.jobs.run_all_now(topic, **MAIL),
+}
+
+
+async def by_offset(mq, topic, group, *, rejects=False):
+    handled = []
+    async with mq.subscribe(topic, group=group, start="earliest") as subscription:
+        while True:
+            try:
+                message = await asyncio.wait_for(anext(subscription), QUIET_S)
+            except TimeoutError:
+                return handled
+            handled.append(message)
+            message.reject() if rejects else message.ack()
+
+
+async def as_worker(mq, topic, group, *, rejects=False):
+    handled = []
+
+    async def handle(message):
+        handled.append(message)
+        if rejects:
+            message.reject()
+
+    await mq.run(handle, topic, group=group, until_idle=True)
+    return handled
+
+
+async def create(mq, topic, **settings):
+    await mq.topics.create(topic, partitions=1, queues=True, **settings)
+    await mq.publish(topic, b"paid", key="a", headers={"type": "paid"})
+
+
+async def assert_retry_is_refused(mq, topic):
+    letters = mq.dead_letters(topic, **MAIL)
+    with pytest.raises(corgi.CorgiError, match="by offset"):
+        await letters.retry()
+    assert len([letter async for letter in letters.unresolved()]) == 1
+
+
+@pytest.mark.parametrize("has_filter", [False, True])
+async def test_retry_is_refused_for_a_stopped_group(mq, name, has_filter):
+    await create(mq, name)
+    if has_filter:  # which gives the group a settled set
+        await mq.groups.set_filter("mail", name, {"type": "paid"})
+        await mq.publish(name, b"other", key="a")
+    await by_offset(mq, name, "mail", rejects=True)
+    await assert_retry_is_refused(mq, name)
+
+
+async def test_retry_is_refused_before_the_first_commit(mq, name):
+    await create(mq, name)
+    async with mq.subscribe(name, start="earliest", commit_interval="1m", **MAIL) as subscription:
+        (await anext(subscription)).reject()
+        await asyncio.sleep(QUIET_S)
+        await assert_retry_is_refused(mq, name)
+
+
+@pytest.mark.parametrize("past", ["offsets", "reset"])
+async def test_retry_reaches_workers_whose_group_has_old_offsets(mq, name, past):
+    await create(mq, name)
+    await by_offset(mq, name, "mail")
+    if past == "reset":
+        await mq.groups.reset("mail", name, "earliest")
+    await as_worker(mq, name, "mail", rejects=True)
+    assert await mq.dead_letters(name, **MAIL).retry() == (1, 0)
+    assert len(await as_worker(mq, name, "mail")) == 1
+
+
+@pytest.mark.parametrize("consume", [by_offset, as_worker])
+@pytest.mark.parametrize("declared", [["mail"], ["mail", "ledger"], ["mail", "audit"]], ids="+".join)
+async def test_copy_reaches_no_other_group(mq, name, consume, declared):
+    await create(mq, name, cleanup="settled", cleanup_groups=declared)
+    assert len(await consume(mq, name, "ledger")) == 1
+    await as_worker(mq, name, "mail", rejects=True)
+    assert await mq.dead_letters(name, **MAIL).retry() == (1, 0)
+    assert await consume(mq, name, "ledger") == []
+    assert len(await as_worker(mq, name, "mail")) == 1
+
+
+async def test_copy_passes_the_filter_of_its_own_group(mq, name):
+    await create(mq, name, cleanup="settled", cleanup_groups=["mail"])
+    await by_offset(mq, name, "mail", rejects=True)
+    await mq.groups.set_filter("mail", name, {"type": "refunded"})
+    assert await mq.dead_letters(name, **MAIL).retry() == (1, 0)
+    assert len(await by_offset(mq, name, "mail")) == 1
+
+
+async def test_headers_of_a_copy_hide_no_other_message(mq, name):
+    """Older SDKs pass all headers on, and so does a dead letter."""
+    await create(mq, name, cleanup="settled", cleanup_groups=["mail"])
+    await by_offset(mq, name, "ledger")
+    await as_worker(mq, name, "mail", rejects=True)
+    await mq.dead_letters(name, **MAIL).retry()
+    [copy] = await as_worker(mq, name, "mail", rejects=True)
+    await mq.topics.create("next")
+    await mq.publish("next", copy.value, key="a", headers=OwnHeaders(copy.headers))
+    await mq.publish(name, b"new", key="a", headers=OwnHeaders(copy.headers))
+    assert [one.value for one in await by_offset(mq, name, "ledger")] == [b"new"]
+    assert len(await by_offset(mq, "next", "ledger")) == 1
+    assert len(await by_offset(mq, f"{name}.dead.mail", "ledger")) == 2
+
+
+@pytest.mark.parametrize("consume", [by_offset, as_worker])
+async def test_controls_warn_only_a_group_that_reads_by_offset(mq, name, consume, caplog):
+    for control, act in CONTROLS.items():
+        await create(mq, topic := f"{name}-{control}")
+        await consume(mq, topic, "mail")
+        caplog.clear()
+        await act(mq, topic)
+        assert ("by offset" in caplog.text) == (consume is by_offset), control
