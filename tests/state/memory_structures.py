@@ -55,7 +55,7 @@ def _open_run(data: bytes) -> Run:
 
 def trace_index(count: int) -> object:
     """One settlement per message, below the node's limit of postings."""
-    indexes, builder = HistoryIndexes(lambda _group, _slot: None), Builder(0)
+    indexes, builder = HistoryIndexes(lambda *_: None, lambda *_: None), Builder(0)
     log = PartitionLog(TOPIC, 0)
     log.start = log.end = Offset(count)
     index, key = indexes.current(GroupId(0), log), CheckpointKey(SETTLEMENT, "workers", TOPIC, 0, 0)

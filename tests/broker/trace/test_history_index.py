@@ -153,3 +153,36 @@ def test_a_search_continues_when_the_filter_rejects_what_the_key_index_found(mon
     rest = world.call(FindMessages(world.topic, 0, 5, key=b"key", until_ms=until_ms, before=first.resume))
     assert [[offset for offset, _ in reply.found] for reply in (first, rest)] == [[1], [0]]
     assert rest.resume == -1
+
+
+@pytest.mark.parametrize("timeout_ms", [60_000, 1_000])
+def test_traces_share_the_indexing_of_a_gap(monkeypatch: pytest.MonkeyPatch, timeout_ms: int) -> None:
+    world = scattered_history(monkeypatch)
+    monkeypatch.setattr(index, "SEGMENT_POSTINGS", 1_500)
+    world.restart()
+    client = world.node.client()
+    asked: list[int] = []
+    reads = 0
+    while not asked or world.node.reads:
+        if len(asked) < 6:
+            asked.append(client.ask(TraceMessages(world.topic, 0, (Offset(777),), timeout_ms)))
+        world.node.turns()
+        reads += len(world.node.reads)
+        world.node.time += 0.4
+        world.node.thaw(len(world.node.reads))
+    assert reads < 550
+    assert world.kinds(5) == ["done"]
+
+
+def test_failed_indexing_is_repeated_by_the_next_trace(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = scattered_history(monkeypatch)
+    world.restart()
+    world.delete_messages(1_000)
+    client = world.node.client()
+    asked = [client.ask(TraceMessages(world.topic, 0, (Offset(777),))) for _ in range(2)]
+    world.node.turns()
+    while world.node.reads:
+        world.node.reads.pop()[1](errors.CorgiError("record-damaged", "a read has failed"))
+    world.node.turns()
+    assert all(client.answer(correlation).error for correlation in asked)
+    assert world.kinds(777)[0] == "done"

@@ -198,9 +198,9 @@ class Assembly:
                 return
             segment = self._indexes.current(self._group.id, history).at(position)
             if isinstance(segment, int):
-                if builder is None or builder.segment.end != position:
-                    builder = Builder(position)
-                segment = yield from self._index(builder, min(segment, end))
+                job = self._index(position, segment, builder)
+                builder = yield from self._indexes.fill(self._host.steps, self._group, history, position, job)
+                segment = builder.segment
             stop = min(segment.end, end)
             if segment.lost >= position:
                 self._missing_before(segment.lost + 1)
@@ -209,20 +209,21 @@ class Assembly:
             yield from self._spend(5 + len(offsets) * len(segment.levels) // 2)
             position = stop
 
-    def _index(self, builder: Builder, end: int) -> Job[Segment]:
+    def _index(self, first: int, end: int, earlier: Builder | None) -> Job[Builder]:
         """Index the next segment of a gap by reading all of its records."""
+        builder = Builder(first, earlier)
         history, segment = self._history, builder.segment
         while history.start <= segment.end < end and not segment.full:
-            first = history.find(Offset(segment.end))
-            entries = [history.entry(i) for i in range(first, first + min(READ_BATCHES_MAX, end - segment.end))]
+            at = history.find(Offset(segment.end))
+            entries = [history.entry(i) for i in range(at, at + min(READ_BATCHES_MAX, end - segment.end))]
             for batch in (yield from read_some(self._group, history, entries)):
                 builder.add(None if batch is None or batch.value is None else read_history_batch(batch.data))
                 if builder.segment.full:
                     break
                 yield from self._spend(0 if batch is None else batch.entry.length // 50)
-        self._indexes.current(self._group.id, history).insert(builder.seal())
+        self._indexes.current(self._group.id, history).insert(segment)
         self._indexes.enforce_limit()
-        return segment
+        return builder
 
     def _read_records(self, offsets: list[int], segment: Segment) -> Job[None]:
         done = 0

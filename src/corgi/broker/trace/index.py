@@ -15,10 +15,17 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from operator import attrgetter
 
 from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Offset, Slot
 from corgi.base.offset_ranges import Range, Ranges, committed, difference
+from corgi.broker.service.futures import Future
+from corgi.broker.service.host import PaxosGroup
+from corgi.broker.service.steps import Steps
+from corgi.broker.trace.jobs import Job, check_open, run_job
+from corgi.delivery.ports import ReadValue
 from corgi.state.cursors import CheckpointKey
 from corgi.state.index import PartitionLog
 from corgi.state.settlement_records import Settlement, lease_runs
@@ -85,13 +92,15 @@ class Segment:
 
 
 class Builder:
-    """Indexes consecutive history records into ``segment``."""
+    """Indexes consecutive history records into ``segment``, and continues ``earlier`` if that ends at ``first``."""
 
     __slots__ = ("_previous", "segment")
 
-    def __init__(self, first: int) -> None:
+    def __init__(self, first: int, earlier: Builder | None = None) -> None:
         self.segment = Segment(first)
         self._previous: dict[CheckpointKey, Ranges] = {}
+        if earlier is not None and earlier.segment.end == first:
+            self._previous.update(earlier._previous)
 
     def add(self, record: HistoryRecord | None) -> None:
         """Index the next record. None stands for one that cannot be read."""
@@ -172,13 +181,14 @@ class HistoryIndex:
     before the node started, or from a snapshot, are a gap until a trace has read them.
     """
 
-    __slots__ = ("_last", "live", "log", "postings", "segments")
+    __slots__ = ("_last", "filling", "live", "log", "postings", "segments")
 
     def __init__(self, log: PartitionLog) -> None:
         self.log = log
         self.segments: list[Segment] = []
         self.postings = 0  # in ``segments``
         self.live = Builder(log.end)
+        self.filling: dict[int, Future[Builder]] = {}  # the jobs that are indexing gaps, by their first record
         self._last = _fingerprint(log, log.end - 1)
 
     def describes(self, log: PartitionLog) -> bool:
@@ -219,15 +229,15 @@ class HistoryIndex:
 
     def at(self, offset: int) -> Segment | int:
         """Return the segment that holds the history record at ``offset``, or the end of the gap that it is in."""
-        i = bisect_left(self.segments, offset + 1, key=_end)
+        i = bisect_left(self.segments, offset + 1, key=attrgetter("end"))
         segment = self.segments[i] if i < len(self.segments) else self.live.segment
         return segment if segment.first <= offset else segment.first
 
     def insert(self, segment: Segment) -> None:
-        """Keep ``segment``, unless it is empty or another trace has indexed some of its records meanwhile."""
+        """Keep ``segment``, unless it is empty or another job has indexed some of its records meanwhile."""
         following = self.at(segment.first)
         if segment.first < segment.end and isinstance(following, int) and segment.end <= following:
-            self.segments.insert(bisect_left(self.segments, segment.end, key=_end), segment)
+            self.segments.insert(bisect_left(self.segments, segment.end, key=attrgetter("end")), segment)
             self.postings += _weight(segment)
 
     def evict(self) -> None:
@@ -243,10 +253,6 @@ def _fingerprint(log: PartitionLog, offset: int) -> tuple[int, ...]:
     return entry.epoch, entry.max_timestamp, entry.length
 
 
-def _end(segment: Segment) -> int:
-    return segment.end
-
-
 def _weight(segment: Segment) -> int:
     """Return the memory of a segment, in postings."""
     return 100 + len(segment.postings) + 8 * len(segment.without_predecessor)
@@ -255,11 +261,12 @@ def _weight(segment: Segment) -> int:
 class HistoryIndexes:
     """The indexes of all Paxos groups that this node hosts, within one memory limit."""
 
-    __slots__ = ("_by_group", "_in_memory")
+    __slots__ = ("_by_group", "_in_memory", "_read")
 
-    def __init__(self, in_memory: InMemory) -> None:
+    def __init__(self, in_memory: InMemory, read: ReadValue) -> None:
         self._by_group: dict[GroupId, HistoryIndex] = {}
         self._in_memory = in_memory
+        self._read = read
 
     def __iter__(self) -> Iterator[HistoryIndex]:
         return iter(self._by_group.values())
@@ -288,6 +295,15 @@ class HistoryIndexes:
         ):
             return self._follow(group, log, budget, resumable=True).live.segment.end < log.end
         return False
+
+    def fill(self, steps: Steps, group: PaxosGroup, log: PartitionLog, first: int, job: Job[Builder]) -> Job[Builder]:
+        """Wait for the job that indexes a gap from ``first``, or else start ``job``. It outlasts the request."""
+        filling = self.current(group.id, log).filling
+        if (running := filling.get(first)) is None:
+            running = filling[first] = run_job(steps, self._read, group, job, partial(check_open, log))
+            running.when_done(lambda _: filling.pop(first))
+        yield running
+        return running.result()
 
     def drop(self, group: GroupId) -> None:
         self._by_group.pop(group, None)

@@ -1,14 +1,14 @@
 """Trace requests as generators that run in short steps and wait for disk reads.
 
-A job yields None to end a step, or a list of slots, to which it is sent their values. The log may change at every
-yield, so a job keeps offsets across it, never index positions.
+A job yields None to end a step, a list of slots, to which it is sent their values, or a future to wait for it.
+The log may change at every yield, so a job keeps offsets across it, never index positions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
-from typing import Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from corgi.base.chunks import Provenance
 from corgi.base.command import Buffer
@@ -29,7 +29,7 @@ RECORDS_PER_STEP = 1_000
 
 T = TypeVar("T")
 Values = dict[Slot, Buffer | CorgiError]
-Job = Generator[list[Slot] | None, Values, T]
+Job = Generator[list[Slot] | Future[Any] | None, Values, T]
 
 
 class StoredBatch(NamedTuple):
@@ -100,14 +100,17 @@ class _Runner(Generic[T]):
             self._values = None
             try:
                 self._check()
-                slots = next(self._job) if values is None else self._job.send(values)
+                wanted = next(self._job) if values is None else self._job.send(values)
             except StopIteration as stop:
                 self.result.resolve(stop.value)
                 return
             except Exception as error:  # noqa: BLE001 - raised again in the coroutine
                 self.result.fail(error)
                 return
-            if slots is not None and not self._fetch(slots):
+            if isinstance(wanted, Future):
+                wanted.when_done(lambda _: self.start())
+                return
+            if wanted is not None and not self._fetch(wanted):
                 return
             yield
 

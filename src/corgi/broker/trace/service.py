@@ -87,7 +87,7 @@ class Traces(Service):
         self._read = read
         self._in_flight = in_flight
         self._search_key = search_key
-        self.indexes = HistoryIndexes(in_memory)
+        self.indexes = HistoryIndexes(in_memory, read)
         self._changed: dict[GroupId, PaxosGroup] = {}  # that have applied values since they were last indexed
         self._behind: set[GroupId] = set()  # whose history index continues in the next event loop iteration
         self._running = Limiter(host, RUNNING_MAX)
