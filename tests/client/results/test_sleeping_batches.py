@@ -93,6 +93,19 @@ async def test_every_ending_wakes_the_batch(virtual_cluster, ending):
         assert len((await batch.result("1s")).failed) == (ending != "resume")
 
 
+async def test_open_batch_is_not_retrying(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1)
+    batch = await asleep(mq, "a")
+    assert (await batch.status()).state == "ready"
+    async with working(mq, upper):
+        await asyncio.sleep(0.5)
+        assert (await batch.status()).state == "running"
+    await mq.job(batch.jobs[0]).cancel()
+    await asyncio.sleep(2)
+    assert callbacks_due(virtual_cluster) == 1
+    assert (await batch.status()).state == "ready"
+
+
 async def test_progress_follows_any_job(virtual_cluster):
     mq = await connected(virtual_cluster, partitions=1)
     batch = await asleep(mq, "a", "b", "c")

@@ -43,6 +43,11 @@ def consumes(check: Check, message: Any, _payload: memoryview) -> None:
     check.group(Operation.READ, message.group)
 
 
+def manages(check: Check, message: Any, _payload: memoryview) -> None:
+    """Apply ``Check.manages`` to the field ``topic``."""
+    check.manages(message.topic)
+
+
 def views_jobs(check: Check, message: Any, _payload: memoryview) -> None:
     """Require Read on the field ``topic``, and Describe on ``group``. Read on it outweighs a denied Describe."""
     check.topic_id(Operation.READ, message.topic)

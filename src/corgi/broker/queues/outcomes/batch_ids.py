@@ -16,8 +16,8 @@ from corgi.base.errors import OK, CorgiError
 from corgi.base.offset_ranges import contains
 from corgi.base.ports import ClientSession
 from corgi.base.setting_values import UNLIMITED
-from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.permissions import manages
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
@@ -35,10 +35,6 @@ _FEATURE = Feature(levels.BATCH_IDS, "a batch's dedup_id", at_leader=True)
 _CONTENDED = "another batch with this dedup_id is being submitted"
 
 
-def _may_claim(check: Check, message: ClaimBatchId, _: memoryview) -> None:
-    check.manages(message.topic)
-
-
 class BatchIds(Service):
     """Serves ClaimBatchId."""
 
@@ -47,7 +43,7 @@ class BatchIds(Service):
         self._led = led
         self._records = records
 
-    @handles(ClaimBatchId, permission=_may_claim, feature=_FEATURE, messaging=True)
+    @handles(ClaimBatchId, permission=manages, feature=_FEATURE, messaging=True)
     async def claim(self, client: ClientSession, message: ClaimBatchId) -> ClaimBatchIdReply:
         digest = blake2b(message.dedup_id, digest_size=ID_BYTES, person=b"batch").digest()
         key = portable_key(message.topic, message.partition, digest)

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
+from msgspec.structs import replace
+
 from corgi.auth.access import Kind, Operation
 from corgi.base import job_results, levels
 from corgi.base.errors import OK, CorgiError
@@ -19,6 +21,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.entries import Entry, NameOf, detail
+from corgi.broker.access.permissions import manages
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.outcomes.holders import Holders
@@ -40,6 +43,7 @@ from corgi.wire.outcome_messages import (
     ContinueJob,
     ContinueJobReply,
     JobQuery,
+    JobReport,
 )
 from corgi.wire.steering_messages import CancelJob
 
@@ -66,10 +70,6 @@ def _may_await(check: Check, message: AwaitJobs, _: memoryview) -> None:
     )
     if not views_jobs:
         check.manages(message.topic)
-
-
-def _may_steer(check: Check, message: CancelSubmittedJob | ContinueJob, _: memoryview) -> None:
-    check.manages(message.topic)
 
 
 def _audit_cancel(request: CancelSubmittedJob, name_of: NameOf) -> Entry:
@@ -119,7 +119,18 @@ class JobOutcomes(Service):
                 else:
                     await self._await_certainty(inquiry)
             self._expire(part, inquiry)
-            return AwaitJobsReply(OK, "", inquiry.reports(), self._has_workers(part))
+            reports = tuple([self._with_batch_state(part, report) for report in inquiry.reports()])
+            return AwaitJobsReply(OK, "", reports, self._has_workers(part))
+
+    def _with_batch_state(self, part: Partition, report: JobReport) -> JobReport:
+        """Report a sleeping batch as if a worker held it. It is retrying only after a failure."""
+        topic = self._host.meta.topics.by_id.get(part.log.topic)
+        group = part.log.settings.results_group
+        if report.state == "retrying" and report.query and topic and job_results.holds_batches(topic.name, group):
+            tried = self._led.settled(part, group).tries[report.query.offset]
+            if tried.postponed or not tried.attempts:
+                return replace(report, state="running" if self._has_workers(part) else "ready")
+        return report
 
     async def _inquiry(self, client: ClientSession, part: Partition, request: AwaitJobs) -> Inquiry:
         holders = Holders(self._led, self._revocations, part)
@@ -147,7 +158,7 @@ class JobOutcomes(Service):
         if inquiry.in_doubt:
             raise CorgiError("unsettled", "a worker that may hold the job has not answered yet")
 
-    @handles(CancelSubmittedJob, permission=_may_steer, feature=_FEATURE, audit=_audit_cancel)
+    @handles(CancelSubmittedJob, permission=manages, feature=_FEATURE, audit=_audit_cancel)
     async def cancel(self, client: ClientSession, message: CancelSubmittedJob) -> CancelSubmittedJobReply:
         request = AwaitJobs(message.topic, message.partition, (JobQuery(message.job, message.offset),), values=False)
         async with self._led.leading(message.topic, message.partition) as part:
@@ -161,7 +172,7 @@ class JobOutcomes(Service):
         )
         return CancelSubmittedJobReply(OK)
 
-    @handles(ContinueJob, permission=_may_steer, feature=_CONTINUING, messaging=True)
+    @handles(ContinueJob, permission=manages, feature=_CONTINUING, messaging=True)
     async def continue_job(self, client: ClientSession, message: ContinueJob) -> ContinueJobReply:
         """Write the record for the caller, who may lack the right to write results."""
         async with self._led.leading(message.topic, message.partition) as part:

@@ -25,9 +25,9 @@ from corgi.base.offset_ranges import contains, ranges_of
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields
 from corgi.base.settlements import Cause
-from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.entries import Entry, NameOf, detail
+from corgi.broker.access.permissions import manages
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.partition import GroupConsumers, Partition
@@ -50,10 +50,6 @@ Tokens = dict[Offset, bytes]
 
 STEP_JOBS = 500
 _FEATURE = Feature(levels.BATCH_CANCELLATION, "cancelling the jobs of a batch", at_leader=True)
-
-
-def _may_steer(check: Check, message: CancelBatchJobs | ReadBatch, _: memoryview) -> None:
-    check.manages(message.topic)
 
 
 def _audit(request: CancelBatchJobs, name_of: NameOf) -> Entry:
@@ -81,13 +77,13 @@ class BatchCancellations(Service):
         self._copies = copies
         self._read = read
 
-    @handles(ReadBatch, permission=_may_steer, feature=_FEATURE)
+    @handles(ReadBatch, permission=manages, feature=_FEATURE)
     async def read_batch(self, client: ClientSession, message: ReadBatch) -> ReadBatchReply:
         async with self._led.leading(message.topic, message.partition) as part:
             await self._led.barrier(part)
             return ReadBatchReply(OK, "", await self._copies.batch_value(part, message.job, message.offset))
 
-    @handles(CancelBatchJobs, permission=_may_steer, feature=_FEATURE, audit=_audit)
+    @handles(CancelBatchJobs, permission=manages, feature=_FEATURE, audit=_audit)
     async def cancel(self, client: ClientSession, message: CancelBatchJobs) -> CancelBatchJobsReply:
         async with self._led.leading(message.topic, message.partition) as part:
             index_of(part)
