@@ -1,21 +1,32 @@
-"""A node gives a cut only to a command that knows the cluster's feature level."""
+"""The backup command of the previous release, against a cluster at the newest feature level."""
+
+import asyncio
+import os
+import subprocess
+import sys
 
 import pytest
 
 import corgi
-from corgi.backup.source import Cut
-from corgi.base import levels
-from corgi.client.transport.requests import ask_for
-from corgi.wire.backup_messages import PAUSE_MS, TakeCut, TakeCutReply
+from corgi.testing.embedded import Broker
+from server.release_sources import RELEASES, source_of
+from waiting import PATIENCE_S
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.integration("git-history")]
 
 
-@pytest.mark.parametrize("older", [TakeCut(), TakeCut(level=levels.NEWEST - 1)])
-async def test_older_command_is_refused(virtual_cluster, older):
-    mq = await corgi.connect(virtual_cluster.servers)
-    await mq.topics.create("orders")
-    with pytest.raises(corgi.CorgiError, match="upgrade the command") as raised:
-        await ask_for(mq._shell, older, TakeCutReply)
-    assert raised.value.code == "unsupported-version"
-    assert (await Cut.take(mq._shell, PAUSE_MS)).taken.parts
+async def backup(*arguments, **variables):
+    command = [sys.executable, "-m", "corgi", "backup", *arguments]
+    done = await asyncio.to_thread(
+        subprocess.run, command, env=os.environ | variables, capture_output=True, text=True, timeout=PATIENCE_S
+    )
+    assert done.returncode == 0, done.stderr
+
+
+async def test_previous_release_takes_a_backup_after_a_topic_with_results_is_deleted(tmp_path):
+    previous = source_of(RELEASES["0.7.0"][0], tmp_path)
+    async with Broker() as broker, corgi.connect(broker.servers) as mq:
+        await mq.topics.create("jobs", kind="jobs", results="1h")
+        await mq.topics.delete("jobs")
+        await backup(tmp_path / "store", "--cluster", broker.servers, PYTHONPATH=str(previous))
+    await backup("verify", tmp_path / "store")

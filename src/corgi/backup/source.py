@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import Sequence
 
-from corgi.base import levels
 from corgi.base.command import check_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
@@ -48,7 +47,7 @@ class Cut:
     @classmethod
     async def take(cls, shell: Shell, pause_ms: int) -> Cut:
         """Take a cut. Raises CorgiError "backup-cut-failed", "no-quorum" or "unsupported-version"."""
-        request = TakeCut(round(CUT_S * 1000), pause_ms, levels.NEWEST)
+        request = TakeCut(round(CUT_S * 1000), pause_ms)
         return cls(shell, await ask_for(shell, request, TakeCutReply, timeout_s=CUT_S + 5))
 
     async def snapshot(self, part: CutPart) -> bytes:

@@ -81,7 +81,6 @@ class Scalars(NamedTuple):
     nodes: View
     windows: list[tuple[int, int, list[Outcome]]]
     topics: list[Topic]
-    deleted_names: tuple[int, ...]
     cursors: list[tuple[CursorKey, Cursor]]
     coordinators: list[CoordinatorTerm]
     settled: list[tuple[SettledKey, Settled]]
@@ -116,7 +115,7 @@ class Capture:
             StateSection(
                 machine.group, machine.groups, machine.applied, machine.log_time_ms, machine.epoch,
                 machine.leader_node, machine.leader_ballot, machine.closed_version, machine.producers_expired_below,
-                machine.digest, topics.end if topics else 0,
+                machine.digest, topics.end if topics else 0, topics.deleted_names if topics else (),
             ),
             machine.level,
             LogTimeSection(machine.log_time_was_ms, machine.timeline.marks(), machine.retry_horizon.ticks),
@@ -128,7 +127,6 @@ class Capture:
             machine.nodes.view,
             [(window.origin, window.resolved, list(window.outcomes.values())) for window in machine.windows.values()],
             list(topics.by_name.values()) if topics else [],
-            topics.deleted_names if topics else (),
             list(machine.cursors.items()),
             list(machine.cursors.coordinators.by_home.values()),
             list(machine.settled.items()),
@@ -167,15 +165,14 @@ class Capture:
 
     def sections(self) -> Iterator[Section]:
         """Yield all sections. The machine may apply more values between two sections."""
-        yield SectionKind.STATE, [_encode(self._scalars.state)]
+        fields = msgspec.structs.astuple(self._scalars.state)
+        yield SectionKind.STATE, [_encode(fields if self._scalars.state.deleted_names else fields[:-1])]
         yield from _level_sections(self._scalars)
         for origin, settled, outcomes in self._scalars.windows:
             yield from _window_sections(origin, settled, outcomes)
         topics = self._scalars.topics
         for first in range(0, len(topics), PIECE):
             yield SectionKind.TOPICS, [_encode(topics[first : first + PIECE])]
-        if self._scalars.deleted_names:
-            yield SectionKind.DELETED_NAMES, [_encode(self._scalars.deleted_names)]
         cursors = self._scalars.cursors
         for first in range(0, len(cursors), PIECE):
             yield SectionKind.CURSORS, [_encode(cursors[first : first + PIECE])]

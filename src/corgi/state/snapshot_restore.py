@@ -137,10 +137,6 @@ class Restorer:
     def _take_topics(self, topics: list[Topic]) -> None:
         self._topics.update({topic.name: topic for topic in topics})
 
-    def _take_deleted_names(self, names: tuple[int, ...]) -> None:
-        if self.state.topics is not None:
-            self.state.topics.deleted_names = names
-
     def _take_cursors(self, cursors: list[tuple[CursorKey, Cursor]]) -> None:
         for key, cursor in cursors:
             self.state.cursors.put(key, cursor)
@@ -193,6 +189,8 @@ class Restorer:
         state.producers_expired_below = section.producers_expired_below
         state.digest = section.digest
         self._topics_end = Offset(section.topics_end)
+        if state.topics is not None:
+            state.topics.deleted_names = section.deleted_names
 
     def _take_window(self, section: WindowSection) -> None:
         origin = Origin(section.origin)
@@ -260,7 +258,6 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.DIRECTORY: (Directory, Restorer._take_directory),
     SectionKind.WINDOW: (WindowSection, Restorer._take_window),
     SectionKind.TOPICS: (list[Topic], Restorer._take_topics),
-    SectionKind.DELETED_NAMES: (tuple[int, ...], Restorer._take_deleted_names),
     SectionKind.CURSORS: (list[tuple[CursorKey, Cursor]], Restorer._take_cursors),
     SectionKind.COORDINATORS: (list[CoordinatorTerm], Restorer._take_coordinators),
     SectionKind.TIMERS: (TimerSection, Restorer._take_timers),

@@ -49,7 +49,6 @@ class SectionKind(IntEnum):
     OBJECTS = 30  # msgpack: the numbers and folders of objects; since levels.OBJECT_STORAGE, omitted if empty
     STORE = 31  # msgpack: the object store's owner, and lost objects; since levels.OWNED_STORE, omitted if empty
     QUEUE_TRANSACTIONS = 32  # msgpack: void offsets and open transactions of queues; since levels.QUEUE_TRANSACTIONS
-    DELETED_NAMES = 33  # msgpack: ``Topics.deleted_names``; since levels.REUSED_NAMES, omitted if empty
     DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian
 
@@ -69,6 +68,7 @@ class StateSection(msgspec.Struct, frozen=True, array_like=True):
     producers_expired_below: int
     digest: int
     topics_end: int
+    deleted_names: tuple[int, ...] = ()  # since levels.REUSED_NAMES, omitted if empty
 
 
 class WindowSection(msgspec.Struct, frozen=True, array_like=True):

@@ -21,11 +21,10 @@ class TakeCut(WireRequest, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 48
     timeout_ms: int = 30_000
     pause_ms: int = PAUSE_MS
-    level: int = 7  # the newest feature level that the client can decode; releases up to 0.7.0 omit it
 
     def check(self) -> None:
         check_range("pause_ms", self.pause_ms, 1, PAUSE_MS_MAX)
-        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        _check_timeout(self)
 
 
 class CutPart(WireMessage, frozen=True, array_like=True, gc=False):
@@ -101,10 +100,14 @@ class ResumeRestored(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
 
     def check(self) -> None:
-        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        _check_timeout(self)
 
 
 class ResumeRestoredReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 235
     error: int
     message: str = ""
+
+
+def _check_timeout(message: TakeCut | ResumeRestored) -> None:
+    check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)

@@ -69,11 +69,7 @@ class CutCoordinator:
         self.requests: list[_Request] = []
 
     def take(self, client: ClientSession, message: TakeCut, done: Done) -> None:
-        """Start taking a cut. ``done`` is called once. Raises CorgiError "overloaded" or "unsupported-version"."""
-        level = max(group.level for group in self._ctx.groups)
-        if message.level < level:
-            text = f"this corgi backup cannot read feature level {level}; upgrade the command to the nodes' release"
-            raise CorgiError("unsupported-version", text)
+        """Start taking a cut. ``done`` is called once. Raises CorgiError "overloaded"."""
         if len(self.requests) >= REQUESTS_MAX:
             raise CorgiError("overloaded", f"{REQUESTS_MAX} backups are already being started on this node")
         self.requests.append(_Request(client, message, self._ctx.clock.now(), done))

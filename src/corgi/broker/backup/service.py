@@ -118,8 +118,9 @@ class Backups(Service):
     )
     def _take(self, client: ClientSession, correlation: int, message: TakeCut) -> None:
         def done(result: TakeCutReply | CorgiError) -> None:
+            failed = isinstance(result, CorgiError)
             reply = TakeCutReply(result.kind.number, result.message) if isinstance(result, CorgiError) else result
-            self._ctx.count("backup_cuts_failed", isinstance(result, CorgiError))
+            self._ctx.count("backup_cuts_failed", failed)
             if not client.closed:
                 client.reply(correlation, reply)
 

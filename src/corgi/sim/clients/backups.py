@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from corgi.backup.layout import decode_state, live_slots
-from corgi.base import errors, levels
+from corgi.base import errors
 from corgi.base.command import Buffer
 from corgi.base.ids import Slot
 from corgi.base.objects import is_object
@@ -46,7 +46,7 @@ class BackupClient(Client):
     def _tick(self) -> None:
         if self.context.producing:
             self.world.after(INTERVAL_S * (0.5 + self.chance.random()), self._tick)
-            self.ask(TakeCut(TIMEOUT_MS, self.chance.choice((5, 80, 80, 300)), levels.NEWEST), b"", self._taken)
+            self.ask(TakeCut(TIMEOUT_MS, self.chance.choice((5, 80, 80, 300))), b"", self._taken)
 
     def _taken(self, reply: WireMessage | None, _: bytes) -> None:
         if not isinstance(reply, TakeCutReply) or reply.error:
