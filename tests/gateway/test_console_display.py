@@ -84,3 +84,14 @@ def test_a_remedy_is_chosen_by_the_code_of_a_finding() -> None:
         ("bad", "Any wording: of a later release", "Check the network and the firewall between the two nodes."),
         ("warn", "Node 1 is unreachable soon", "Renew it"),
     ]
+
+
+def test_lag_in_time_is_unknown_without_the_oldest_message() -> None:
+    def described(end: int) -> GroupDescription:
+        unit = GroupUnit("a", 0, 0, "", 1, 0, 0, 0, end, end, "", 0)
+        return GroupDescription("g", "queues", "stable", 1, 1, (), (unit,), ())
+
+    lag = GroupLag(described(0))
+    assert lag.behind == "0 s"
+    lag.record(100.0, described(5), [])
+    assert lag.behind == "unknown"

@@ -10,7 +10,7 @@ from corgi.base.formatting import format_bytes, format_duration, plural
 if TYPE_CHECKING:
     from corgi.wire.messages import HeldJobs, StatusReply, TopicSize
 
-_REMEDY = "consume or delete messages, or raise its max_bytes"
+_REMEDY = "consume or delete messages, remove an abandoned group from its cleanup_groups, or raise its max_bytes"
 
 
 def topic_warnings(replies: Iterable[StatusReply]) -> list[tuple[str, str]]:

@@ -54,6 +54,11 @@ class GroupLag:
             self.finished.add(at, max(published - (now[3] - before[3]), 0) / elapsed_s)
 
     @property
+    def behind(self) -> str:
+        """The lag in time, for display. It is unknown to a user who may not read the messages."""
+        return "unknown" if self.description.lag and not self.oldest else duration(self.behind_s)
+
+    @property
     def consumers(self) -> int:
         """The number of members, or of queue workers."""
         workers = {name for unit in self.description.units for name in unit.member.split(", ") if name}
