@@ -67,7 +67,7 @@ _WEBSOCKET = {"poison": "a gateway cannot tell a crash from a closed socket, whi
 
 DRIVERS = (
     Driver("run", "sdk", "contract_sdk run", adapter=False, prefetches=False),
-    Driver("batches", "sdk", "contract_sdk batches", adapter=False, quick=False),
+    Driver("batches", "sdk", "contract_sdk batches", adapter=False, prefetches=False, quick=False),
     Driver("results", "results", "contract_results", adapter=False, results=True, prefetches=False, quick=False),
     Driver(
         "worker", "worker", "corgi worker contract_worker:serve --cluster {url}", adapter=False, restarts=True,

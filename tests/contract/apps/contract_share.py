@@ -13,7 +13,11 @@ from contract_terms import ATTEMPTS, LONG_S, POLL_S, QUICK
 
 ERRORS = KafkaException
 CLUSTER = {"bootstrap.servers": os.environ["CONTRACT_KAFKA"]}
-_PRODUCER = {"enable.idempotence": True, "message.timeout.ms": 1_000 * (LONG_S if QUICK else 5)}
+_PRODUCER = {
+    "enable.idempotence": True,
+    "message.timeout.ms": 1_000 * (LONG_S if QUICK else 5),
+    "allow.auto.create.topics": False,  # in a new cluster, its refresh of the metadata would create a plain topic
+}
 _producer = functools.cache(lambda: Producer(CLUSTER | _PRODUCER))
 
 
