@@ -6,6 +6,7 @@ from model.jobs.administration import (
     Alter,
     Configure,
     DeleteGroup,
+    InvalidCall,
     Pause,
     RecreateTopic,
     Reset,
@@ -28,7 +29,17 @@ from model.jobs.publishing import (
 )
 from model.jobs.records import OTHER
 from model.jobs.run import JobRun
-from model.jobs.steering import Cancel, CancelAll, CancelSubmitted, Purge, PurgeAll, Reopen, ReplayLetter, RetryLetter
+from model.jobs.steering import (
+    Cancel,
+    CancelAll,
+    CancelSubmitted,
+    Purge,
+    PurgeAll,
+    Reopen,
+    ReplayLetter,
+    RetryLetter,
+    RunAllNow,
+)
 from model.jobs.timing import CancelTimer, FireTimer, PutSchedule
 from model.steps import LONG_S, SHORT_S, During, Fault, Together, Wait
 
@@ -426,4 +437,70 @@ def test_follow_up_of_a_job_that_a_thread_has_abandoned():
         seed=816010972,
         features=["cleanup", "expiry", "expiry_letters", "keyless", "names", "small_limits", "three_nodes"],
         partitions=2,
+    )
+
+
+def test_caller_does_not_expire_a_job_whose_lease_is_being_restored():
+    JobRun.check(
+        PublishMany(first=3, keys="c-bbbb", plan="ack"),
+        Fault(kind="power", node=2),
+        Poll(limit=5, lease_s=16.0),
+        SetFilter(kind="x"),
+        Settle(job=5),
+        Poll(group="audit"),
+        Poll(limit=2),
+        Publish(job=12, key="c", plan="retry twice", submit=True),
+        Together(
+            first=Publish(job=14, submit=True, expires=True),
+            second=Publish(job=15, kind="y", plan="retry twice", submit=True, named=True),
+            after_ms=8,
+        ),
+        Publish(job=17, key="c", kind="y", plan="ack", delay_s=14.0, named=True),
+        FreeDedupId(name="submitted-a", key="a"),
+        Publish(job=19, key="b", kind="y", expires=True, delay_s=36000.0),
+        Settle(job=4, verdict="retry", wait_s=16.0),
+        Publish(job=21, plan="reject", submit=True, expires=True),
+        InvalidCall(call="create"),
+        Publish(job=23, kind="y", delay_s=14.0, named=True),
+        Cancel(job=3),
+        Poll(),
+        Publish(job=24, key=None, plan="ack"),
+        RunAllNow(),
+        Together(
+            first=StartWorker(worker=26, kind="receiver", group="audit", slots=2),
+            second=Publish(job=27, key="c", submit=True, delay_s=14.0),
+            after_ms=5,
+        ),
+        Publish(job=28, key="b", plan="retry twice", submit=True, delay_s=36000.0),
+        Fault(kind="snapshot"),
+        Publish(job=30, key="b", submit=True),
+        Publish(job=31, key=None, plan="ack", submit=True),
+        Poll(),
+        Fault(kind="snapshot", node=2),
+        seed=741833796,
+        features=[
+            "chunks",
+            "delays",
+            "expiry",
+            "expiry_letters",
+            "few_slots",
+            "keyless",
+            "names",
+            "objects",
+            "quick_handlers",
+            "results",
+            "three_nodes",
+            "two_groups",
+        ],
+        partitions=3,
+    )
+
+
+def test_low_priority_waits_for_its_share_of_a_busy_key():
+    JobRun.check(
+        PublishMany(first=1, keys="ab", plan="keep postponing"),
+        Publish(job=3, priority=1, plan="keep postponing"),
+        StartWorker(worker=6),
+        seed=741833784,
+        features=["priorities"],
     )

@@ -27,6 +27,7 @@ from model.states import Mismatch, State, either, expect
 
 EXPIRY_SLACK_S = 1.5
 RATE_SLACK_S = 0.5
+LOWER_PRIORITY_ONE_IN = 20
 OVERTAKES_MAX = 8
 
 
@@ -397,8 +398,13 @@ class JobModel(State, kw_only=True):
             if self.partitions == 1 and other.priority == job.priority and other is not job:
                 if self.is_owed(other, group) and not view.may_end:  # only the next listing shows whether it has ended
                     view.overtaken_by[job.number] = view.overtaken_by.get(job.number, 0) + 1
-                if view.overtaken_by.get(job.number, 0) > OVERTAKES_MAX:
+                if view.overtaken_by.get(job.number, 0) > OVERTAKES_MAX * self._deliveries_per_turn(other, group):
                     raise Mismatch("a postponed job starves another", group, job.number, other.number)
+
+    def _deliveries_per_turn(self, job, group):
+        """Return 1, or more for a job whose key is kept busy by a higher priority, which leaves it one in 20."""
+        others = [other for other, _ in self.unsettled(group) if job.key and other.key == job.key]
+        return LOWER_PRIORITY_ONE_IN if any(other.priority > job.priority for other in others) else 1
 
     def _note_turn(self, job, group):
         """Forget the overtakes that a job's start makes up for: its key has had a turn, and new jobs have moved up."""
