@@ -70,6 +70,7 @@ class Cell:
         if self._state is State.PREFETCHED:
             team.send(*BLOCKERS)
             team.until("the slots were full", lambda: len(team.starts()) == len(BLOCKERS))
+            team.until("their starts were reported", lambda: len(self._list(state="running")) == len(BLOCKERS))
         team.send(*self._names, **({"delay_s": HOUR_S} if self._state is State.DELAYED else {}))
         for name in self._names:
             team.until(f"{name} {self._state.value}", partial(self._is_in_state, name))

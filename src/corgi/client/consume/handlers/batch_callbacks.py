@@ -13,6 +13,7 @@ import asyncio
 import struct
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, cast
 
@@ -30,7 +31,7 @@ from corgi.client.consume.handlers.results import Results, placed
 from corgi.client.consume.handlers.runner import RunOptions
 from corgi.client.consume.leases.queue_source import QueueSource
 from corgi.client.consume.lookups import look_up_in
-from corgi.client.consume.retry_policy import Rejected, RetryPolicy
+from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy
 from corgi.client.core.routing import TopicRoute
 from corgi.client.publish.publishing import Publisher
 from corgi.client.results import batch_format
@@ -89,6 +90,7 @@ class BatchCallbacks(ResultRunner):
             self._shell, routes, self._group, self._session_ms, self._failures, self, concurrency=CONCURRENCY,
             survivors="none",
         )  # fmt: skip
+        source.waits_for_space = False
         await self.run(source, self._await_jobs, None)
 
     def _hide_token(self, copy: Delivered[Any]) -> None:
@@ -188,7 +190,16 @@ class BatchCallbacks(ResultRunner):
             callbacks = await placed(self._shell, self._placement, results, message)
             await self._source.commit(message, (outcome, *callbacks))
         except CorgiError as error:  # one batch must not stop the worker
-            self._refuse(message, Rejected(error.message) if error.code == "invalid-argument" else error)
+            if error.code == "overloaded":
+                await self._give_way(message, states)
+            else:
+                self._refuse(message, Rejected(error.message) if error.code == "invalid-argument" else error)
+
+    async def _give_way(self, message: Delivered[Any], states: bytes) -> None:
+        """Postpone a batch whose callback was refused for now. Its jobs' outcomes may expire meanwhile."""
+        with suppress(CorgiError):  # the next turn asks the jobs again
+            await self._save(message, {_key(message, _STATES_SUFFIX): zlib.compress(states)}, _Checks(0.0, 0.0))
+        self._refuse(message, Postponed(self._polls.pause_s(self._loop.time(), len(states))))
 
 
 def _checks_of(message: Delivered[bytes], saved: KeyRecord | None) -> _Checks:

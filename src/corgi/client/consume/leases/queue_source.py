@@ -83,6 +83,7 @@ class QueueSource:
         continue when their lease lapses: those of handlers that cannot be stopped, or that have no order to break.
         """
         self.error = shell.core.refusal
+        self.waits_for_space = True  # otherwise a commit raises "overloaded", as a full topic does
         self._shell = shell
         self._group = group
         self._failures = failures
@@ -459,7 +460,7 @@ class QueueSource:
                 if error.code == "consumer-fenced":  # the group was reset
                     partition.lost()
                     partition.set_credit(partition.credit)
-                elif not is_passing(error):
+                elif not is_passing(error) or (error.code == "overloaded" and not self.waits_for_space):
                     raise
             await asyncio.sleep(COMMIT_RETRY_S)
         return None
