@@ -269,6 +269,31 @@ async def test_taskiq_redelivers_after_a_middleware_error(servers):
         assert (await taskiq_result(await task.kiq())).return_value == 0
 
 
+async def test_taskiq_fails_a_task_whose_middleware_always_raises(servers):
+    from taskiq import TaskiqMiddleware
+
+    class Failing(TaskiqMiddleware):
+        def pre_execute(self, message):
+            raise OSError("always")
+
+    broker = taskiq_broker(servers, "broken-middleware", crashes=2).with_middlewares(Failing())
+    task = broker.register_task(lambda: "ran", "task")
+    async with taskiq_worker(broker):
+        assert str((await taskiq_result(await task.kiq())).error) == "always"
+
+
+async def test_taskiq_worker_runs_its_only_task(servers):
+    from taskiq.receiver import Receiver
+
+    broker = taskiq_broker(servers, "one-task")
+    sent = await broker.register_task(lambda: "ran", "task").kiq()
+    try:
+        await Receiver(broker, max_tasks_to_execute=1).listen(asyncio.Event())
+        assert (await sent.get_result()).return_value == "ran"
+    finally:
+        await broker.shutdown()
+
+
 async def test_taskiq_returns_tasks_that_wait_for_a_thread(servers):
     broker, running, finish, ran = taskiq_broker(servers, "pool"), threading.Event(), threading.Event(), []
 

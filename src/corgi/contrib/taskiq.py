@@ -29,6 +29,7 @@ from taskiq.serializers import JSONSerializer
 from taskiq.utils import maybe_awaitable
 
 from corgi import Corgi, CorgiError, Received
+from corgi._internal import allows_attempt
 from corgi.contrib.jobs import Connection, ResultStore, check_prefix, queue_topic
 from corgi.contrib.jobs.endings import Ending, Endings
 from corgi.contrib.jobs.lifecycle import finish_running, keep_running, start
@@ -102,7 +103,8 @@ class CorgiBroker(AsyncBroker):
         self._crashes = crashes
         self._source: TaskSource | None = None
         self._endings: asyncio.Task[None] | None = None
-        self._deliveries = _Deliveries()
+        self._deliveries = _Deliveries(self._finished)
+        self._giving_up: set[asyncio.Task[None]] = set()
         self.add_middlewares(self._deliveries)
 
     async def kick(self, message: BrokerMessage) -> None:
@@ -128,17 +130,21 @@ class CorgiBroker(AsyncBroker):
         if self._endings is None:
             endings = Endings(self._connection, lambda: self._topics)
             self._endings = asyncio.create_task(endings.serve(self._record_ending))
+        is_first = True  # Taskiq can end the iteration before it starts its only task, which the drain must not return
         try:
             while True:
                 for received in await source.receive(1, None):
                     task_id = (received.header("id") or b"").decode(errors="replace")
                     if received.exhausted:
                         await asyncio.create_task(self._give_up(task_id, received, lost_workers(received)))
-                    elif task_id:
+                        continue
+                    # The middleware starts the other tasks. It cannot recognise a message of another publisher.
+                    if (is_first or not task_id) and not await start(received):
+                        continue
+                    is_first = False
+                    if task_id:
                         self._deliveries.waiting.setdefault(task_id, []).append(received)
-                        yield AckableMessage(data=received.value or b"", ack=partial(self._ack, task_id, received))
-                    elif await start(received):  # the middleware cannot recognise a message of another publisher
-                        yield AckableMessage(data=received.value or b"", ack=partial(self._ack, task_id, received))
+                    yield AckableMessage(data=received.value or b"", ack=partial(self._ack, task_id, received))
         except CorgiError as error:
             raise CorgiListenError(error) from error
         finally:
@@ -157,7 +163,20 @@ class CorgiBroker(AsyncBroker):
             await source.close()
         await self._connection.close()
 
-    async def _give_up(self, task_id: str, received: Received[bytes], error: Exception) -> None:
+    def _finished(self, task_id: str, received: Received[bytes], task: asyncio.Task[Any]) -> None:
+        """If a middleware raises, Taskiq never acknowledges the message, which a live worker would hold for ever."""
+        finish_running(received)
+        if received.settled or task.cancelled() or (error := task.exception()) is None:
+            return
+        logger.error("a middleware has failed in attempt %d of task %s", received.attempt, task_id, exc_info=error)
+        if allows_attempt(received.attempt + 1, self._crashes):
+            _ = received.retry(reason=error)
+        else:
+            giving_up = asyncio.create_task(self._give_up(task_id, received, error))
+            self._giving_up.add(giving_up)
+            giving_up.add_done_callback(self._giving_up.discard)
+
+    async def _give_up(self, task_id: str, received: Received[bytes], error: BaseException) -> None:
         """Fail and dead-letter a task that cannot run."""
         current_task.set(received)
         try:
@@ -195,7 +214,7 @@ class CorgiBroker(AsyncBroker):
         await self.result_backend.set_result(message.task_id, failed)
         await _call_hooks([one.post_save for one in middlewares], message, failed)
 
-    async def _store_failure(self, task_id: str, error: Exception) -> None:
+    async def _store_failure(self, task_id: str, error: BaseException) -> None:
         failed: TaskiqResult[Any] = TaskiqResult(is_err=True, return_value=None, execution_time=0, error=error)
         await self.result_backend.set_result(task_id, failed)
 
@@ -216,9 +235,10 @@ class _Deliveries(TaskiqMiddleware):
     has the ID of its predecessor.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, finished: Callable[[str, Received[bytes], asyncio.Task[Any]], None]) -> None:
         private.check()
         super().__init__()
+        self._finished = finished
         self.waiting: dict[str, list[Received[bytes]]] = {}
         self._threads: asyncio.Semaphore | None = None  # the free places in the pool for synchronous tasks
         self._in_pool: set[object] = set()  # the asyncio tasks that have one
@@ -251,7 +271,7 @@ class _Deliveries(TaskiqMiddleware):
                 raise asyncio.CancelledError
         current_task.set(received)
         if received is not None and (task := asyncio.current_task()) is not None:
-            task.add_done_callback(partial(_finished, received))
+            task.add_done_callback(partial(self._finished, message.task_id, received))
         return message
 
     def on_error(self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException) -> None:
@@ -290,14 +310,6 @@ async def _call_hooks(hooks: Sequence[Callable[..., Any]], *arguments: object) -
             await maybe_awaitable(hook(*arguments))
         except Exception:  # application code
             logger.exception("%r has failed for an ended task", hook)
-
-
-def _finished(received: Received[bytes], task: asyncio.Task[Any]) -> None:
-    """If a middleware raises, Taskiq never acknowledges the message, which a live worker would then hold for ever."""
-    finish_running(received)
-    if not received.settled and not task.cancelled() and (error := task.exception()) is not None:
-        logger.error("a middleware has failed, so the task will be delivered again", exc_info=error)
-        _ = received.retry(reason=error)
 
 
 class CorgiResultBackend(AsyncResultBackend[T]):
