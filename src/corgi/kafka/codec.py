@@ -80,7 +80,6 @@ class Fixed:
 
 Int8 = Annotated[int, Fixed(struct.Struct(">b"))]
 Int16 = Annotated[int, Fixed(struct.Struct(">h"))]
-UInt16 = Annotated[int, Fixed(struct.Struct(">H"))]
 Int32 = Annotated[int, Fixed(struct.Struct(">i"))]
 Int64 = Annotated[int, Fixed(struct.Struct(">q"))]
 Float64 = Annotated[float, Fixed(struct.Struct(">d"))]

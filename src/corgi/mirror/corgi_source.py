@@ -18,10 +18,8 @@ from corgi.base.mirrors import CopiedCursor
 from corgi.client.admin.health import linked_nodes
 from corgi.client.admin.mirrors import describe_handovers, unfreeze
 from corgi.client.admin.topics import COMPACTED, END, START
-from corgi.client.core.links import Answer
-from corgi.client.core.requests import PendingRequest
 from corgi.client.corgi import Corgi
-from corgi.client.transport.requests import ask_for
+from corgi.client.transport.requests import ask_for, ask_for_payload
 from corgi.mirror.job_feed import JobFeed
 from corgi.mirror.source import (
     Acl,
@@ -188,16 +186,7 @@ class CorgiSource:
     ) -> dict[Place, Fetched]:
         positions = positions[:PARTITIONS_PER_REQUEST]
         wanted = tuple([(_number(one.topic), one.partition, Offset(one.offset), bytes_max) for one in positions])
-        future: asyncio.Future[tuple[Answer, bytes]] = self._shell.loop.create_future()
-
-        def done(_: PendingRequest, answer: Answer, payload: memoryview) -> None:
-            if not future.done():
-                future.set_result((answer, bytes(payload)))
-
-        self._shell.core.ask(Fetch(int(wait_s * 1000), 1, bytes_max, wanted), done, group=lane)
-        answer, payload = await future
-        if isinstance(answer, CorgiError):
-            raise answer
+        answer, payload = await ask_for_payload(self._shell, Fetch(int(wait_s * 1000), 1, bytes_max, wanted), lane)
         if not isinstance(answer, FetchReply) or not len(wanted) == len(answer.partitions) == len(answer.stable):
             raise CorgiError("malformed-frame", "unexpected response to Fetch")
         incarnation = self._shell.core.routing.incarnation

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
@@ -12,12 +11,10 @@ from corgi.base import job_state, levels
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import TopicId
 from corgi.base.job_state import Change, JobEntry
-from corgi.client.core.links import Answer
-from corgi.client.core.requests import PendingRequest
-from corgi.client.transport.requests import ask_for, error_in
+from corgi.client.transport.requests import ask_for, ask_for_payload, error_in, retryable_error
 from corgi.client.transport.shell import Shell
 from corgi.wire.job_state_messages import ReadJobState, ReadJobStateReply, WriteJobState
-from corgi.wire.messages import Metadata, MetadataReply, WireMessage
+from corgi.wire.messages import Metadata, MetadataReply
 from corgi.wire.mirror_messages import WriteMirrorReply
 
 Numbered = tuple[TopicId, int]  # a topic id and a partition
@@ -82,20 +79,7 @@ class JobFeed:
             self._token, first, more = reply.token, False, reply.more
 
     async def _ask(self, request: ReadJobState) -> tuple[ReadJobStateReply, bytes]:
-        future: asyncio.Future[tuple[Answer, bytes]] = self._shell.loop.create_future()
-
-        def done(_: PendingRequest, answer: Answer, payload: memoryview) -> None:
-            if not future.done():
-                future.set_result((answer, bytes(payload)))
-
-        def retryable(answer: WireMessage) -> CorgiError | None:
-            error = error_in(answer)
-            return error if error is not None and error.retryable else None
-
-        self._shell.core.ask(request, done, group=self._group, judge=retryable)
-        answer, payload = await future
-        if isinstance(answer, CorgiError):
-            raise answer
+        answer, payload = await ask_for_payload(self._shell, request, self._group, retryable_error)
         if (error := error_in(answer)) is not None:
             raise error
         if not isinstance(answer, ReadJobStateReply) or len(answer.ends) != len(request.partitions):

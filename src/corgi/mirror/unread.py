@@ -7,7 +7,6 @@ aborted one.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -17,9 +16,7 @@ from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.setting_values import UNLIMITED
 from corgi.base.topic_settings import ParsedSettings
-from corgi.client.core.links import Answer
-from corgi.client.core.requests import PendingRequest
-from corgi.client.transport.requests import ask_for
+from corgi.client.transport.requests import ask_for, ask_for_payload
 from corgi.client.transport.shell import Shell
 from corgi.mirror.target import Target
 from corgi.wire.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply, TopicInfo
@@ -116,17 +113,8 @@ class UnreadMessages:
 
     async def _fetch(self, offset: int) -> tuple[list[_Batch], int]:
         """Return the next batches, and the offset after them."""
-        future: asyncio.Future[tuple[Answer, bytes]] = self._shell.loop.create_future()
-
-        def done(_: PendingRequest, answer: Answer, payload: memoryview) -> None:
-            if not future.done():
-                future.set_result((answer, bytes(payload)))
-
         wanted = ((self._copy.topic, self._copy.partition, Offset(offset), FETCH_BYTES),)
-        self._shell.core.ask(Fetch(0, 1, FETCH_BYTES, wanted), done, group=self._group)
-        answer, payload = await future
-        if isinstance(answer, CorgiError):
-            raise answer
+        answer, payload = await ask_for_payload(self._shell, Fetch(0, 1, FETCH_BYTES, wanted), self._group)
         if not isinstance(answer, FetchReply) or not len(answer.partitions) == len(answer.onward) == 1:
             raise CorgiError("malformed-frame", "unexpected response to Fetch")
         if error := answer.partitions[0][0]:

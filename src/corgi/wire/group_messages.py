@@ -23,7 +23,16 @@ from corgi.wire.group_bounds import (
     UNITS_MAX,
 )
 from corgi.wire.messages import WireMessage, WireRequest
-from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_batches, check_partition, check_range, check_text
+from corgi.wire.ranges import (
+    I64,
+    TIMEOUT_MS_MAX,
+    check_batches,
+    check_count,
+    check_name,
+    check_partition,
+    check_range,
+    check_text,
+)
 from corgi.wire.trace_bounds import check_commit_detail
 
 Ranges = tuple[tuple[int, int], ...]  # [start, end) of the completed ranges above a checkpoint
@@ -56,8 +65,8 @@ class GroupHeartbeat(WireRequest, frozen=True, array_like=True, gc=False):
 
     def check(self) -> None:
         _check_group(self.group)
-        _check_name("member", self.member)
-        _check_count("topics", len(self.topics), TOPICS_MAX)
+        check_name("member", self.member)
+        check_count("topics", len(self.topics), TOPICS_MAX)
         for text in (*self.topics, self.client):
             check_text("a name", text)
         if len(self.instance) > NAME_CHARS_MAX:
@@ -66,7 +75,7 @@ class GroupHeartbeat(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("slices", self.slices, 1, SLICES_MAX)
         check_range("session_ms", self.session_ms, SESSION_MS_MIN, SESSION_MS_MAX)
         check_range("rebalance_ms", self.rebalance_ms, 0, SESSION_MS_MAX)
-        _check_count("units", len(self.owned or ()), UNITS_MAX)
+        check_count("units", len(self.owned or ()), UNITS_MAX)
         for topic, partition, number, epoch in self.owned or ():
             _check_unit(topic, partition, number)
             check_range("owner epoch", epoch, 0, I64)
@@ -134,14 +143,14 @@ class Commit(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
         if not self.entries:
             raise CorgiError("invalid-argument", "a Commit must have at least one checkpoint")
-        _check_count("checkpoints", len(self.entries), ENTRIES_MAX)
-        _check_count("results", len(self.results), RESULTS_MAX)
+        check_count("checkpoints", len(self.entries), ENTRIES_MAX)
+        check_count("results", len(self.results), RESULTS_MAX)
         for entry in self.entries:
             _check_unit(entry.topic, entry.partition, entry.slice)
             check_range("owner epoch", entry.owner_epoch, 0, I64)
             check_range("version", entry.version, 0 if self.results else -1, I64)
             check_range("offset", entry.offset, 0, I64)
-            _check_count("ranges", len(entry.ranges), RANGES_MAX)
+            check_count("ranges", len(entry.ranges), RANGES_MAX)
             below: int = entry.offset
             for first, end in entry.ranges:
                 if not below < first < end <= I64:
@@ -178,7 +187,7 @@ class Cursors(WireRequest, frozen=True, array_like=True, gc=False):
     def check(self) -> None:
         _check_group(self.group)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
-        _check_count("units", len(self.units or ()), UNITS_MAX)
+        check_count("units", len(self.units or ()), UNITS_MAX)
         for unit in self.units or ():
             _check_unit(*unit)
 
@@ -317,7 +326,7 @@ class ResetGroup(WireRequest, frozen=True, array_like=True, gc=False):
     def check(self) -> None:
         _check_group_request(self)
         check_text("token", self.token)
-        _check_count("offsets", len(self.offsets), ENTRIES_MAX)
+        check_count("offsets", len(self.offsets), ENTRIES_MAX)
         for topic, partition, offset in self.offsets:
             check_partition(topic, partition)
             check_range("offset", offset, 0, I64)
@@ -375,21 +384,9 @@ def _check_group_request(message: DescribeGroup | DeleteGroup | ResetGroup) -> N
 
 
 def _check_group(name: str) -> None:
-    _check_name("group", name)
-
-
-def _check_name(what: str, name: str) -> None:
-    if not 1 <= len(name) <= NAME_CHARS_MAX:
-        raise CorgiError(
-            "invalid-argument", f"a {what} needs a name of 1 to {NAME_CHARS_MAX} characters, not {len(name)}"
-        )
+    check_name("group", name)
 
 
 def _check_unit(topic: int, partition: int, number: int) -> None:
     check_partition(topic, partition)
     check_range("slice", number, 0, SLICES_MAX - 1)
-
-
-def _check_count(what: str, count: int, maximum: int) -> None:
-    if count > maximum:
-        raise CorgiError("invalid-argument", f"a request may have at most {maximum} {what}, not {count}")

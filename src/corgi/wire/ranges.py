@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
+from corgi.wire.group_bounds import NAME_CHARS_MAX
 
 U32 = 2**32 - 1
 I64 = 2**63 - 1
@@ -22,6 +23,17 @@ def check_partition(topic: int, partition: int) -> None:
 def check_range(name: str, value: int, minimum: int, maximum: int) -> None:
     if not minimum <= value <= maximum:
         raise CorgiError("invalid-argument", f"{name} is {value}; it must be from {minimum} to {maximum}")
+
+
+def check_name(what: str, name: str) -> None:
+    if not 1 <= len(name) <= NAME_CHARS_MAX:
+        text = f"a {what} needs a name of 1 to {NAME_CHARS_MAX} characters, not {len(name)}"
+        raise CorgiError("invalid-argument", text)
+
+
+def check_count(what: str, count: int, maximum: int) -> None:
+    if count > maximum:
+        raise CorgiError("invalid-argument", f"a request may have at most {maximum} {what}, not {count}")
 
 
 def check_text(name: str, value: str) -> None:

@@ -12,7 +12,7 @@ from corgi.base.ids import Offset, TopicId
 from corgi.wire.group_bounds import METADATA_CHARS_MAX, NAME_CHARS_MAX, RANGES_MAX, SLICES_MAX
 from corgi.wire.group_messages import Ranges
 from corgi.wire.messages import WireMessage, WireRequest
-from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_batches, check_partition, check_range
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_batches, check_count, check_name, check_partition, check_range
 from corgi.wire.transaction_bounds import (
     BATCHES_MAX,
     CHECK_LIMIT_MAX,
@@ -38,7 +38,7 @@ class InitTransactions(WireRequest, frozen=True, array_like=True, gc=False):
     client: str = ""
 
     def check(self) -> None:
-        _check_name("transactional name", self.name)
+        check_name("transactional name", self.name)
         _check_timeout(self.timeout_ms)
 
 
@@ -116,7 +116,7 @@ class OpenTransaction(WireRequest, frozen=True, array_like=True, gc=False):
         _check_producer(self)
         check_range("life_ms", self.life_ms, 1, LIFE_MS_MAX)
         check_range("lease_ms", self.lease_ms, 0, self.life_ms)
-        _check_count("partitions", len(self.partitions), PARTITIONS_MAX)
+        check_count("partitions", len(self.partitions), PARTITIONS_MAX)
         for topic, partition in self.partitions:
             check_partition(topic, partition)
         _check_checkpoints(self.checkpoints)
@@ -167,8 +167,8 @@ class Prepare(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
 
     def check(self) -> None:
-        _check_name("prepared message", self.id)
-        _check_name("producer", self.producer)
+        check_name("prepared message", self.id)
+        check_name("producer", self.producer)
         check_partition(self.topic, self.partition)
         check_range("check_ms", self.check_ms, CHECK_MS_MIN, CHECK_MS_MAX)
         check_range("check_limit", self.check_limit, 0, CHECK_LIMIT_MAX)
@@ -195,7 +195,7 @@ class Settle(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
 
     def check(self) -> None:
-        _check_name("prepared message", self.id)
+        check_name("prepared message", self.id)
         check_partition(self.topic, self.partition)
         _check_timeout(self.timeout_ms)
 
@@ -217,9 +217,9 @@ class Watch(WireRequest, frozen=True, array_like=True, gc=False):
     producers: tuple[str, ...]
 
     def check(self) -> None:
-        _check_count("producers", len(self.producers), WATCHED_MAX)
+        check_count("producers", len(self.producers), WATCHED_MAX)
         for name in self.producers:
-            _check_name("producer", name)
+            check_name("producer", name)
 
 
 class WatchReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -279,7 +279,7 @@ class Atomic(WireRequest, frozen=True, array_like=True, gc=False):
         _check_timeout(self.timeout_ms)
         if not self.batches and not self.checkpoints:
             raise CorgiError("invalid-argument", "an Atomic needs at least one batch or checkpoint")
-        _check_count("batches", len(self.batches), BATCHES_MAX)
+        check_count("batches", len(self.batches), BATCHES_MAX)
         for topic, partition, _ in self.batches:
             check_partition(topic, partition)
         check_range("producer id", self.producer_id, -1, I64)
@@ -323,7 +323,7 @@ class Transact(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("life_ms", self.life_ms, 1, LIFE_MS_MAX)
         if not self.batches and not self.checkpoints:
             raise CorgiError("invalid-argument", "a transaction needs at least one batch or checkpoint")
-        _check_count("batches", len(self.batches), BATCHES_MAX)
+        check_count("batches", len(self.batches), BATCHES_MAX)
         for topic, partition, _ in self.batches:
             check_partition(topic, partition)
         if len({batch[:2] for batch in self.batches}) < len(self.batches):
@@ -362,7 +362,7 @@ class CheckBack(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 def _check_producer(message: OpenTransaction | EndTransaction | Transact) -> None:
-    _check_name("transactional name", message.name)
+    check_name("transactional name", message.name)
     check_range("producer id", message.producer_id, 0, I64)
     check_range("producer epoch", message.producer_epoch, 0, EPOCH_MAX)
     check_range("number", message.number, 0, I64)
@@ -370,9 +370,9 @@ def _check_producer(message: OpenTransaction | EndTransaction | Transact) -> Non
 
 
 def _check_checkpoints(checkpoints: tuple[Checkpoint, ...]) -> None:
-    _check_count("checkpoints", len(checkpoints), CHECKPOINTS_MAX)
+    check_count("checkpoints", len(checkpoints), CHECKPOINTS_MAX)
     for one in checkpoints:
-        _check_name("group", one.group)
+        check_name("group", one.group)
         check_partition(one.topic, one.partition)
         check_range("slice", one.slice, 0, SLICES_MAX - 1)
         check_range("owner epoch", one.owner_epoch, 0, I64)
@@ -381,7 +381,7 @@ def _check_checkpoints(checkpoints: tuple[Checkpoint, ...]) -> None:
         check_range("leader epoch", one.leader_epoch, -1, 2**31 - 1)
         if len(one.member) > NAME_CHARS_MAX or len(one.metadata) > METADATA_CHARS_MAX:
             raise CorgiError("invalid-argument", "the member id or the metadata of a checkpoint is too long")
-        _check_count("ranges", len(one.ranges), RANGES_MAX)
+        check_count("ranges", len(one.ranges), RANGES_MAX)
         below: int = one.offset
         for first, end in one.ranges:
             if not below < first < end <= I64:
@@ -390,25 +390,13 @@ def _check_checkpoints(checkpoints: tuple[Checkpoint, ...]) -> None:
 
 
 def _check_acknowledgements(acknowledgements: tuple[Acknowledgement, ...]) -> None:
-    _check_count("acknowledgements", len(acknowledgements), CHECKPOINTS_MAX)
+    check_count("acknowledgements", len(acknowledgements), CHECKPOINTS_MAX)
     for one in acknowledgements:
-        _check_name("group", one.group)
+        check_name("group", one.group)
         check_partition(one.topic, one.partition)
         check_range("offset", one.offset, 0, I64)
         check_range("resets", one.resets, -1, I64)
 
 
-def _check_name(what: str, name: str) -> None:
-    if not 1 <= len(name) <= NAME_CHARS_MAX:
-        raise CorgiError(
-            "invalid-argument", f"a {what} needs a name of 1 to {NAME_CHARS_MAX} characters, not {len(name)}"
-        )
-
-
 def _check_timeout(timeout_ms: int) -> None:
     check_range("timeout_ms", timeout_ms, 1, TIMEOUT_MS_MAX)
-
-
-def _check_count(what: str, count: int, maximum: int) -> None:
-    if count > maximum:
-        raise CorgiError("invalid-argument", f"a request may have at most {maximum} {what}, not {count}")

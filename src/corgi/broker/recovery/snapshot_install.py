@@ -20,7 +20,7 @@ from functools import partial
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
+from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import KIB
 from corgi.base.ports import Snapshots
 from corgi.broker.groups.context import NodeContext
@@ -53,8 +53,6 @@ READS_MAX = 8  # concurrent reads for peers
 SLOT_WORTH_BYTES = KIB  # reading, sending, learning and applying one slot costs about this many snapshot bytes
 RENEW_AFTER_S = 10.0  # the minimum interval between snapshots that are taken for a peer with a full disk
 NO_SNAPSHOT_S = 10.0  # after a failed download, values are requested instead for this long
-
-NOWHERE = Position(-1)
 
 
 class _Fetch:

@@ -17,10 +17,9 @@ from corgi.base.trace_records import DEAD, DROPPED, FAILURES_MAX, MOVED, RETRIED
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
 from corgi.client.messages import Message
-from corgi.client.transport.requests import error_in
+from corgi.client.transport.requests import error_in, retryable_error
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import CommitEntry
-from corgi.wire.messages import WireMessage
 from corgi.wire.trace_bounds import DURATION_MS_MAX, NAME_CHARACTERS_MAX
 from corgi.wire.trace_messages import RecordTrace
 
@@ -127,9 +126,3 @@ def report_commit(shell: Shell, group: str, member: str, paxos_group: int, entry
     if entry.detail is not None:
         request = RecordTrace(shell.token(), group, member, entry.topic, entry.partition, (), entry.detail, entry.slice)
         shell.core.ask(request, lambda *_: None, group=paxos_group, judge=retryable_error)
-
-
-def retryable_error(answer: WireMessage) -> CorgiError | None:
-    """Return the error in a reply if sending the request again may help."""
-    error = error_in(answer)
-    return error if error is not None and error.retryable else None

@@ -14,9 +14,8 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.records import iter_batch
-from corgi.client.core.links import Answer
-from corgi.client.core.requests import PendingRequest
 from corgi.client.messages import Message
+from corgi.client.transport.requests import ask_for_payload
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import Fetch, FetchReply, WireMessage
 
@@ -52,12 +51,6 @@ async def fetch(
 ) -> Piece:
     """Fetch at least one batch from ``offset`` on. Raises CorgiError, such as "offset-out-of-range"."""
     shell.check_loop()
-    future: asyncio.Future[tuple[Answer, bytes]] = shell.loop.create_future()
-
-    def done(_: PendingRequest, answer: Answer, payload: memoryview) -> None:
-        if not future.done():
-            future.set_result((answer, bytes(payload)))
-
     entry = (target.topic, target.partition, Offset(offset), bytes_max)
     message = Fetch(wait_ms, 1, bytes_max, (entry,), committed)
     refusals: set[str] = set()
@@ -67,13 +60,13 @@ async def fetch(
             refusals.add(error.code)
         return error
 
-    shell.core.ask(message, done, group=target.group, judge=judge)
-    answer, payload = await future
-    if isinstance(answer, CorgiError) and answer.code == "timeout" and "timeout" in refusals:
+    try:
+        answer, payload = await ask_for_payload(shell, message, target.group, judge)
+    except CorgiError as failure:
+        if failure.code != "timeout" or "timeout" not in refusals:
+            raise
         what = f"{target.name}/{target.partition} at offset {offset}: the node could not read the messages in time"
-        raise CorgiError("timeout", what, hint="if they are in object storage, see: corgi store status")
-    if isinstance(answer, CorgiError):
-        raise answer
+        raise CorgiError("timeout", what, hint="if they are in object storage, see: corgi store status") from None
     if not isinstance(answer, FetchReply) or len(answer.partitions) != 1 or len(answer.onward) != 1:
         raise CorgiError("malformed-frame", "unexpected response to Fetch")
     number = answer.partitions[0][0]

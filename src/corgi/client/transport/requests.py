@@ -72,6 +72,29 @@ def error_in(answer: WireMessage) -> CorgiError | None:
     return error_from_number(number, getattr(answer, "message", "")) if number else None
 
 
+def retryable_error(answer: WireMessage) -> CorgiError | None:
+    """Return the error in a reply if sending the request again may help."""
+    error = error_in(answer)
+    return error if error is not None and error.retryable else None
+
+
+async def ask_for_payload(
+    shell: Shell, message: WireMessage, group: int, judge: ErrorExtractor = lambda _: None
+) -> tuple[WireMessage, bytes]:
+    """Send a request to a Paxos group's leader, and return the reply and its payload. Raises CorgiError."""
+    future: asyncio.Future[tuple[Answer, bytes]] = shell.loop.create_future()
+
+    def done(_: PendingRequest, answer: Answer, payload: memoryview) -> None:
+        if not future.done():
+            future.set_result((answer, bytes(payload)))
+
+    shell.core.ask(message, done, group=group, judge=judge)
+    answer, payload = await future
+    if isinstance(answer, CorgiError):
+        raise answer
+    return answer, payload
+
+
 async def ask_for(
     shell: Shell,
     message: WireMessage,
@@ -92,12 +115,15 @@ async def ask_for(
     ``unknown_if_repeated`` is one that then becomes "outcome-unknown".
     """
 
-    def judge(answer: WireMessage) -> CorgiError | None:
-        error = error_in(answer)
-        return error if error is not None and error.retryable else None
-
     answer, asked = await ask(
-        shell, message, group=group, judge=judge, timeout_s=timeout_s, payload=payload, beside=beside, patient=patient
+        shell,
+        message,
+        group=group,
+        judge=retryable_error,
+        timeout_s=timeout_s,
+        payload=payload,
+        beside=beside,
+        patient=patient,
     )
     if not isinstance(answer, kind):
         raise CorgiError("malformed-frame", f"unexpected response of type {type(answer).__name__}")

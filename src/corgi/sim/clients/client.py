@@ -40,7 +40,6 @@ class Client:
         self.name = name
         self.chance = context.world.stream(f"client/{name}")
         self.session: SimSession | None = None
-        self.reconnects = 0
         self._pending: dict[int, tuple[WireMessage, Handler]] = {}
         self._avoid = NodeId(0)
         self._connecting = False
@@ -114,7 +113,6 @@ class Client:
             return
         self._avoid = session.node
         self.session = None
-        self.reconnects += 1
         pending, self._pending = self._pending, {}
         for _, handler in pending.values():
             handler(None, b"")

@@ -29,7 +29,7 @@ from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import Routing, TopicRoute
 from corgi.client.messages import Message
-from corgi.client.transport.requests import error_in
+from corgi.client.transport.requests import error_in, retryable_error
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import WireMessage
 from corgi.wire.poll_messages import POLLED_MAX, EndPoll, Poll, PollReply
@@ -206,10 +206,10 @@ class _Call:
 
     def _send_end(self) -> None:
         if self._end is not None:
-            self._shell.core.ask(self._end, lambda *_: None, group=self._group, judge=_retryable_error)
+            self._shell.core.ask(self._end, lambda *_: None, group=self._group, judge=retryable_error)
 
     def _judge(self, answer: WireMessage) -> CorgiError | None:
-        return _retryable_error(answer) if self._end is None else None
+        return retryable_error(answer) if self._end is None else None
 
     def _answered(self, _: PendingRequest, answer: Answer, payload: memoryview) -> None:
         error = answer if isinstance(answer, CorgiError) else error_in(answer)
@@ -242,8 +242,3 @@ class _Call:
                     found.append(Leased(message, attempt, str(receipt)))
             at += length
         return found
-
-
-def _retryable_error(answer: WireMessage) -> CorgiError | None:
-    error = error_in(answer)
-    return error if error is not None and error.retryable else None
