@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
 from dramatiq.errors import ActorNotFound, BrokerError, ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
-from dramatiq.middleware import Retries, SkipMessage
+from dramatiq.middleware import Callbacks, Pipelines, Retries, ShutdownNotifications, SkipMessage, TimeLimit
 from dramatiq.results import Results
 from dramatiq.results.backend import DEFAULT_TIMEOUT, Missing
 from dramatiq.results.errors import ResultFailure, ResultMissing, ResultTimeout
@@ -141,7 +141,11 @@ class CorgiBroker(Broker):
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
         """Hide a withdrawn message from the middleware, which would store its result."""
-        if not _withdrawn(args):
+        if _withdrawn(args):
+            return
+        if signal in ("process_message", "skip_message"):
+            _emit(self, self.middleware, f"after_{signal}", *args, **kwargs)
+        else:
             super().emit_after(signal, *args, **kwargs)
 
     def flush(self, queue_name: str) -> None:
@@ -312,10 +316,7 @@ def _record_ending(broker: Broker, ending: Ending) -> None:
     before = _store_failure(broker, message, ending.error)
     if before is _Result.SUCCESS:
         return
-    following = message
-    while (target := following.options.get("pipe_target")) is not None:
-        following = Message(**target)
-        _store_failure(broker, following, ending.error)
+    _fail_following(broker, message, ending.error)
     is_repeated = before is _Result.FAILURE and not ending.was_interrupted
     may_have_succeeded = before is _Result.NOT_KEPT and ending.was_running
     if message.actor_name in broker.actors and not (is_repeated or may_have_succeeded):
@@ -325,16 +326,7 @@ def _record_ending(broker: Broker, ending: Ending) -> None:
 def _emit_failure(broker: Broker, message: MessageProxy, ending: Ending) -> None:
     """Call the hooks of a message that fails permanently, in Dramatiq's order."""
     middleware = [one for one in broker.middleware if not isinstance(one, Retries | Results)]
-
-    def emit(hook: str, **details: Any) -> None:
-        for one in middleware if hook.startswith("before") else reversed(middleware):
-            try:
-                getattr(one, hook)(broker, message, **details)
-            except SkipMessage:
-                continue
-            except Exception:  # Dramatiq also only logs this
-                logger.exception("%s of %r has failed", hook, one)
-
+    emit = partial(_emit, broker, middleware, message=message)
     try:
         raise ending.error
     except TaskEndedError as error:  # hooks expect an active exception
@@ -346,6 +338,32 @@ def _emit_failure(broker: Broker, message: MessageProxy, ending: Ending) -> None
             emit("after_process_message", exception=error)
         emit("before_nack")
         emit("after_nack")
+
+
+def _emit(broker: Broker, middleware: list[Middleware], hook: str, message: MessageProxy, **details: Any) -> None:
+    """Call a hook. Unlike Dramatiq, fail the message if its retry, its result or its next step is not stored."""
+    if hook.startswith("after"):  # disarm the interrupts first, because other hooks may wait for the cluster
+        middleware = sorted(middleware, key=lambda one: isinstance(one, TimeLimit | ShutdownNotifications))[::-1]
+    for one in middleware:
+        try:
+            with suppress(SkipMessage):
+                getattr(one, hook)(broker, message, **details)
+        except Exception as error:
+            logger.exception("%s of %r has failed", hook, one)
+            is_lost = isinstance(error, CorgiError) or isinstance(one, Retries | Pipelines | Results)
+            is_retried = isinstance(one, Callbacks) and details.get("exception") is not None
+            if is_lost and not (is_retried or message.failed):
+                message.fail()
+                message.stuff_exception(details.get("exception") or error)
+                with suppress(Exception):  # of any result backend; the dead letter remains
+                    _fail_following(broker, message, error)
+
+
+def _fail_following(broker: Broker, message: Any, error: Exception) -> None:
+    """Fail the results of the later steps of a message's pipeline."""
+    while (target := message.options.get("pipe_target")) is not None:
+        message = Message(**target)
+        _store_failure(broker, message, error)
 
 
 def _store_failure(broker: Broker, message: Any, error: Exception) -> _Result:
