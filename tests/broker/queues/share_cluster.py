@@ -30,6 +30,7 @@ class Member:
 
     def __init__(self, world: ShareCluster, name: str, group: str = "app") -> None:
         self.group = group
+        self.partition = 0
         self.records_max, self.bytes_max = 10, 1 << 20
         self.world = world
         self.name = name
@@ -63,8 +64,9 @@ class Member:
         for offset, kind in (kinds or {}).items():
             if kind != RENEW:
                 self.has.pop(offset, None)
+        parts = [RequestedPartition(TOPIC, self.partition, answers)]
         return ShareRequest(
-            self.group, self.name, self.epoch if epoch == -2 else epoch, [RequestedPartition(TOPIC, 0, answers)], (),
+            self.group, self.name, self.epoch if epoch == -2 else epoch, parts, (),
             fetch, self.records_max, self.bytes_max, wait_s,
         )  # fmt: skip
 

@@ -15,6 +15,7 @@ from corgi.broker.queues.shares.sessions import ACCEPT, REJECT, RENEW, Acknowled
 from corgi.broker.queues.storage.reading import Picked
 from corgi.broker.service.group_settings import ATTEMPTS, LOCK, LOCKS_MAX, RENEW_ENABLED, START
 from corgi.broker.service.waits import error_number_of
+from corgi.wire.messages import AlterTopic, Produce
 from coroutines import start
 
 pytestmark = pytest.mark.long
@@ -195,3 +196,24 @@ def test_a_topic_without_queues_does_not_import_numpy_on_the_event_loop(monkeypa
     member.ask({1: ACCEPT}, fetch=False)  # the settled set now has a gap
     world.publish(*[None] * 200)
     assert (member.ask(), len(member.has)) == ("", 11)
+
+
+def test_added_partitions_start_at_their_first_message() -> None:
+    world = ShareCluster(groups=2)
+
+    def grow_and_publish(partitions: int) -> None:
+        world.ask(AlterTopic("inbox", partitions))
+        batch = encode_batch([(None, b"v", (), world.clock.wall_ms())])
+        for partition in range(partitions):
+            world.ask(Produce(2, 5000, ((TOPIC, partition, len(batch)),)), batch)
+
+    def fetch(partition: int) -> list[int]:
+        member = Member(world, f"member of {partition}")
+        member.partition = partition
+        assert member.ask(at=world.leader(partition % 2)) == ""
+        return list(member.has)
+
+    grow_and_publish(3)
+    assert (fetch(2), fetch(0)) == ([], [])
+    grow_and_publish(4)
+    assert (fetch(1), fetch(3)) == ([1], [0]), "the group started in partition 1 together with partition 0"

@@ -288,8 +288,9 @@ class Services:
         self.polls = Polls(node, self.led_partitions, self.leasing)
         self.time_lookups = TimeLookups(node, self.delivering.values)
         self.shares = Shares(
-            node, self.led_partitions, configs.share_settings, configs.load, self.leasing, self.time_lookups.find
-        )
+            node, self.led_partitions, configs.share_settings, configs.load, self.leasing, self.time_lookups.find,
+            self.groups.changes.latest_start,
+        )  # fmt: skip
         offsets = OffsetQueries(node, self.router, self.queries, self.barriers, self.time_lookups)
         self.movers = ReplicaMover(
             node,

@@ -14,7 +14,7 @@ table with twice its usual capacity, which omits new locks: a new leader does no
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from heapq import heappop, heappush
 from itertools import groupby
@@ -75,7 +75,8 @@ _NOT_DELIVERED = CorgiError("not-delivered").kind.number
 LOOKUP_S = 5.0  # for finding the start of a new group by time
 
 TimeFound = tuple[int, Offset, int]  # an error number, the offset, and its timestamp
-FindTime = Callable[[ClientSession, GroupId, PartitionLog, int, float, Callable[[TimeFound], None]], None]
+OnFound = Callable[[TimeFound], None]
+FindTime = Callable[[ClientSession, GroupId, PartitionLog, int, float, OnFound], None]
 
 
 class Shares(Service):
@@ -92,7 +93,9 @@ class Shares(Service):
         load_settings: Callable[[str, Callable[[int], None]], None],
         leasing: Leasing,
         find_time: FindTime,
+        latest_start: Callable[[SettledKey, Offset], Coroutine[object, None, Offset]],
     ) -> None:
+        self._latest_start = latest_start
         self._find_time = find_time
         self.settings = settings
         self._load_settings = load_settings
@@ -177,15 +180,8 @@ class Shares(Service):
             settled = self._host.groups[partition.group].machine.settled.find(key)
             if settled is not None and not settled.unstarted:
                 joined(OK, "")
-                return
-            start = self.settings(session.group).start
-            if isinstance(start, int):  # a duration
-                since_ms, deadline = max(self._host.wall_ms() - start, 0), self._host.clock.now() + LOOKUP_S
-                found = partial(begin, partition)
-                self._find_time(exchange.client, partition.group, partition.log, since_ms, deadline, found)
-            else:  # -1 stands for the start of the log
-                latest = start == "latest" or not (start or partition.queues)
-                begin(partition, (OK, partition.log.end if latest else Offset(-1), -1))
+            else:
+                self._find_start(exchange.client, partition, key, partial(begin, partition))
 
         def begin(partition: Partition, found: TimeFound) -> None:
             if found[0] or self._led.partitions.get((part.topic, part.partition)) is not partition:
@@ -210,6 +206,18 @@ class Shares(Service):
                 self._led.with_partition(part.topic, part.partition, go, refused)
 
         self._load_settings(session.group, loaded)
+
+    def _find_start(self, client: ClientSession, partition: Partition, key: SettledKey, found: OnFound) -> None:
+        start = self.settings(key.group).start
+        if isinstance(start, int):  # a duration
+            since_ms, deadline = max(self._host.wall_ms() - start, 0), self._host.clock.now() + LOOKUP_S
+            self._find_time(client, partition.group, partition.log, since_ms, deadline, found)
+        elif start == "earliest" or (partition.queues and not start):
+            found((OK, Offset(-1), -1))  # the start of the log
+        else:
+            end = partition.log.end
+            latest = self._host.driver.start(self._latest_start(key, end))
+            latest.when_done(lambda _: found((NOT_LEADER, end, -1) if latest.error else (OK, latest.result(), -1)))
 
     def _attach(self, session: ShareSession, partition: Partition) -> Share:
         work = self._led.consumers_of(partition, session.group)
