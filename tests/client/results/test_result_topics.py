@@ -32,6 +32,13 @@ async def test_companions_are_colocated(virtual_cluster):
     assert results.config["retention_ms"] == "7200000"
 
 
+@pytest.mark.parametrize("name", ["jobs.results", "jobs.batches"])
+async def test_companions_keep_their_partitions(virtual_cluster, name):
+    mq = await connected(virtual_cluster, partitions=2)
+    refusal = await error_of(mq.topics.alter(name, partitions=3))
+    assert "must keep its 2 partitions" in refusal.message
+
+
 async def test_exist_ok_completes_an_interrupted_creation(virtual_cluster):
     mq = await connected(virtual_cluster)
     await mq.topics.delete("jobs.results")

@@ -21,6 +21,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.dead_letters import source_of
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, Offset, TopicId
+from corgi.base.job_results import RESULTS_SUFFIX
 from corgi.base.levels import Level
 from corgi.base.topic_names import check_topic_name
 from corgi.base.topic_settings import ParsedSettings
@@ -124,7 +125,7 @@ class Administration(Service):
         self._sleeps = sleeps
         self._groups = len(host.groups) - memory_groups  # as bootstrapped
         self._memory_groups = memory_groups
-        self.when_opened: Callable[[Collection[str]], None] = _nothing  # called when these topics' partitions change
+        self.when_opened: Callable[[Collection[str]], None] = lambda _: None  # these topics' partitions changed
         self.groups_for: Callable[[int], tuple[int, bytes]] = lambda _: (0, b"")  # see ``Membership.groups_for``
         self.preferred_leader: Callable[[GroupId], NodeId] = lambda _: NodeId(0)
         self.load_of: Callable[[GroupId], GroupLoad] = lambda _: GroupLoad()
@@ -416,14 +417,13 @@ class Administration(Service):
         self._check_object_store(topic.config, config)
         check_letter_limit(topic.name, config)
         check_mirror_change(topic.name, topic.config, config)
-        if ParsedSettings.of(config).queues and partitions != topic.partitions:
-            what = f"{topic.name!r} must keep its {topic.partitions} partitions, because its queues would move"
+        jobs = self._topics.get(topic.name.removesuffix(RESULTS_SUFFIX)) or topic
+        if (topic.settings.queues or jobs.settings.results_group) and partitions != topic.partitions:
+            what = f"{topic.name!r} must keep its {topic.partitions} partitions, or its queues or results would move"
             raise CorgiError("invalid-argument", what)
         if partitions < topic.partitions:
-            raise CorgiError(
-                "invalid-argument",
-                f"{topic.name!r} has {topic.partitions} partitions, and that number cannot be reduced",
-            )
+            what = f"{topic.name!r} has {topic.partitions} partitions, and that number cannot be reduced"
+            raise CorgiError("invalid-argument", what)
         if partitions > topic.partitions:
             self.check_memory()
         record = TopicRecord(topic.topic, partitions, topic.anchor, topic.groups, config, topic.first)
@@ -470,7 +470,3 @@ def _colocation_error(beside: Topic, message: CreateTopic) -> str:
     if beside.settings.in_memory != ParsedSettings.of(message.config).in_memory:
         return f"{beside.name!r} has a different durability; a colocated topic needs the same"
     return ""
-
-
-def _nothing(_names: Collection[str]) -> None:
-    """Do nothing. This is the default callback."""
