@@ -504,3 +504,7 @@ def test_low_priority_waits_for_its_share_of_a_busy_key():
         seed=741833784,
         features=["priorities"],
     )
+
+
+def test_age_limit_applies_to_a_new_consumer_group():
+    JobRun.check(Alter("queue_age_ms", 16_000), Publish(1), Wait(), StartWorker(2))

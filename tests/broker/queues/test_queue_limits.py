@@ -10,6 +10,7 @@ from corgi.base.ids import NodeId, Offset
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.queues.settlement import dead_letters, limits
 from corgi.state.settings import check_compatible
+from corgi.wire.group_messages import DeleteGroup, ResetGroup
 from corgi.wire.messages import AlterTopic, CreateTopic
 from corgi.wire.queue_messages import SettleMessages
 
@@ -184,3 +185,22 @@ def test_a_cluster_without_limits_is_not_woken_for_them() -> None:
     world = QueueCluster()
     assert [node.services.limits.next_deadline() for node in world.nodes.values()] == [None] * 3
     assert world.nodes[NodeId(1)].services.limits
+
+
+@pytest.mark.parametrize("history", ["new", "reset", "deleted"])
+@pytest.mark.parametrize("limit", [{"queue_age_ms": "2000"}, {"queue_messages_max": "1"}], ids=["age", "length"])
+def test_limits_apply_before_the_first_delivery(limit: dict[str, str], history: str) -> None:
+    world = QueueCluster(**limit)
+    world.publish(b"a", b"a")
+    if history != "new":
+        world.done(0, 1)
+        world.request(DeleteGroup("absent"))  # starts the coordinator
+    world.run(3.2)
+    world.publish(b"a")
+    if history == "reset":
+        assert not world.call(ResetGroup("app", ((TOPIC, 0, Offset(0)),))).error
+    elif history == "deleted":
+        assert not world.call(DeleteGroup("app")).error
+    world.work(10)
+    world.run(1.5)
+    assert world.client.taken == [2]

@@ -168,6 +168,7 @@ class Alter(Step):
         return cls(setting, chance.choice(SETTINGS[setting]))
 
     def apply(self, state):
+        state.altered_at = state.now
         state.settings.pop(self.setting, None)
         if self.value:
             state.settings[self.setting] = self.value

@@ -47,6 +47,7 @@ class JobModel(State, kw_only=True):
     batch_jobs: dict[int, tuple[int, ...]] = field(default_factory=dict)  # also of batches that have no callback left
     outputs: list[int] = field(default_factory=list)
     settings: dict[str, int] = field(default_factory=dict)
+    altered_at: float = 0.0  # when the settings last changed
     uncounted_deaths: set[str] = field(default_factory=set)  # partitions
 
     def __post_init__(self):
@@ -345,7 +346,7 @@ class JobModel(State, kw_only=True):
         expect("attempt", attempt, view.attempts + 1, group, job.number)
         asked_at = self.step_began if holder == POLLER else self.workers[holder].since
         delivered_after = max(asked_at, view.available_at, view.not_before)
-        if job.expires + EXPIRY_SLACK_S < delivered_after:
+        if min(job.expires, max(self.expiry_of(job), self.altered_at)) + EXPIRY_SLACK_S < delivered_after:
             raise Mismatch("an expired job is delivered", group, job.number)
         reader = self.reader_of(job, group)
         if reader not in (0, holder) and self.workers[reader].since < delivered_after:

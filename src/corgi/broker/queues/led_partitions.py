@@ -17,7 +17,7 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
-from corgi.base.offset_ranges import Range
+from corgi.base.offset_ranges import Range, union
 from corgi.base.settlements import Cause
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import UnreadableRun
@@ -350,9 +350,7 @@ class LedPartitions(Service):
     def applied(self, group: PaxosGroup) -> None:
         changed = group.machine.settled.changed
         if changed.sets or changed.reset:
-            for settled in self.when_settled:
-                settled(group, changed.sets)
-            self._update_dispatchers(changed)
+            self._update_dispatchers(group, changed)
         while changed.restarted:
             if (part := self.partitions.get(changed.restarted.popitem()[0])) is not None:
                 self._end(part, NOT_LEADER, "the topic was frozen or unfrozen")
@@ -368,7 +366,7 @@ class LedPartitions(Service):
                     unkeyed[part] = part.log.end
                     part.grown()
 
-    def _update_dispatchers(self, changed: Changes) -> None:
+    def _update_dispatchers(self, group: PaxosGroup, changed: Changes) -> None:
         for key in changed.sets:
             work = self.find_consumers(key)
             if work is not None and work.dispatch.settled.controls is not work.dispatch.throttle.controls:
@@ -387,6 +385,8 @@ class LedPartitions(Service):
             if work := self.find_consumers(key):
                 for unlocked in self.when_unlocked:
                     unlocked(work, settlement)
+        for settled in self.when_settled:
+            settled(group, changed.sets)
         changed.sets.clear()
         changed.reset.clear()
         changed.reopened.clear()
@@ -476,7 +476,7 @@ class LedPartitions(Service):
                 self.write_settlement(work.part, work.name, Settlement(left=left), partial(work.sessions_left, left))
         # Settling would end a lease on a deleted message.
         if dispatch.scanner.skipped and not dispatch.handover.unnamed(work.timed):
-            ranges = _joined(dispatch.scanner.skipped[:RANGES_MAX])
+            ranges = union(dispatch.scanner.skipped[:RANGES_MAX], ())
             del dispatch.scanner.skipped[:RANGES_MAX]
 
             def written(error: int, _text: str) -> None:
@@ -484,9 +484,7 @@ class LedPartitions(Service):
                     dispatch.scanner.skipped.extend(ranges)
                     work.part.timed[work] = None
 
-            self.write_settlement(
-                work.part, work.name, Settlement(tuple(ranges), cause=Cause.NOTHING_TO_DELIVER), written
-            )
+            self.write_settlement(work.part, work.name, Settlement(ranges, cause=Cause.NOTHING_TO_DELIVER), written)
         due_ms = dispatch.next_ms
         if gone or (due_ms is not None and due_ms <= self.steady_ms()):
             work.schedule()
@@ -509,14 +507,3 @@ class LedPartitions(Service):
             "queues_in_memory": sum(len(part.in_memory) for part in parts),
             "queue_memory_bytes": self._shared.memory.bytes,
         }
-
-
-def _joined(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Sort ranges, and join those that touch or overlap."""
-    joined: list[tuple[int, int]] = []
-    for first, end in sorted(ranges):
-        if joined and first <= joined[-1][1]:
-            joined[-1] = joined[-1][0], max(end, joined[-1][1])
-        else:
-            joined.append((first, end))
-    return joined

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from functools import partial
 
 from corgi.base.end_notices import SOURCE_LABEL
-from corgi.base.setting_values import UNLIMITED
+from corgi.base.topic_settings import NO_LIMITS, ParsedSettings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
 from corgi.broker.service.host import ServiceHost, log_in
@@ -35,13 +35,14 @@ class ExpectedGroups:
             topic = self._host.meta.topics.get(name)
             if topic is not None and (topic.settings.ended_topic or SOURCE_LABEL in topic.config):
                 self._targets[name] = topic.settings.ended_topic or name
-            if topic is not None and topic.settings.results_group and _has_limits(topic):
+            if topic is not None and topic.settings.results_group and has_limits(topic.settings):
                 self._with_results[name] = topic
 
     def create_groups(self) -> None:
         """Create the missing settled sets in the Paxos groups that this node leads."""
-        for topic in filter(_has_limits, filter(None, map(self._host.meta.topics.get, self._targets.values()))):
-            self._create_absent(topic, 0, topic.settings.settling_groups)
+        for name in self._targets.values():
+            if (target := self._host.meta.topics.get(name)) and has_limits(target.settings):
+                self._create_absent(target, 0, target.settings.settling_groups)
         for topic in self._with_results.values():
             for partition in range(topic.partitions):
                 self._create_absent(topic, partition, (topic.settings.results_group,))
@@ -62,8 +63,8 @@ class ExpectedGroups:
             self._led.write_settlement(part, name, Settlement(), _ignore)
 
 
-def _has_limits(topic: Topic) -> bool:
-    return topic.settings.queues and topic.settings.queue_limits != (UNLIMITED, UNLIMITED)
+def has_limits(settings: ParsedSettings) -> bool:
+    return settings.queues and settings.queue_limits != NO_LIMITS
 
 
 def _ignore(_error: int, _text: str) -> None:

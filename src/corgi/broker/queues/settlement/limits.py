@@ -26,7 +26,7 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.dead_letters import EXPIRED, DeadLetters, portion
-from corgi.broker.queues.settlement.expected_groups import ExpectedGroups
+from corgi.broker.queues.settlement.expected_groups import ExpectedGroups, has_limits
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.end_notices import EndNotices
@@ -37,7 +37,7 @@ from corgi.broker.service.waits import error_number_of
 from corgi.state.index import PartitionLog
 from corgi.state.reclaim import decided_end
 from corgi.state.settled import Settled, ranges_of
-from corgi.state.settlement_records import Settlement
+from corgi.state.settlement_records import SettledKey, Settlement
 
 CHECK_S = 1.0
 COUNTED_PER_S = 1_000_000  # after counting more messages than this, the next count waits longer: 5 % of a core
@@ -100,6 +100,7 @@ class Limits(Service):
         self._check_at = 0.0
         led.when_ended.append(self._ended)
         led.when_reset.append(self._forget)
+        led.when_settled.append(self._check_new)
         led.when_reopened.append(self._count_again)
 
     def hold(self, group: PaxosGroup, log: PartitionLog, start: Offset) -> Offset:
@@ -140,12 +141,9 @@ class Limits(Service):
         self._expected_groups.topics_changed(names)
         for name in names:
             topic = self._router.topics.get(name)
-            if topic is None or not topic.settings.queues:
-                self._limited.pop(name, None)
-            elif topic.settings.queue_dead_letters or topic.settings.queue_limits != (UNLIMITED, UNLIMITED):
+            self._limited.pop(name, None)
+            if topic and topic.settings.queues and (topic.settings.queue_dead_letters or has_limits(topic.settings)):
                 self._limited[name] = topic.topic
-            else:
-                self._limited.pop(name, None)
 
     def leader_changed(self, group: PaxosGroup) -> None:
         if not self._begun:  # topics that were restored from a snapshot are not announced
@@ -169,6 +167,13 @@ class Limits(Service):
             if group.replica.leading and not group.machine.backups.paused:
                 for topic, partition in [key for key in group.machine.settled.by_partition if key[0] in limited]:
                     self._led.with_partition(topic, partition, self._check, lambda _error, _text: None)
+
+    def _check_new(self, group: PaxosGroup, keys: Collection[SettledKey]) -> None:
+        """Check new and reset consumer groups at once, or their workers would get the messages beyond the limits."""
+        for key in keys if self._limited and not group.machine.backups.paused else ():
+            part = self._led.partitions.get((key.topic, key.partition))
+            if part and has_limits(part.log.settings) and part.works.get(key.group) not in self._checks:
+                self._led.with_partition(key.topic, key.partition, self._check, lambda _error, _text: None)
 
     def _ended(self, part: Partition, _error: int, _text: str) -> None:
         self._overdue.pop(part.log, None)
@@ -197,10 +202,10 @@ class Limits(Service):
             self.wake()
             if checks.busy or work.absent or work.dispatch.blocked:
                 continue
-            decided = _expirable_end(work)
             if not checks.letters:
                 overdue = self._overdue.get(log, young) if _is_owed(log, name) else young
-                self._expire_before(work, min(max(young, overdue), decided))
+                self._expire_before(work, max(young, overdue))
+            decided = _expirable_end(work)
             if checks.letters:
                 self._bury(work, checks, young)
             elif length_max != UNLIMITED and checks.counted != (decided, length_max) and self._may_count(work, checks):
@@ -217,6 +222,7 @@ class Limits(Service):
         dispatch = work.dispatch
         first = Offset(max(dispatch.settled.floor, work.part.log.start))
         dispatch.withheld.too_old = end
+        end = min(end, _expirable_end(work))
         if dispatch.settled.next_open(first) >= end:
             return
         held = dispatch.in_flight.before(end)
@@ -328,8 +334,7 @@ class Limits(Service):
                 self._check_soon()
             elif error == _MOVED or BY_NUMBER[error].retryable:
                 letters.extendleft(reversed(some))
-                self._check_at = min(self._check_at, self._host.clock.now() + CHECK_S / 10)
-                self.wake()
+                self._check_soon(CHECK_S / 10)
             else:
                 self._host.note("dead-letters-refused", work.part.group, BY_NUMBER[error].meaning)
                 self._settle(work, ranges_of(some), len(some))
@@ -351,8 +356,8 @@ class Limits(Service):
             checks.notified = set(offsets)
             self._letters.bury(part, work.name, offsets, work.dispatch.settled.tries, done, why)
 
-    def _check_soon(self) -> None:
-        self._check_at = min(self._check_at, self._host.clock.now() + LETTERS_APART_S)
+    def _check_soon(self, within_s: float = LETTERS_APART_S) -> None:
+        self._check_at = min(self._check_at, self._host.clock.now() + within_s)
         self.wake()
 
     # -- settling -----------------------------------------------------------------------------------------------------
