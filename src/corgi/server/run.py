@@ -254,8 +254,8 @@ class _NodeProcess:
             view = node.meta.nodes.view
             if driver.peers.removed or (own <= view.highest and own not in view.nodes):
                 break
-            if self._folder.level < levels.REPLICA_SETS or any(link.data for link in driver.peers.statistics()):
-                continue
+            if self._folder.level != levels.REPLICA_SETS or any(link.data for link in driver.peers.statistics()):
+                continue  # at later levels the members report the removal, and may require a login
             if not driver.peers.gate.found.is_set():
                 continue  # it has never been a member; the others may not list it yet
             if driver.tls.options.dials:
