@@ -302,11 +302,12 @@ async def test_retry_beside_another_cleanup_group_does_not_reach_an_undeclared_o
     assert len(await acknowledge_all(mq)) == 1
 
 
-async def test_retry_without_the_right_to_other_groups_reopens_the_original(virtual_cluster, monkeypatch):
+@pytest.mark.parametrize("groups", [[GROUP], [GROUP, "audit"]])
+async def test_retry_without_the_right_to_copy_reopens_the_original(virtual_cluster, monkeypatch, groups):
     async def refuse(*_):
         raise corgi.CorgiError("permission-denied")
 
-    mq = await connected(virtual_cluster, cleanup="settled", cleanup_groups=[GROUP, "audit"], results_group=GROUP)
+    mq = await connected(virtual_cluster, cleanup="settled", cleanup_groups=groups, results_group=GROUP)
     await mq.publish(TOPIC, b"x")
     await reject_all(mq)
     monkeypatch.setattr(letter_copies, "publish_batch", refuse)

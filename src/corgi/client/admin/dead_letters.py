@@ -234,16 +234,17 @@ class DeadLetters:
     async def retry(self, select: Selection | None = None) -> Resolution:
         """Have only this group handle the original messages again. Letters whose original is gone or expired remain."""
         settings = (await info_of(self._shell, self._topic)).settings
-        if settings.cleanup == "settled" and settings.cleanup_groups == (self._group,):
-            return await self._copy(select, is_retry=True, trust=False)  # cleanup waits for no other group
-        if await self._redriven() is not None:  # its letters do not name the consumer group that failed
+        is_only_group = settings.cleanup == "settled" and settings.cleanup_groups == (self._group,)
+        is_redriven = await self._redriven() is not None
+        if is_redriven and not is_only_group:  # its letters do not name the consumer group that failed
             text = f"the letters of {self._topic!r} are in its redrive topic, and other consumer groups read it too"
             raise CorgiError("invalid-argument", text, hint="replay them, which all consumer groups receive")
-        if self._group in settings.settling_groups and self._shell.core.routing.level >= levels.CONTINUED_JOBS:
+        continues = self._group in settings.settling_groups and self._shell.core.routing.level >= levels.CONTINUED_JOBS
+        if is_only_group or continues:
             try:
                 return await self._copy(select, is_retry=True, trust=False)
             except CorgiError as error:
-                if error.code != "permission-denied":  # reopening the originals needs fewer rights
+                if is_redriven or error.code != "permission-denied":  # reopening the originals needs fewer rights
                     raise
         return await self._resolve(self._reopen, CHUNK_BYTES, select)
 
