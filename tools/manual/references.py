@@ -41,6 +41,7 @@ INTEGRATIONS = (
     "corgi.contrib.otel.trace_headers",
 )
 DEPRECATED: dict[str, str] = vars(integration)["_DEPRECATED"]
+KEYWORD_TYPES = {"Roles": "corgi.client.admin.users"}  # they describe keyword arguments, and are not exported
 COMMON_OPTIONS = ("--cluster", "--output")  # described once, at the top of the page
 
 
@@ -54,12 +55,13 @@ def sdk() -> str:
 def sdk_sections() -> dict[str, dict[str, str]]:
     """Return the import path of each public object, by section and heading."""
     current = [name for name in integration.__all__ if name not in DEPRECATED]
-    others = sorted(set(corgi.__all__) - {*ENTRY_POINTS, "Corgi", "sync", "__version__"})
+    modules = vars(corgi)["_WHERE"] | KEYWORD_TYPES
+    others = sorted({*corgi.__all__, *KEYWORD_TYPES} - {*ENTRY_POINTS, "Corgi", "sync", "__version__"})
     return {
         "Connect": {f"corgi.{name}": _path(getattr(corgi, name)) for name in ENTRY_POINTS},
         "Client": {"Corgi": _path(corgi.Corgi)},
         "Administration": {f"mq.{name}": _path(kind) for name, kind in client_attributes().items()},
-        "Types": {name: f"{vars(corgi)['_WHERE'][name]}.{name}" for name in others},
+        "Types": {name: f"{modules[name]}.{name}" for name in others},
         "Integrations": {path: path for path in INTEGRATIONS},
         "Writing an integration": {f"integration.{name}": f"corgi.integration.{name}" for name in current},
     }
