@@ -27,7 +27,7 @@ from model.jobs.publishing import (
     SubmitBatch,
     SubmitManyBatches,
 )
-from model.jobs.records import OTHER
+from model.jobs.records import HOURLY, OTHER
 from model.jobs.run import JobRun
 from model.jobs.steering import (
     Cancel,
@@ -508,3 +508,14 @@ def test_low_priority_waits_for_its_share_of_a_busy_key():
 
 def test_age_limit_applies_to_a_new_consumer_group():
     JobRun.check(Alter("queue_age_ms", 16_000), Publish(1), Wait(), StartWorker(2))
+
+
+@pytest.mark.parametrize("kind", ["run", "threads"])
+def test_returned_jobs_do_not_use_the_rates_of_their_keys(kind):
+    JobRun.check(
+        Configure("key_rate", HOURLY),
+        PublishMany(first=1, keys="abcdefghijkl"),
+        StartWorker(worker=13, kind=kind, slots=2),
+        StopWorker(worker=13),
+        StartWorker(worker=14),
+    )

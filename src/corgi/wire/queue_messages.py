@@ -55,6 +55,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
         held_unordered: Those of ``held`` that it has received in ``Taken.unordered``.
         attempts_max: If the worker dies in this attempt of a message, the leader writes the dead letter. With 0, the
             next consumer decides.
+        spent: The messages that it has started and given up. The others that it returns are refunded to the rates.
     """
 
     TYPE: ClassVar[int] = 34
@@ -77,6 +78,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
     continuing: tuple[Continuing, ...] = ()
     held_unordered: tuple[Offset, ...] = ()
     attempts_max: int = 0
+    spent: tuple[int, ...] | None = None
 
     def check(self) -> None:
         check_range("number", self.number, 0, U32)
@@ -245,10 +247,11 @@ class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class StopWork(WireRequest, frozen=True, array_like=True, gc=False):
-    """Detaches these workers. Their unsettled messages are redelivered to others."""
+    """Detaches these workers. Their unsettled messages are redelivered to others. For ``spent``, see ``Work``."""
 
     TYPE: ClassVar[int] = 36
     numbers: tuple[int, ...]
+    spent: tuple[int, ...] | None = None
 
     def check(self) -> None:
         _check_numbers(self)

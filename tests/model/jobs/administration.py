@@ -2,12 +2,12 @@
 
 import asyncio
 
-from model.jobs.records import ALL, KEYS, MAIN, OUTPUTS, TOPIC, Group, View
+from model.jobs.records import ALL, HOURLY, KEYS, MAIN, OUTPUTS, TOPIC, Group, View, rate_text
 from model.jobs.steering import GroupStep
 from model.states import Refusal, either
 from model.steps import SHORT_S, Step, pick
 
-LIMITS = {"key_concurrency": (2, 3), "concurrency": (3, 6), "key_rate": (4,), "rate": (5,)}
+LIMITS = {"key_concurrency": (2, 3), "concurrency": (3, 6), "key_rate": (4, HOURLY), "rate": (5,)}
 SETTINGS = {"queue_messages_max": (1, 2), "queue_age_ms": (int(SHORT_S * 1000),), "max_bytes": (1,)}
 
 
@@ -52,7 +52,7 @@ class Configure(GroupStep):
     weights = (0, 0, 2, 4)
 
     limit: str
-    value: int | None
+    value: float | None
 
     @classmethod
     def draw(cls, chance, state, run):
@@ -67,12 +67,14 @@ class Configure(GroupStep):
     def apply(self, state):
         group = state.groups[self.group]
         state.create_group(self.group)
+        if not group.key_rate:
+            group.spent.clear()
         setattr(group, self.limit, self.value or getattr(Group(), self.limit))
         group.rates_since = state.step_began
         group.deliveries.clear()
 
     async def perform(self, run, state):
-        value = f"{self.value}/s" if self.value and self.limit.endswith("rate") else self.value
+        value = rate_text(self.value) if self.limit.endswith("rate") else self.value
         await run.mq.queues.configure(TOPIC, group=self.group, **{self.limit: value})
 
 

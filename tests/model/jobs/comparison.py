@@ -4,7 +4,7 @@ A comparison also learns the details that the manual leaves open, such as IDs an
 This module imports nothing from Corgi.
 """
 
-from model.jobs.records import ALL, COROUTINE_KINDS, POLLER, RESULT_KINDS, Seen
+from model.jobs.records import ALL, COROUTINE_KINDS, POLLER, RESULT_KINDS, Seen, rate_text
 from model.states import Mismatch, expect
 
 UNLISTED = "unlisted"
@@ -113,8 +113,8 @@ def _compare_group_details(state, name, seen):
     expect("paused keys", {key.decode() for key in controls.paused_keys}, group.paused - {ALL}, name)
     expect("key_concurrency", controls.key_concurrency, group.key_concurrency, name)
     expect("concurrency", controls.concurrency, group.concurrency, name)
-    expect("key_rate", controls.key_rate, group.key_rate and f"{group.key_rate}/s", name)
-    expect("rate", controls.rate, group.rate and f"{group.rate}/s", name)
+    expect("key_rate", controls.key_rate, rate_text(group.key_rate), name)
+    expect("rate", controls.rate, rate_text(group.rate), name)
     expect("filter", seen.filter, {"task": [group.filter]} if group.filter else None, name)
     expect("dead letters", sorted(seen.letters), sorted(state.job(number).value for number in group.letters), name)
     for key, values in seen.queues.items():

@@ -12,6 +12,7 @@ MAIN = "sqs"  # the consumer group that decides outcomes
 OTHER = "audit"
 KEYS = ("a", "b", "c")
 ALL = "*"  # in place of a key
+HOURLY = 1 / 3_600  # a rate that a key does not recover from while the model waits
 ATTEMPTS = 3
 POLLER = -1  # the holder of every timed lease
 
@@ -109,7 +110,8 @@ class Group(msgspec.Struct):
     letters: list[int] = []
     key_concurrency: int = 1
     concurrency: int | None = None
-    key_rate: int | None = None  # per second
+    key_rate: float | None = None  # per second
+    spent: set[str] = set()  # the keys that may have used their rate, or ALL
     rate: int | None = None
     has_served_lower_priority: bool = False  # in its previous poll
     rates_since: float = 0.0
@@ -126,3 +128,7 @@ class Schedule(msgspec.Struct):
     value: int
     key: str
     due: float
+
+
+def rate_text(per_second):
+    return "1/h" if per_second == HOURLY else per_second and f"{per_second:g}/s"

@@ -10,6 +10,7 @@ from msgspec import field
 from model.jobs.records import (
     ALL,
     ATTEMPTS,
+    HOURLY,
     MAIN,
     OTHER,
     POLLER,
@@ -217,6 +218,7 @@ class JobModel(State, kw_only=True):
         for group in self.groups.values():
             group.rates_since = self.now
             group.deliveries.clear()
+            group.spent.add(ALL)
 
     # Endings
 
@@ -322,6 +324,8 @@ class JobModel(State, kw_only=True):
         running = [one for _, one in self.running(name)]
         if self.obstacle(job, name) or self.has_open_transaction:
             return False
+        if group.key_rate == HOURLY and job.key and group.spent & {ALL, job.key}:  # only a start uses a key's rate
+            return False
         is_limit_exact = self.partitions == 1 and not self.consumers(name)  # prefetched jobs count too
         if group.concurrency and running and not is_limit_exact:
             return False
@@ -352,6 +356,7 @@ class JobModel(State, kw_only=True):
         if reader not in (0, holder) and self.workers[reader].since < delivered_after:
             raise Mismatch("a job bypasses the reader of its queue", group, job.number)
         self._check_rates(self.groups[group], Delivery(job.key, delivered_after))
+        self.groups[group].spent.add(job.key or "")
         if view.postponed:
             self._check_turns(job, group, holder)
         self._note_turn(job, group)
@@ -452,6 +457,8 @@ class JobModel(State, kw_only=True):
                 self.finish(job, group, "retry" if killed and self._counts_death(job) else "release")
         for _, view in self.waiting(group):
             view.suspect |= killed
+        if killed:  # it may have started any job
+            self.groups[group].spent.add(ALL)
         del self.workers[number]
 
     def _counts_death(self, job):

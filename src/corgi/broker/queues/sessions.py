@@ -218,11 +218,8 @@ class WorkerSessions(Service):
         self._lost.pop(worker, None)
         self._workers.get(worker.client, {}).pop(worker.attachment.number, None)
         worker.reattach(attachment)
-        held = frozenset(message.held)
-        if message.withdrawn or worker.cancelled:  # releasing a cancelled job also loses the deliveries in transit
-            unstarted = worker.out.keys() - held - worker.started.keys() - worker.acknowledging - worker.cancelled
-            work.dispatch.throttle.refund(sorted(unstarted))
-        work.dispatch.returns.give_back(worker, held, locked=False)
+        spent = worker.spent(message.spent, withdrawn=bool(message.withdrawn))
+        work.dispatch.returns.give_back(worker, frozenset(message.held), locked=False, spent=spent)
         if attachment.session in work.absent:  # its first request may have been delayed, and it has more by now
             work.dispatch.handover.keep(worker, message.held, message.held_unordered)
         self._revocations.attached(worker, withdrawn=bool(message.withdrawn))
@@ -235,7 +232,7 @@ class WorkerSessions(Service):
         self.heard(client)
         for number in message.numbers:
             if (worker := self._workers.get(client, {}).pop(number, None)) is not None:
-                self._remove(worker)
+                self._remove(worker, message.spent)
         client.reply(correlation, q.StopWorkReply())
 
     @handles(q.StillWorking, permission=logged_in, messaging=True)
@@ -337,13 +334,13 @@ class WorkerSessions(Service):
         reasons = dict.fromkeys(attempts, NO_ATTEMPTS_LEFT)
         self._leasing.bury(worker.at, attempts, reasons, holder=worker.name, then=ended, patience_s=PATIENCE_S)
 
-    def _remove(self, worker: Worker) -> None:
+    def _remove(self, worker: Worker, spent: tuple[int, ...] | None = None) -> None:
         """Give a worker's messages to others, and remove its session from the log if it was the last one in it."""
         work = worker.at
         worker.ended = True
         if work.part.ended:
             return
-        work.dispatch.returns.give_back(worker, locked=False)
+        work.dispatch.returns.give_back(worker, locked=False, spent=worker.spent(spent))
         if work.dispatch.delivery.leave(worker) and worker.queue is not None:
             work.part.remove_reader(worker.queue, work)
         work.idle.pop(worker, None)

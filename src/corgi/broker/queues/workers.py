@@ -69,6 +69,8 @@ class Worker:
         "client", "continuing", "ended", "name", "named_at", "out", "queue", "queued", "ready", "scope", "started",
         "woken_at",
     )  # fmt: skip
+    urgent = True
+    run_max = RUN_MAX
 
     def __init__(self, at: GroupConsumers, name: str, queue: int | None, attachment: Attachment) -> None:
         self.at = at
@@ -91,14 +93,6 @@ class Worker:
         self._given_bytes = 0
         self._size = 1.0  # moving average of the message size
         self._waiting = False  # for a read from disk
-
-    @property
-    def urgent(self) -> bool:
-        return True
-
-    @property
-    def run_max(self) -> int:
-        return RUN_MAX
 
     def expires_at(self, heard_at: float) -> float:
         """Return when its session times out, if its client was last heard at ``heard_at``.
@@ -127,6 +121,12 @@ class Worker:
             self.started.setdefault(offset, started_ms)
         if len(self.started) > (ROOM_MAX if self.at.dispatch.blocked else 2 * len(self.out)):  # reports are not in out
             self.started = {offset: ms for offset, ms in self.started.items() if offset in self.out}
+
+    def spent(self, reported: Iterable[int] | None, *, withdrawn: bool = False) -> set[int]:
+        """Return the messages that may have started. Without ``Work.spent``, only a revocation rules any out."""
+        if reported is None and not (withdrawn or self.cancelled):
+            return set(self.out)
+        return {*(reported or ()), *self.started, *self.acknowledging, *self.cancelled}
 
     def last_attempts(self) -> dict[Offset, int]:
         """Return the unsettled messages that it has started for the last time, with the number of that attempt."""
@@ -298,8 +298,3 @@ def continuing_jobs(consumers: GroupConsumers) -> dict[Offset, Worker]:
     """Return the jobs that run although they are acknowledged, with their workers."""
     workers = cast("Iterable[Worker]", consumers.workers.values())
     return {offset: worker for worker in workers for offset in worker.continuing}
-
-
-def continuing_worker(consumers: GroupConsumers, offset: Offset) -> Worker | None:
-    """Return the worker that runs a job although it is acknowledged."""
-    return continuing_jobs(consumers).get(offset)

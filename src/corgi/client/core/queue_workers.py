@@ -153,6 +153,7 @@ class Attachment:
         known_as: The node and number of its latest attachment.
         unnamed: In-flight messages that were deleted, and whose keys the leader has asked for.
         revoked: The leader has asked for the messages that have not started, and has not received the answer yet.
+        spent: The started messages that it has given up, until the leader knows that.
         resets: How often the consumer group had been reset when it last attached, or ``UNKNOWN_RESETS``.
         history: The history of the cluster in which it receives its messages, once it has attached.
         has_started: Messages may have started that the leader has not heard of. Any thread may set this.
@@ -166,8 +167,8 @@ class Attachment:
 
     __slots__ = (
         "backoff", "confirmed_at", "continuations", "early", "has_started", "held_s", "history", "kept", "known_as",
-        "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec", "started_at",
-        "state", "term", "unanswered", "unnamed", "worker_set",
+        "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec", "spent",
+        "started_at", "state", "term", "unanswered", "unnamed", "worker_set",
     )  # fmt: skip
 
     def __init__(
@@ -192,6 +193,7 @@ class Attachment:
         self.continuations = Continuations()
         self.kept = False
         self.revoked = False
+        self.spent: set[int] = set()
         self.may_sleep = False
         self.early: list[tuple[Taken, bytes]] = []
         self.started_at: dict[Offset, float] = {}
@@ -279,6 +281,8 @@ class QueueWorkers:
         work.unanswered += 1
         if not work.ended:
             self._drop(work)
+            work.listener.withdraw()
+            work.spent.update(work.listener.held(), work.listener.started(unreported=False))
             self._stop(work, *work.known_as)
         self._answered(work)
 
@@ -465,13 +469,14 @@ class QueueWorkers:
         work.number = number
         work.note(Event.ATTACH_SENT)
         self._by_number[number] = work
-        spec = work.spec
+        spec, spent = work.spec, frozenset(work.spent)
         message = Work(
             number, spec.topic, spec.partition, spec.group, spec.worker, max(spec.room, self._room_min), spec.queue,
             tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
             unordered=True, delegated=spec.delegated, named=_names(work) if work.unnamed else (), sleeps=spec.sleeps,
             withdrawn=work.revoked, continuing=work.continuations.report(self._clock.now()),
             held_unordered=tuple(work.listener.held_unordered()), attempts_max=spec.attempts_max,
+            spent=None if spec.delegated or len(spent) > ROOM_MAX else tuple(spent),  # a lender may start unlisted ones
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:
@@ -501,6 +506,7 @@ class QueueWorkers:
             work.note(Event.ATTACH_ACCEPTED)
             work.unnamed = ()
             work.revoked = False
+            work.spent -= spent.difference(message.held)
             assert isinstance(answer, WorkReply), "any other response is an error"
             work.confirmed_at = ask.sent_at - answer.led_before_ms / 1000
             work.node = ask.node
@@ -581,7 +587,7 @@ class QueueWorkers:
         link = self._routing.links.get(node)
         if link is not None:
             work.unanswered += 1
-            link.request(StopWork((number,)), (), lambda *_: self._answered(work))
+            link.request(StopWork((number,), tuple(work.spent)), (), lambda *_: self._answered(work))
             self._wake()
 
     @staticmethod

@@ -59,7 +59,9 @@ class Shell:
 
     def begin(self, spec: WorkerSpec, _listener: object) -> Any:
         trusted = {"kept": False, "attach_due": False, "trusted_at": lambda _: not self.stood_still}
-        return SimpleNamespace(spec=spec, number=1, node=NodeId(1), term=1, ended=False, resets=0, **trusted)
+        return SimpleNamespace(
+            spec=spec, number=1, node=NodeId(1), term=1, ended=False, resets=0, spent=set(), **trusted
+        )
 
     def before_end(self, call: Any) -> None:
         self.at_end.append(call)
@@ -365,6 +367,8 @@ class Consumer:
 
     def attached(self) -> None: ...
 
+    def withdraw(self) -> None: ...
+
     def failed(self, error: CorgiError) -> None:
         raise error
 
@@ -477,7 +481,7 @@ def test_ending_during_an_attach_sends_stop_work() -> None:
     core.queue_workers.end(core.work)
     core.attach()
     [(message, _)] = core.beats
-    assert message == StopWork((1,))
+    assert message == StopWork((1,), spent=())
 
 
 def test_a_node_that_refuses_a_credit_of_zero_is_asked_for_one() -> None:

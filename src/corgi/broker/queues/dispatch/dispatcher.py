@@ -67,7 +67,7 @@ class Dispatcher:
         self.withheld = Withheld(backlog, self.in_flight, host)
         self.throttle = Throttle(backlog, leases, queues, host)
         turns = Turns(backlog, leases, queues, self.scanner, self.withheld, self.throttle, host)
-        self.returns = Returns(backlog, leases, queues, self.scanner, self.handover, self.withheld, host, RUN_MAX)
+        self.returns = Returns(backlog, leases, queues, self.scanner, self.handover, self.withheld, self.throttle, host)
         self.rechecks = Rechecks(backlog, queues, self.withheld, host)
         self.expired = Expired(backlog, leases, queues, self.withheld, self.throttle, self.returns, self.rechecks)
         self.delivery = Delivery(

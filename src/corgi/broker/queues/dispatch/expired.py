@@ -45,8 +45,7 @@ class Expired:
         for offset in offsets:
             if (queue := self._queues.in_flight(offset)) is not None:
                 withdrawn = queue.out[queue.out.index(offset) :]
-                self._throttle.charge(-len(withdrawn))
-                self._throttle.charge_key(queue, -len(withdrawn))
+                self._throttle.refund(withdrawn)
                 if queue.single:
                     self._leases.release(queue, offset)
                 else:

@@ -12,8 +12,11 @@ from corgi.broker.queues.dispatch.leases import LeaseReport, Leases
 from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, Queue, Taker
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
 from corgi.broker.queues.dispatch.scanner import Scanner
+from corgi.broker.queues.dispatch.throttle import Throttle
 from corgi.broker.queues.dispatch.withheld import Withheld
 from corgi.broker.service.scopes import scoped
+
+Offsets = Collection[int]
 
 
 class Returns:
@@ -27,10 +30,9 @@ class Returns:
         scanner: Scanner,
         handover: Handover,
         withheld: Withheld,
+        throttle: Throttle,
         host: DispatcherHost,
-        run_max: int,
     ) -> None:
-        """``run_max`` is the largest number of messages of one queue that a worker receives at once."""
         self.scope = host.scope
         self.hand_over = leases.hand_over
         self._backlog = backlog
@@ -39,8 +41,8 @@ class Returns:
         self._scanner = scanner
         self._handover = handover
         self._withheld = withheld
+        self._throttle = throttle
         self._host = host
-        self._run_max = run_max
 
     @scoped()
     def done(self, offsets: Iterable[int], client: object = None) -> None:
@@ -96,23 +98,25 @@ class Returns:
         """Deliver the queues of a worker that has died one message at a time, for a while."""
         for queue in taker.out.values():
             if isinstance(queue, Queue):
-                queue.careful = self._run_max
+                queue.careful = taker.run_max
 
     @scoped()
-    def give_back(self, taker: Taker, kept: Collection[Offset] = (), *, locked: bool = True) -> None:
+    def give_back(self, taker: Taker, kept: Offsets = (), *, locked: bool = True, spent: Offsets = ()) -> None:
         """Like ``put_back``, for all messages and reports of a taker except ``kept``."""
         for reports in (self._handover.reports, *self._leases.rivals.values()):
             reports[:] = [report for report in reports if report.taker is not taker or report.offset in kept]
-        self.put_back(taker, [offset for offset in taker.out if offset not in kept], locked=locked)
+        self.put_back(taker, [offset for offset in taker.out if offset not in kept], locked=locked, spent=spent)
 
     @scoped()
-    def put_back(self, taker: Taker, offsets: Collection[Offset], *, locked: bool = True) -> None:
+    def put_back(self, taker: Taker, offsets: Collection[Offset], *, locked: bool = True, spent: Offsets = ()) -> None:
         """Take back those of these messages that a taker has. This does not count as an attempt.
 
         ``locked``: their times in the retry table are the taker's leases, which end now. Otherwise they are backoffs,
         which may have been recorded without this dispatcher hearing of the failure, and still apply.
+        ``spent``: those that may have started. All others are refunded to the rate limits.
         """
         returned = dict.fromkeys(filter(taker.out.__contains__, offsets))
+        self._throttle.refund([offset for offset in returned if offset not in spent])
         for queue in dict.fromkeys(filter(None, map(self._queues.in_flight, returned))):
             of_queue = [offset for offset in queue.out if offset in returned]
             self._return(queue, of_queue)

@@ -101,14 +101,14 @@ class Throttle:
             self._key_rates.of(key, self._host.steady_ms()).charge(count)
 
     def refund(self, offsets: Collection[Offset]) -> None:
-        """Reverse the charges for messages in flight that their worker returns without having started them."""
+        """Reverse the charges for messages in flight that are known not to have started."""
         if self._rate is None and self._key_rates is None:
             return
         self.charge(-len(offsets))
         for queue in filter(None, map(self._queues.in_flight, offsets)):
             self.charge_key(queue, -1)
-            if queue.single and self._key_rates is not None:  # its key's later messages may be waiting for the rate
-                self._queues.end_wait(queue.parent)
+            if self._key_rates is not None:  # its key's later messages may be waiting for the rate
+                self._queues.end_wait(queue.parent if queue.single else queue.name)
 
     def _apply(self, controls: Controls) -> None:
         before, self.controls, source = self.controls, controls, self._backlog.source

@@ -149,7 +149,7 @@ class Leasing(Service):
         if not work.part.ended:
             offsets = sorted([at for lease in grant.leases for at in lease.offsets - grant.renewed])
             work.timed.end(offsets)
-            work.dispatch.returns.put_back(work.timed, offsets, locked=locked)
+            work.dispatch.returns.put_back(work.timed, offsets, locked=locked, spent=set(offsets))
             work.wake_consumers()
 
     # -- ending --------------------------------------------------------------------------------------------------------
@@ -429,7 +429,7 @@ def _restore(work: GroupConsumers, leases: Mapping[Offset, TimedLease]) -> None:
 
 def _reset(work: GroupConsumers) -> None:
     work.timed.end(list(work.timed.leases))
-    work.dispatch.returns.give_back(work.timed, locked=False)
+    work.dispatch.returns.give_back(work.timed, locked=False, spent=work.timed.out)
 
 
 def _unlocked(work: GroupConsumers, settlement: Settlement) -> None:

@@ -21,7 +21,7 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.steering.cancellation import job_over
-from corgi.broker.queues.workers import continuing_worker
+from corgi.broker.queues.workers import continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.retry_table import Try
@@ -50,7 +50,7 @@ class Backoffs(Service):
             await self._led.barrier(part)
             consumers = self._led.view_of(part, message.group)
             dispatch = consumers.dispatch
-            if not message.onward and continuing_worker(consumers, message.first) is not None:
+            if not message.onward and message.first in continuing_jobs(consumers):
                 return ExpediteJobsReply(OK)
             if not message.onward and (message.first >= part.log.end or dispatch.is_gone(message.first)):
                 raise job_over(message.first)

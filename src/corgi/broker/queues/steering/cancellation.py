@@ -40,7 +40,7 @@ from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.settlements import SUBMIT_S, settlement_batch
 from corgi.broker.queues.steering.cancelled_leases import record_leases
-from corgi.broker.queues.workers import Worker, continuing_worker
+from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
@@ -148,7 +148,7 @@ class Cancellations(Service):
 
     async def _cancel_continuing(self, consumers: GroupConsumers, offset: Offset) -> bool:
         """Cancel a job that is settled. Return False unless it still runs."""
-        worker = continuing_worker(consumers, offset)
+        worker = continuing_jobs(consumers).get(offset)
         if worker is None:
             return False
         await self._write_notices(consumers, {offset: _RUNNING})
@@ -241,7 +241,7 @@ def _mark_cancelled(consumers: GroupConsumers, offset: Offset) -> bool:
     if worker is None:
         consumers.dispatch.returns.done([offset], consumers.part.client)
         consumers.schedule()
-        worker = continuing_worker(consumers, offset)
+        worker = continuing_jobs(consumers).get(offset)
     if not isinstance(worker, Worker):
         return False
     worker.cancelled.add(offset)

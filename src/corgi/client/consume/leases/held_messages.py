@@ -151,6 +151,7 @@ class HeldMessages(ABC):
     def forget(self, messages: Sequence[QueueMessage]) -> None:
         """Remove held messages in any state and position. Those that remain move up in their lines."""
         gone = set(map(id, messages))
+        self.work.spent.update([message.offset for message in messages if message.state != RESERVED])
         for message in messages:
             del self.open[message.offset]
         if any(message.state == RESERVED and message.is_head for message in messages):
@@ -167,6 +168,7 @@ class HeldMessages(ABC):
             self.reached_head(heads)
 
     def forget_all(self) -> None:
+        self.work.spent.update(self.started(unreported=False))
         for line in self._lines.values():
             line.clear()
         self.open.clear()

@@ -192,6 +192,7 @@ class _Twin:
         original, self._held = self._original, self.listener.busy()
         work = self.work = workers.begin(original.spec._replace(room=0, sleeps=False), self)
         work.confirmed_at, work.resets = original.confirmed_at, original.resets
+        work.spent = original.spent.union(self._held)
         work.continuations = original.continuations
         work.worker_set.term = original.worker_set.term
 

@@ -301,6 +301,7 @@ class _Partition(HeldMessages):
 
     def taken(self, message: Taken, payload: memoryview) -> None:
         self.forget([self.open[offset] for offset in message.settled if offset in self.open])
+        self.work.spent.difference_update(message.settled)
         self.admit(message, payload)
         for offset, failures in message.tries:
             held = self.open.get(offset)

@@ -250,6 +250,7 @@ class QueuePartition(HeldMessages):
         count, self._revocations = len(self.open), self._revocations + 1
         self.forget_all()
         self._failed_queues.clear()
+        self.work.spent.update(self._pending.offsets())
         self._pending.discard()
         if self.watchers:
             error = CorgiError("not-delivered", f"the lease on the messages of {self.topic!r} has ended")
@@ -449,6 +450,7 @@ class QueuePartition(HeldMessages):
 
         def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:
             offsets = pending.answered()
+            self.work.spent.update(offsets)
             error = answer if isinstance(answer, CorgiError) else _error_in(answer)
             if parts and error is not None and not is_passing(error) and error.code != "consumer-fenced":
                 self._results_refused(acks, answer, error, is_current=revocations == self._revocations)
@@ -470,6 +472,7 @@ class QueuePartition(HeldMessages):
                 if error is not None or partial or unsure:
                     self._shell.core.queue_workers.renew(self.work)
                 else:
+                    self.work.spent.difference_update(offsets)
                     self._acknowledged(number, term)
             self._flush_soon()
             self._events.left(self, offsets)
