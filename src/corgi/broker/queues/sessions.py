@@ -187,14 +187,12 @@ class WorkerSessions(Service):
                 self._host.steps.run(in_steps(waiting, partial(_resume, error, text, now)))
 
         if in_log:
-            self._barrier(work.part, lambda outcome: confirmed(outcome.error, outcome.detail))
+            group, ballot = work.part.group, work.part.ballot
+            self._host.barrier(group, lambda one: confirmed(one.error, one.detail), timeout_s=BEGIN_S, fence=ballot)
         else:
             work.leaving.discard(session)
             joined = Settlement(joined=((session, attachment.timeout_ms),), start=start)
             self._led.write_settlement(work.part, work.name, joined, confirmed)
-
-    def _barrier(self, part: Partition, done: Callable[[Outcome], None]) -> None:
-        self._host.barrier(part.group, done, timeout_s=BEGIN_S, fence=part.ballot)
 
     def _welcome(self, work: GroupConsumers, message: q.Work, queue: int | None, attachment: Attachment) -> Worker:
         """Return the worker, new or attached again. Raises CorgiError if it cannot be attached."""
