@@ -519,3 +519,17 @@ def test_returned_jobs_do_not_use_the_rates_of_their_keys(kind):
         StopWorker(worker=13),
         StartWorker(worker=14),
     )
+
+
+def test_retried_copy_passes_a_later_filter():
+    JobRun.check(
+        StartWorker(worker=3),
+        Publish(job=9, key="b"),
+        Publish(job=10, kind="y"),
+        Finish(job=10, verdict="reject"),
+        RetryLetter(job=10),
+        StopWorker(worker=3),
+        SetFilter(kind="x"),
+        seed=3,
+        features=["cleanup"],
+    )

@@ -265,7 +265,7 @@ class RetryLetter(_LetterStep):
         if self.group == MAIN:
             _exchange_numbers(state, job, copy)
         copy.views = {group: View(settled=True) for group in state.groups}
-        copy.retried_for = self.group if state.groups[self.group].filter else ""
+        copy.retried_for = self.group
         state.log.append(copy)
         state.reopen(copy, self.group)
         return resolved
