@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import time
 from contextlib import contextmanager
+from itertools import chain, repeat
+from unittest import mock
 
+import celery_tasks
 import dramatiq
 import pytest
+from celery.app.task import Context
+from celery.app.trace import build_tracer
+from celery.exceptions import SoftTimeLimitExceeded
 from dramatiq.middleware import Callbacks, Pipelines, Retries, TimeLimit
 from dramatiq.results import ResultFailure, Results
 
 import corgi
 from corgi.contrib import jobs
+from corgi.contrib.celery.broker import JOB_FIELD
 from corgi.contrib.dramatiq import CorgiBackend, CorgiBroker
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 
@@ -115,3 +122,59 @@ def test_time_limit_ends_with_actor(broker, fails):
     broker.emit_after("process_boot")
     with working(broker):
         assert result_of(broker, work.send()) == 1 + fails
+
+
+def fill(mq, topic):
+    """Make a queue full, and keep it so with a message for a consumer group that never reads."""
+    mq.topics.alter(topic, max_bytes=1, cleanup_groups="workers,absent")
+
+    def is_refused():
+        try:
+            mq.publish(topic, b"not a task", delay=3600, timeout=0.2).result()
+        except corgi.CorgiError:
+            return True
+        return False
+
+    eventually_sync(is_refused)
+
+
+def test_dramatiq_pipeline_passes_its_full_queue(broker, mq):
+    actor = dramatiq.actor(abs, broker=broker, store_results=True)
+    pipeline = dramatiq.pipeline([actor.message(-1), actor.message()], broker=broker).run()
+    fill(mq, broker.queues["default"])
+    with working(broker):
+        assert result_of(broker, pipeline.messages[-1]) == 1
+
+
+def test_celery_chain_passes_only_its_own_full_queue(servers, mq):
+    with celery_tasks.create(f"corgi://{servers}") as app:
+        echo = app.tasks["echo"]
+        echo.apply_async(["waiting"], queue="full")
+        fill(mq, "celery.full")
+        trace = build_tracer("echo", echo, app=app)
+
+        def run(job, timeout_s):
+            step = echo.s().set(queue="full", timeout=timeout_s, retry=False)
+            return trace(job, ("value",), {}, {"id": job, "delivery_info": {JOB_FIELD: job}, "chain": [step]}).info
+
+        assert run("celery.full/0@0", PATIENCE_S) is None
+        assert run("celery.fuller/0@0", 0.2) is not None
+        mq.topics.alter("celery.full", max_bytes=-1)  # the refused step is still being resent
+
+
+def test_celery_soft_limit_ends_with_task(servers, mq):
+    def expiring():
+        limit = chain([SoftTimeLimitExceeded()], repeat(mock.DEFAULT))
+        return mock.patch.object(app.backend, "_write", wraps=app.backend._write, side_effect=limit)
+
+    with celery_tasks.create(f"corgi://{servers}") as app:
+        with expiring(), pytest.raises(SoftTimeLimitExceeded):
+            app.backend.store_result("soft", 1, "PROGRESS")
+        with expiring():
+            app.backend.mark_as_done("soft", 7)
+        assert app.AsyncResult("soft").result == 7
+        app.backend.set_chord_size("soft-chord", 1)
+        body = app.tasks["echo"].s().set(queue="soft")
+        with expiring():
+            app.backend.on_chord_part_return(Context(id="soft", group="soft-chord", chord=body), "SUCCESS", 7)
+        assert [message.header("argsrepr") for message in mq.replay("celery.soft")] == [b"([7],)"]

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from corgi.base.command import Buffer
-from corgi.base.job_headers import RETRY_OF
+from corgi.base.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.records import iter_batch
 
 
 def is_needed_to_shrink(batch: Buffer, *, compacted: bool, queues: bool) -> bool:
-    """Return whether a batch has only tombstones of a compacted topic, or only retries that workers wait to store."""
+    """Return whether a batch has only tombstones of a compacted topic, or only tasks that its workers wait to store."""
     if compacted:
         return all(record.value is None for record in iter_batch(batch, checked=True))
-    return queues and all(RETRY_OF in dict(record.headers) for record in iter_batch(batch, checked=True))
+    headers = (dict(record.headers) for record in iter_batch(batch, checked=True))
+    return queues and all(RETRY_OF in names or FOLLOWS in names for names in headers)

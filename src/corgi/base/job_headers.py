@@ -22,6 +22,7 @@ PRIORITY = "corgi-priority"
 EXPIRES_AT = "corgi-expires-at"
 TASK_NAME = "task"  # the name of a framework's task
 RETRY_OF = "corgi-retry-of"  # the ID of the job that a framework retries with this one
+FOLLOWS = "corgi-follows"  # the ID of the running task that has sent this one to its own queue
 RETRY_FOR = "corgi-retry-for"  # on the copy of a retried dead letter: the only consumer group that should get it
 RETRY_CHECK = "corgi-retry-check"  # that copy's last header; see ``retry_check``
 _DIGITS_MAX = 15  # enough for any representable date

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, ClassVar, TypeVar
 
 from celery import maybe_signature, signals, states
-from celery.exceptions import BackendError, ChordError, TimeoutError
+from celery.exceptions import BackendError, ChordError, SoftTimeLimitExceeded, TimeoutError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.time import get_exponential_backoff_interval
 
@@ -75,11 +75,12 @@ class CorgiBackend(private.Backend):
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return is_transient(exc)
 
-    def store_result(self, task_id: str, *arguments: Any, **options: Any) -> Any:
+    def store_result(self, task_id: str, result: Any, state: str, *arguments: Any, **options: Any) -> Any:
         """Store a state, unless the task has succeeded. `_put_result` checks that, so Celery's own read is skipped."""
+        store = partial(super().store_result, task_id, result, state, *arguments, **options)
         token = _key_being_stored.set(self.get_key_for_task(task_id))
         try:
-            return self._persist(partial(super().store_result, task_id, *arguments, **options), retried=True)
+            return self._persist(store, retried=True, finished=state in states.READY_STATES or state == states.RETRY)
         finally:
             _key_being_stored.reset(token)
 
@@ -94,7 +95,7 @@ class CorgiBackend(private.Backend):
         return super().mark_as_retry(task_id, exc, traceback, request, *arguments, **options)
 
     def _stored_state(self, task_id: str) -> str:
-        return str(self._persist(lambda: self.get_task_meta(task_id, cache=False))["status"])
+        return str(self._persist(lambda: self.get_task_meta(task_id, cache=False), finished=True)["status"])
 
     # Keys and values
 
@@ -277,19 +278,19 @@ class CorgiBackend(private.Backend):
         if not chord or not task_id:
             return
         part = _bytes(self.encode([task_id, request.group_index, state, self.encode_result(result, state)]))
-        header = self._store_chord(lambda mq: chords.finish_part(mq, chord, task_id, part))
+        header = self._store_chord(lambda mq: chords.finish_part(mq, chord, task_id, part), finished=True)
         if header is None:
             return
         body = maybe_signature(request.chord, app=self.app)
         try:
-            body.delay(self._persist(lambda: self._header_results(chord, header)))
+            body.delay(self._persist(lambda: self._header_results(chord, header), finished=True))
         except Exception as error:
             logger.exception("Chord %r raised: %r", chord, error)
             if not isinstance(error, ChordError):
                 error = _chord_error(f"Callback error: {error!r}", error)
             self.chord_error_from_stack(body, error)
             fail_chord_body(self, body, error)
-        self._store_chord(lambda mq: chords.end(mq, chord, header))
+        self._store_chord(lambda mq: chords.end(mq, chord, header), finished=True)
 
     def _header_results(self, chord: str, header: Header) -> list[Any]:
         """Return the argument of a chord's body. Raises ChordError if a header task has failed or has no result."""
@@ -339,8 +340,8 @@ class CorgiBackend(private.Backend):
     def _write(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
         return self._call(function, ResultNotStored)
 
-    def _store_chord(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
-        return self._persist(lambda: self._write(function))
+    def _store_chord(self, function: Callable[[Corgi], Awaitable[T]], *, finished: bool = False) -> T:
+        return self._persist(lambda: self._write(function), finished=finished)
 
     def _call(self, function: Callable[[Corgi], Awaitable[T]], failure: Callable[..., Exception]) -> T:
         client = self._cluster.client
@@ -354,17 +355,20 @@ class CorgiBackend(private.Backend):
         except CorgiError as error:
             raise failure(*error.args) from None
 
-    def _persist(self, function: Callable[[], T], *, retried: bool = False) -> T:
+    def _persist(self, function: Callable[[], T], *, retried: bool = False, finished: bool = False) -> T:
         """Repeat a call that an outage interrupts, in a worker or with `result_backend_always_retry`.
 
         Args:
             function: The call, which must be safe to repeat.
             retried: Whether Celery applies `result_backend_always_retry` to it.
+            finished: Whether the task's function has ended. Celery's timer still runs, so its soft limit is ignored.
         """
+        ignored = [SoftTimeLimitExceeded] if finished else []
         retries = 0
         while True:
             try:
-                return function()
+                with suppress(*ignored):
+                    return function()
             except BackendError as error:
                 repeats = not retried if self.always_retry else self._serves_worker()
                 # A cold shutdown stores the state of the tasks that it cancels, in its signal handler.
@@ -374,7 +378,8 @@ class CorgiBackend(private.Backend):
                     logger.warning("waiting for the result backend: %s", error)
             retries += 1
             first_ms, limit_ms = self.base_sleep_between_retries_ms, self.max_sleep_between_retries_ms
-            time.sleep(get_exponential_backoff_interval(first_ms, retries, limit_ms, full_jitter=True) / 1000)
+            with suppress(*ignored):
+                time.sleep(get_exponential_backoff_interval(first_ms, retries, limit_ms, full_jitter=True) / 1000)
 
     def _serves_worker(self) -> bool:
         """Return whether a worker is calling. It may have loaded this backend only for its first task."""

@@ -192,8 +192,9 @@ class Broker:
         if "deliver_at" in options:
             headers.append((TIMER, b"true"))
         revoked = revoked_by(message) if exchange.endswith(".pidbox") and not routing_key else []
-        if retried_job := _retried_job(message):
-            headers += lifecycle.retry_headers(retried_job).items()
+        job = _running_job()
+        if is_retry := job and _is_retry(message):
+            headers += lifecycle.retry_headers(job).items()
         publication = self.publications.resume(message)
         publication.wait_s = patience_s(timeout_s)
 
@@ -203,13 +204,13 @@ class Broker:
                     mq = await self.connected(publication.wait_s)
                     if self.history != history:
                         raise CorgiError("cluster-replaced", hint="publish again, which repeats the declarations")
-                    if retried_job and await _is_cancelled(mq, retried_job):
+                    if is_retry and await _is_cancelled(mq, job):
                         return
                     if exchange and (not _is_transient(message) or self.routes.age_s >= ROUTES_AGE_S):
                         await self.routes.refresh(mq)
                     if revoked:
                         await self.revocations.add(mq, revoked)
-                    for topic, send in self._destinations(mq, message, headers, options):
+                    for topic, send in self._destinations(mq, message, headers, options, job):
                         await self.publications.send_once(publication, topic, send, delayed="deliver_at" in options)
             except TimeoutError:
                 fate = "may still be stored" if publication.sends else "was not sent"
@@ -222,9 +223,9 @@ class Broker:
             raise
 
     def _destinations(
-        self, mq: Corgi, message: Envelope, headers: list[Header], options: dict[str, Any]
+        self, mq: Corgi, message: Envelope, headers: list[Header], options: dict[str, Any], job: str = ""
     ) -> list[tuple[str, Callable[[float | None], Awaitable[object]]]]:
-        """Return the topics that get a message, each with a function that stores it there within a timeout."""
+        """Return the topics that get a message, each with a function that stores it there. `job` is its sender."""
         exchange, routing_key = message.route
         is_task, is_reply = "task" in message.headers, is_reply_name(routing_key)
         if exchange:
@@ -233,8 +234,9 @@ class Broker:
             kind, queues = None, [] if is_reply and not is_task and routing_key not in self.durable else [routing_key]
 
         def destination(topic: str, create: Callable[[], Awaitable[None]], **given: Any) -> Any:
+            marked = [*headers, *lifecycle.follow_up_headers(job, topic).items()]
             return topic, lambda timeout_s: jobs.creating(
-                partial(self._store, mq, topic, message, headers, timeout=timeout_s, **given), create
+                partial(self._store, mq, topic, message, marked, timeout=timeout_s, **given), create
             )
 
         found = [destination(self.cluster.queue(one), partial(self.create_queue, mq, one), **options) for one in queues]
@@ -285,13 +287,14 @@ class Broker:
                 self._dropping = True
 
 
-def _retried_job(message: Envelope) -> str:
-    """Return the ID of the running job if this is its retry, and otherwise ""."""
-    if not message.headers.get("retries"):
-        return ""
-    if not current_task or current_task.request.id != message.headers.get("id"):
-        return ""
-    return str((current_task.request.delivery_info or {}).get(JOB_FIELD, ""))
+def _running_job() -> str:
+    """Return the ID of the job that the caller is running, or ""."""
+    return str((current_task.request.delivery_info or {}).get(JOB_FIELD, "")) if current_task else ""
+
+
+def _is_retry(message: Envelope) -> bool:
+    """Return whether a message is the retry of the running task."""
+    return bool(message.headers.get("retries") and current_task.request.id == message.headers.get("id"))
 
 
 async def _is_cancelled(mq: Corgi, job: str) -> bool:

@@ -21,6 +21,7 @@ from typing import Any
 
 from corgi import Corgi, CorgiError, Received
 from corgi._internal import RETRY_OF, finish_running, job_by_id, keep_running
+from corgi.base.job_headers import FOLLOWS
 from corgi.contrib.jobs.names import GROUP
 
 __all__ = ["TaskEndedError", "finish_running", "is_cancelled", "job_id", "keep_running", "retry_headers", "start"]
@@ -51,6 +52,11 @@ async def start(message: Received[bytes]) -> bool:
 def retry_headers(retried_job: str) -> dict[str, bytes | None]:
     """Return the headers of a job's retry. With them, the retry is listed with the job's error."""
     return {RETRY_OF: retried_job.encode()}
+
+
+def follow_up_headers(running_job: str, topic: str) -> dict[str, bytes | None]:
+    """Return the headers of a task that a job sends. Its own queue accepts it when full, or could never drain."""
+    return {FOLLOWS: running_job.encode()} if running_job.startswith(f"{topic}/") else {}
 
 
 async def is_cancelled(mq: Corgi, running_job: str) -> bool:

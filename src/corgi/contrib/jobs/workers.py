@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from corgi import Corgi, CorgiError, Received, Receiver
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S, Connection, is_transient
-from corgi.contrib.jobs.lifecycle import job_id, retry_headers, start
+from corgi.contrib.jobs.lifecycle import follow_up_headers, job_id, retry_headers, start
 from corgi.contrib.jobs.names import GROUP
 from corgi.contrib.jobs.process_client import ProcessClient
 from corgi.contrib.jobs.settlements import Settlements
@@ -85,6 +85,8 @@ async def publish_task(connection: Connection, topic: str, body: bytes, **option
         if running.cancelled or running.header(end_notices.REASON) is not None:
             return
         options["headers"] |= retry_headers(job_id(running))
+    elif running is not None:
+        options["headers"] = options.get("headers", {}) | follow_up_headers(job_id(running), topic)
     # The client's default timeout would not apply to a message that shares a batch with a running task's.
     options["timeout"] = connection.options.get("publish_timeout") if current_task.get() is None else UNLIMITED_S
     await request(
