@@ -90,6 +90,8 @@ DRIVERS = (
     Driver("dramatiq", "dramatiq", f"dramatiq contract_dramatiq --processes 1 --threads {SLOTS}", exempt=_NO_EXPIRY),
     Driver("taskiq", "taskiq", f"{_TASKIQ} --max-async-tasks {SLOTS} --max-prefetch {SLOTS}", exempt=_NO_EXPIRY),
 )  # fmt: skip
+_NO_TASKS = {"full_queue": "only an adapter knows which job sends a message"}
+DRIVERS = tuple(one if one.adapter else replace(one, exempt={**one.exempt, **_NO_TASKS}) for one in DRIVERS)
 
 
 def _with_defaults(name: str) -> Driver:

@@ -15,6 +15,7 @@ WAITING = tuple(f"waiting{number}" for number in range(6))
 LATER = tuple(f"later{number}" for number in range(4))
 OUTAGE_S = 35  # longer than a session, and than the SDK's default publish timeout
 REFUSAL_S = 15  # how soon a publish fails without a cluster, on a busy machine
+MEASURED_S = 6  # after which every node knows a topic's size
 assert len(RUNNING) == SLOTS
 
 
@@ -280,8 +281,24 @@ def purged(fleet: Fleet) -> None:
     fleet.each(check)
 
 
+def full_queue(fleet: Fleet) -> None:
+    """A running task can send a task to its own queue while that is full, so that the queue drains."""
+
+    def check(team: Team) -> None:
+        team.send("parent-held")
+        team.until("the parent started", lambda: team.starts()["parent-held"])
+        fleet.ask(lambda mq: mq.topics.alter(team.topic, max_bytes=1))
+        pause(MEASURED_S)
+        team.release("parent-held")
+        finish(team, ["child"])
+        fleet.ask(lambda mq: mq.topics.alter(team.topic, max_bytes=-1))
+        verify(team, {"child": (1,)})
+
+    fleet.each(check)
+
+
 SCENARIOS = (
-    key_order, key_concurrency, priorities, expiry, paused, purged,
+    key_order, key_concurrency, priorities, expiry, paused, purged, full_queue,
     leader_killed, sigterm, sigkill, poison, blocked_loop, rolling_restart, outage, stall, late_cluster,
     new_incarnation, new_cluster,
 )  # fmt: skip

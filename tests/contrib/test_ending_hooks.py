@@ -43,6 +43,7 @@ def cancelled(servers: str, topic: str, task_id: str, *, running: bool = False) 
         *_, stored = mq.replay(default_topic(topic))
     headers = dict(stored.headers) | ({"corgi-running": b"true"} if running else {})
     notice = SimpleNamespace(
+        topic="notices", partition=0, offset=0,
         value=stored.value, headers=stored.headers, header=headers.get, attempt=1, suspect=False, cancelled=False,
     )  # fmt: skip
     return Ending(notice, "cancelled")

@@ -2,7 +2,7 @@
 
 from celery import Celery
 from celery.result import AsyncResult
-from contract_task import URL, perform
+from contract_task import SENDERS, URL, perform
 from contract_terms import ATTEMPTS, LONG_S, QUICK
 from kombu.exceptions import OperationalError
 
@@ -19,6 +19,9 @@ task = app.task(perform)
 def send(queue: str, name: str, key: str | None = None, priority: int = 0, expires_s: int | None = None) -> AsyncResult:
     headers = None if key is None else {"corgi_key": key}
     return task.apply_async((name,), queue=queue, headers=headers, priority=priority, expires=expires_s)
+
+
+SENDERS.append(send)
 
 
 def outcome(result: AsyncResult) -> str | None:

@@ -28,6 +28,9 @@ def send(queue: str, name: str, priority: int = 0):
     return perform.using(queue_name=queue, priority=priority).enqueue(name)
 
 
+contract_task.SENDERS.append(send)
+
+
 def outcome(result) -> str | None:
     result.refresh()
     return ("failed" if result.errors else result.return_value) if result.is_finished else None

@@ -1,7 +1,7 @@
 """The Dramatiq application."""
 
 import dramatiq
-from contract_task import QUEUE, URL, perform
+from contract_task import QUEUE, SENDERS, URL, perform
 from contract_terms import ATTEMPTS, TIMEOUTS
 from dramatiq.errors import ConnectionClosed
 from dramatiq.results import ResultFailure, ResultMissing, Results
@@ -18,6 +18,9 @@ actor = dramatiq.actor(perform, queue_name=QUEUE or "default", store_results=Tru
 def send(queue: str, name: str, key: str | None = None, priority: int = 0) -> dramatiq.Message:
     options = {"broker_priority": priority} | ({} if key is None else {"corgi_key": key})
     return broker.enqueue(actor.message(name).copy(queue_name=queue, options=options))
+
+
+SENDERS.append(send)
 
 
 def outcome(message: dramatiq.Message) -> str | None:

@@ -7,7 +7,8 @@ A task's name ends with its behaviour:
 - ``…-poison`` kills its process.
 - Any other task returns at once.
 
-A task with ``flaky`` in its name raises at the end of its first run.
+A task with ``flaky`` in its name raises at the end of its first run. One with ``parent`` sends a ``child`` to its
+own queue, with the application's function in ``SENDERS``.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from contract_terms import HOUR_S, POLL_S, SLOTS
 
@@ -26,6 +28,7 @@ URL = os.environ["CONTRACT_URL"]
 QUEUE = os.environ.get("CONTRACT_QUEUE", "")  # only workers have the others
 FOLDER = Path(os.environ.get("CONTRACT_FOLDER", ""))
 WORKER = os.environ.get("CONTRACT_WORKER")
+SENDERS: list[Callable[[str, str], Any]] = []
 
 
 class FlakyError(Exception):
@@ -40,6 +43,8 @@ def perform(name: str) -> str:
     _begin(name)
     while _waits(name, "held"):
         time.sleep(POLL_S)
+    if "parent" in name:
+        SENDERS[0](QUEUE, name.replace("parent-held", "child"))
     return _finish(name)
 
 
@@ -47,6 +52,8 @@ async def perform_async(name: str) -> str:
     _begin(name)
     while _waits(name, "held"):  # noqa: ASYNC110 - it waits for a file
         await asyncio.sleep(POLL_S)
+    if "parent" in name:
+        await SENDERS[0](QUEUE, name.replace("parent-held", "child"))
     return _finish(name)
 
 

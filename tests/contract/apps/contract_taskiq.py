@@ -4,7 +4,7 @@ import asyncio
 import functools
 import threading
 
-from contract_task import QUEUE, URL, perform_async
+from contract_task import QUEUE, SENDERS, URL, perform_async
 from contract_terms import ATTEMPTS, TIMEOUTS
 from taskiq import AsyncTaskiqTask
 from taskiq.exceptions import SendTaskError
@@ -15,6 +15,7 @@ ERRORS = SendTaskError
 broker = CorgiBroker(URL, queues=QUEUE or "default", crashes=ATTEMPTS, **TIMEOUTS)
 broker.with_result_backend(CorgiResultBackend(URL, **TIMEOUTS))
 task = broker.register_task(perform_async, "perform")
+SENDERS.append(lambda _, name: task.kiq(name))
 
 
 def send(queue: str, name: str, key: str | None = None, priority: int = 0) -> AsyncTaskiqTask:
