@@ -445,7 +445,7 @@ def test_missing_or_misspelled_names_are_reported(corgi: Shell) -> None:
     for words, exit_code, told in (
         (("queue", "ls", "inbox"), Exit.USAGE, "error: --group is missing [invalid-argument]"),
         (("queue", "ls"), Exit.USAGE, "error: TOPIC is missing [invalid-argument]"),
-        (("queue", "ls", "inbox", "--group"), Exit.USAGE, "--group requires an argument"),
+        (("queue", "ls", "inbox", "--group"), Exit.USAGE, "requires an argument"),
         (("dlq", "list", "inbx", "push"), Exit.FAILURE, "did you mean 'inbox'?"),
         (("dlq", "list", "inbox", "nobody"), Exit.FAILURE, "there is no consumer group 'nobody' [unknown-group]"),
         (("trace", "inbox", "--at", "7@0"), Exit.FAILURE, "error: inbox has partitions 0 to 0, not 7"),

@@ -264,7 +264,7 @@ def test_relay_on_a_lagging_replica_discards_nothing(shop, servers, postgresql):
                 shop.order(outbox, connection, "apple")
             polls.clear()
             eventually_sync(lambda: len(polls) >= 4)
-        address.clear()
+        address["port"] = postgresql.url.port  # an older SQLAlchemy reuses the options
         assert shop.agreed() == ["apple"]
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from corgi.history import registers
-from corgi.history.checks import CHECKS, check_history
+from corgi.history.checks import CHECKS
 from corgi.history.model import (
     AT_MOST_ONCE,
     EXACTLY_ONCE,
@@ -31,6 +31,10 @@ from corgi.history.verdicts import check_and_count
 
 P = Partition("t", 0)
 OUT = Partition("out", 0)
+
+
+def check_history(history):
+    return [violation for check in CHECKS.values() for violation in check(history)]
 
 
 def send(sequence: int, value: bytes, offset: int = -1, status: str = OK, ended: float = 1.0) -> Send:

@@ -34,11 +34,6 @@ CLOCK_JUMP = "clock-jump"  # a kind of fault
 CLOCK_BACK_S = 1.0  # time for a clock to be correct again after that fault ends
 
 
-def check_history(history: History) -> list[Violation]:
-    """Return every violation, running the checks in a fixed order."""
-    return [violation for check in CHECKS.values() for violation in check(history)]
-
-
 def lost_write(history: History) -> Iterator[Violation]:
     """Every acknowledged or observed message is in the final drain.
 

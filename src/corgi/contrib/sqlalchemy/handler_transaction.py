@@ -100,10 +100,15 @@ def _suspend_autocommit(connection: sa.Connection, restore: ExitStack) -> None:
 
 
 def watch(engine: sa.Engine) -> None:
-    """Let `lent` see the errors that a handler catches, and the other connections that it takes."""
+    """Let `lent` see a handler's statements, the errors that it catches, and the other connections that it takes."""
     if not sa.event.contains(engine.dialect, "handle_error", _record_error):
         sa.event.listen(engine.dialect, "handle_error", _record_error)
         sa.event.listen(engine.pool, "checkout", _commit_deferred)
+    # Before SQLAlchemy 2.0.38, a connection of an engine with execution options cannot have listeners of its own.
+    if not sa.event.contains(engine, "before_cursor_execute", _skip_boundary):
+        sa.event.listen(engine, "before_cursor_execute", _skip_boundary, retval=True)
+        if engine.dialect.driver == "psycopg2":
+            sa.event.listen(engine, "after_cursor_execute", _resynchronize_psycopg2)
 
 
 def _commit_deferred(*_: object) -> None:
@@ -126,7 +131,7 @@ def _record_error(context: sa.engine.ExceptionContext) -> None:
 def _resynchronize_psycopg2(connection: sa.Connection, *_: object) -> None:
     """psycopg2 does not notice a COMMIT or ROLLBACK statement, and would run later ones outside any transaction."""
     driver: Any = connection.connection.dbapi_connection
-    if driver.get_transaction_status() == _PSYCOPG2_IDLE:
+    if connection in _last_errors and driver.get_transaction_status() == _PSYCOPG2_IDLE:
         driver.rollback()
 
 
@@ -150,6 +155,8 @@ def _skip_boundary(
     connection: sa.Connection, _cursor: object, statement: str, parameters: object, *_: object
 ) -> tuple[str, object]:
     """Replace COMMIT and BEGIN with a statement that has no effect."""
+    if connection not in _last_errors:  # it is not lent
+        return statement, parameters
     _deferred.set(None)
     if boundary := _BOUNDARY.fullmatch(statement):
         if boundary["commit"]:
@@ -161,9 +168,6 @@ def _skip_boundary(
 @contextmanager
 def lent(connection: sa.Connection) -> Iterator[None]:
     """Defer `commit` and `close`. If a caught error has ended the transaction, raise it in place of its consequence."""
-    if connection.dialect.driver == "psycopg2":
-        sa.event.listen(connection, "after_cursor_execute", _resynchronize_psycopg2)
-    sa.event.listen(connection, "before_cursor_execute", _skip_boundary, retval=True)
     root, pooled = connection.get_transaction(), connection.connection
     assert root is not None
     root.__class__ = _LentTransaction
@@ -179,6 +183,5 @@ def lent(connection: sa.Connection) -> Iterator[None]:
         raise
     finally:
         root.__class__ = sa.RootTransaction
-        sa.event.remove(connection, "before_cursor_execute", _skip_boundary)
         _deferred.set(None)
         del vars(pooled)["commit"], vars(connection)["close"], _last_errors[connection]
