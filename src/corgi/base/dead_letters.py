@@ -30,8 +30,9 @@ OFFSET = "corgi-offset"
 NOT_BEFORE = "corgi-not-before"
 TRACEBACK = "corgi-traceback"
 FIRST_ORIGIN = "corgi-first-origin"  # TOPIC/PARTITION/OFFSET of the original, if a dead letter has failed in turn
+BY_OFFSET = "corgi-by-offset"  # the consumer read a topic with queues by offset, so reopening the original misses it
 # These are replaced at each failure.
-OWN = frozenset((ATTEMPT, ERROR, TRACEBACK, TOPIC, PARTITION, OFFSET, NOT_BEFORE, FIRST_ORIGIN))
+OWN = frozenset((ATTEMPT, ERROR, TRACEBACK, TOPIC, PARTITION, OFFSET, NOT_BEFORE, FIRST_ORIGIN, BY_OFFSET))
 
 # These two describe the value, so they are kept if a dead letter fails in turn.
 WRAPPED = "corgi-wrapped"  # the value is the producer's compressed batch; the header is the record's index in it

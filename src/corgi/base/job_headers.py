@@ -8,7 +8,7 @@ Both are decimal text, and stay on the message. If a header is repeated, the las
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 from zlib import crc32
 
@@ -41,6 +41,13 @@ def expiry_of(headers: Iterable[Header]) -> int | None:
 def retry_check(topic: str, value: bytes | None) -> Header:
     """Return the header that ties ``RETRY_FOR`` to one message, because dead letters and older SDKs pass headers on."""
     return RETRY_CHECK, b"%d" % crc32(value or b"", crc32(topic.encode()))
+
+
+def retried_for(topic: str | None, headers: Sequence[Header], value: bytes | None) -> str | None:
+    """Return the consumer group for which a retry made this record, if any. Without a topic, any check is accepted."""
+    if not headers or headers[-1][0] != RETRY_CHECK or (topic and headers[-1] != retry_check(topic, value)):
+        return None
+    return (dict(headers).get(RETRY_FOR) or b"").decode(errors="replace")
 
 
 def check_job_headers(headers: Iterable[Header], priorities: int) -> None:

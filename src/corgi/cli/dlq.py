@@ -323,7 +323,7 @@ def retry(
         raise CorgiError(
             "offset-out-of-range",
             f"{plural(retried, 'message')} will be redelivered, but {topic} no longer stores {remaining} more, "
-            "or would drop them",
+            f"or would drop them, or {group} read them by offset",
             hint=f"publish them again, to all consumer groups, with: corgi dlq replay {topic} {group}",
         )
     return _report(output, "retried", retried, "will be redelivered")

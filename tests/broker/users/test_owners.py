@@ -343,3 +343,12 @@ def test_publisher_cannot_hide_a_message_from_a_foreign_group() -> None:
     for group, code in (("audit", DENIED), ("reader", "")):
         request = PublishOnce(bytes(12), world.news, 0, len(BATCH), settled_for=(group,))
         assert world.reader.code(request, BATCH) == code
+
+
+def test_hiding_a_message_from_undeclared_groups_needs_read() -> None:
+    world = OwnershipFixture()
+    topic = world.create("orders")
+    assert not world.admin.change(Edit("grant", rules=tuple(map(record_of, expand("reader", publish=["orders"])))))
+    for settled_for, code in (((), DENIED), (None, "")):
+        request = PublishOnce(bytes(12), topic, 0, len(BATCH), settled_for=settled_for)
+        assert world.reader.code(request, BATCH) == code

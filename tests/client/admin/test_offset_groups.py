@@ -8,6 +8,7 @@ import pytest
 
 import corgi
 from corgi.client.arguments import OwnHeaders
+from corgi.state import dedup
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
@@ -55,18 +56,21 @@ async def create(mq, topic, **settings):
 
 async def assert_retry_is_refused(mq, topic):
     letters = mq.dead_letters(topic, **MAIL)
-    with pytest.raises(corgi.CorgiError, match="by offset"):
-        await letters.retry()
+    assert await letters.retry() == (0, 1)
     assert len([letter async for letter in letters.unresolved()]) == 1
 
 
-@pytest.mark.parametrize("has_filter", [False, True])
-async def test_retry_is_refused_for_a_stopped_group(mq, name, has_filter):
+@pytest.mark.parametrize("settled_by", ["nothing", "filter", "workers", "purge"])
+async def test_retry_is_refused_for_a_stopped_group(mq, name, settled_by):
     await create(mq, name)
-    if has_filter:  # which gives the group a settled set
+    if settled_by == "workers":
+        await as_worker(mq, name, "mail")
+    if settled_by == "filter":
         await mq.groups.set_filter("mail", name, {"type": "paid"})
         await mq.publish(name, b"other", key="a")
     await by_offset(mq, name, "mail", rejects=True)
+    if settled_by == "purge":
+        await mq.queues.purge_all(name, **MAIL)
     await assert_retry_is_refused(mq, name)
 
 
@@ -81,12 +85,48 @@ async def test_retry_is_refused_before_the_first_commit(mq, name):
 @pytest.mark.parametrize("past", ["offsets", "reset"])
 async def test_retry_reaches_workers_whose_group_has_old_offsets(mq, name, past):
     await create(mq, name)
+    await mq.publish(name, b"other", key="b")
     await by_offset(mq, name, "mail")
     if past == "reset":
         await mq.groups.reset("mail", name, "earliest")
     await as_worker(mq, name, "mail", rejects=True)
-    assert await mq.dead_letters(name, **MAIL).retry() == (1, 0)
-    assert len(await as_worker(mq, name, "mail")) == 1
+    letters = mq.dead_letters(name, **MAIL)
+    assert await letters.retry(lambda letter: letter.value == b"paid") == (1, 0)  # lowers the settled set's floor
+    assert await letters.retry() == (1, 0)
+    assert len(await as_worker(mq, name, "mail")) == 2
+
+
+async def test_retry_leaves_only_the_letters_of_offset_readers(mq, name):
+    await create(mq, name)
+    await by_offset(mq, name, "mail", rejects=True)
+    letters = mq.dead_letters(name, **MAIL)
+    [letter] = [one async for one in letters.unresolved()]
+    await mq.publish(name, b"replayed", key="a", headers=OwnHeaders(letter.headers))  # as older SDKs pass headers on
+    await as_worker(mq, name, "mail", rejects=True)
+    assert await letters.retry() == (2, 1)
+
+
+async def test_full_dedup_table_sends_no_copy_to_other_groups(mq, name, monkeypatch):
+    await create(mq, name, cleanup="settled", cleanup_groups=["mail"])
+    await as_worker(mq, name, "ledger")
+    await as_worker(mq, name, "mail", rejects=True)
+    monkeypatch.setattr(dedup, "IDS_MAX", 0)
+    with pytest.raises(corgi.CorgiError) as raised:
+        await mq.dead_letters(name, **MAIL).retry()
+    assert raised.value.code == "too-many-dedup-ids"
+    assert await as_worker(mq, name, "ledger") == []
+
+
+async def test_headers_of_a_copy_pass_no_filter_of_another_topic(mq, name):
+    await create(mq, name, cleanup="settled", cleanup_groups=["mail"])
+    await as_worker(mq, name, "mail", rejects=True)
+    await mq.groups.set_filter("mail", name, {"type": "refunded"})
+    await mq.dead_letters(name, **MAIL).retry()
+    [copy] = await as_worker(mq, name, "mail")
+    await mq.topics.create(following := f"{name}-next", partitions=1, queues=True)
+    await mq.groups.set_filter("mail", following, {"type": "refunded"})
+    await mq.publish(following, copy.value, key="a", headers=OwnHeaders(copy.headers))
+    assert await as_worker(mq, following, "mail") == []
 
 
 @pytest.mark.parametrize("consume", [by_offset, as_worker])

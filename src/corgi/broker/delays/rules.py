@@ -37,8 +37,9 @@ def may_list(check: Check, message: ListTimers | ListSchedules, _: memoryview) -
 
 def may_publish_once(check: Check, message: PublishOnce, payload: memoryview) -> Narrowed | None:
     """Require Write. A consumer may store its dead letters this way, which are then marked, but may not delay any."""
-    for group in message.settled_for or ():
+    if message.settled_for is not None:
         check.topic_id(Operation.READ, message.topic)
+    for group in message.settled_for or ():
         check.group(Operation.READ, group)
     if max(message.due_ms, message.delay_ms) >= 0:
         check.topic_id(Operation.WRITE, message.topic)

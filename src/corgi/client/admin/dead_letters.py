@@ -40,8 +40,8 @@ from corgi.client.admin.letter_copies import LetterCopies
 from corgi.client.admin.queues import reopen_once
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
 from corgi.client.admin.topics import Topics
-from corgi.client.admin.unknown_groups import reads_by_offset
 from corgi.client.arguments import between, group_name, topic_name
+from corgi.client.consume.dead_letters import number_in
 from corgi.client.consume.replay import replay_pieces
 from corgi.client.core.progress import RANGES_MAX, Progress
 from corgi.client.core.routing import TopicRoute
@@ -102,7 +102,7 @@ class DeadLetter(Message[bytes], gc=False):
     @property
     def attempts(self) -> int:
         """How many attempts were made, or -1 if that is not recorded."""
-        return _number(self, letters.ATTEMPT)
+        return number_in(self, letters.ATTEMPT)
 
     @property
     def unverified(self) -> bool:
@@ -113,7 +113,7 @@ class DeadLetter(Message[bytes], gc=False):
     def origin(self) -> TracePlace | None:
         """The topic, partition and offset of the original message, if they are recorded."""
         topic = (self.header(letters.TOPIC) or b"")[:TOPIC_NAME_MAX].decode(errors="replace")
-        partition, offset = _number(self, letters.PARTITION), _number(self, letters.OFFSET)
+        partition, offset = number_in(self, letters.PARTITION), number_in(self, letters.OFFSET)
         return TracePlace(topic, partition, offset) if topic and min(partition, offset) >= 0 else None
 
 
@@ -232,7 +232,7 @@ class DeadLetters:
         return await self._copy(select, is_retry=False, trust=unverified)
 
     async def retry(self, select: Selection | None = None) -> Resolution:
-        """Have only this group handle the original messages again. Letters whose original is gone or expired remain."""
+        """Have only this group handle the original messages again. Letters that it would not receive remain."""
         settings = (await info_of(self._shell, self._topic)).settings
         is_only_group = settings.cleanup == "settled" and settings.cleanup_groups == (self._group,)
         is_redriven = await self._redriven() is not None
@@ -402,19 +402,16 @@ class DeadLetters:
 
     async def _reopen(self, chunk: Sequence[DeadLetter], _tx: Atomic) -> list[DeadLetter]:
         route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
-        if route.queues and await reads_by_offset(self._shell, route, self._group):
-            text = f"the consumer group {self._group!r} reads {self._topic!r} by offset, so a retry would not reach it"
-            raise CorgiError("invalid-argument", text, hint="replay the letters, which all consumer groups receive")
         recreated = dead.topic < route.topic  # then an offset in a letter may belong to an earlier topic of this name
         starts = await self._topics.offsets(self._topic, "earliest")
         found = await self._originals(chunk) if recreated else {}
         age_ms = (await info_of(self._shell, self._topic)).settings.queue_age_ms
 
         async def reopen(letter: DeadLetter) -> bool:
-            partition, offset = _number(letter, letters.PARTITION), _number(letter, letters.OFFSET)
+            partition, offset = number_in(letter, letters.PARTITION), number_in(letter, letters.OFFSET)
             if partition not in starts or offset < starts[partition] or (recreated and letter.offset not in found):
                 return False
-            if route.queues and _has_expired(letter, age_ms, self._shell.wall() * 1000):
+            if route.queues and _is_undeliverable(letter, age_ms, self._shell.wall() * 1000):
                 return False
             try:
                 await reopen_once(self._shell, self._topic, partition, offset, self._group, _token_of(dead, letter))
@@ -431,7 +428,7 @@ class DeadLetters:
         if not some:
             return {}
         topic = await self._topics.describe(self._topic)
-        places = {one.offset: (_number(one, letters.PARTITION), _number(one, letters.OFFSET)) for one in some}
+        places = {one.offset: (number_in(one, letters.PARTITION), number_in(one, letters.OFFSET)) for one in some}
         valid = {(at, offset) for at, offset in places.values() if 0 <= at < len(topic.partitions) and offset >= 0}
         stored = {(one.partition, one.offset): one for one in await self._topics.read(topic, sorted(valid))}
         pairs = [(letter, stored.get(places[letter.offset])) for letter in some]
@@ -461,11 +458,12 @@ async def _by_key(resolve: _Resolver, chunk: Sequence[DeadLetter]) -> list[DeadL
     return remaining
 
 
-def _has_expired(letter: DeadLetter, age_ms: int, now_ms: float) -> bool:
-    """Return whether the original would be dropped instead of delivered."""
+def _is_undeliverable(letter: DeadLetter, age_ms: int, now_ms: float) -> bool:
+    """Return whether the original would be dropped, or its consumer would not notice that it is reopened."""
     expires_ms = expiry_of(letter.headers)
     is_too_old = age_ms != UNLIMITED and letter.timestamp + age_ms <= now_ms
-    return is_too_old or (expires_ms is not None and expires_ms <= now_ms)
+    has_expired = is_too_old or (expires_ms is not None and expires_ms <= now_ms)
+    return has_expired or letter.header(letters.BY_OFFSET) is not None
 
 
 async def _page_of(redriven: RedrivenLetters, after: Sequence[int], limit: int) -> Page[DeadLetter]:
@@ -511,19 +509,13 @@ def _can_record(progress: Progress, chosen: Sequence[DeadLetter]) -> bool:
     return len(ranges) + len(chosen) + reserved <= RESOLVED_RANGES_MAX
 
 
-def _number(letter: DeadLetter, name: str) -> int:
-    """Return a numeric header, or -1 if it is missing or invalid."""
-    text = letter.header(name) or b""
-    return int(text[:18]) if text.isdigit() else -1
-
-
 def _fields(letter: Message[bytes]) -> RecordFields:
     return letter.key, letter.value, list(letter.headers), letter.timestamp
 
 
 def _partition_for(route: TopicRoute, letter: DeadLetter, key: bytes | None) -> int:
     """Return the partition that the message came from, or the one of its key if that is no longer valid."""
-    partition = _number(letter, letters.PARTITION)
+    partition = number_in(letter, letters.PARTITION)
     if (key is None or not route.queues) and 0 <= partition < route.partitions:
         return partition
     return letter.partition % route.partitions if key is None else route.keyed[key]

@@ -30,6 +30,7 @@ from corgi.client.core.links import Answer
 from corgi.client.core.options import ACKS
 from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import TopicRoute
+from corgi.client.messages import Message
 from corgi.client.transport.letter_cursors import letter_cursors
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
@@ -49,12 +50,14 @@ class DeadLetterWriter:
         self._verified: set[str] = set()  # target topics whose metadata was read after the last error
         self._administering = asyncio.Lock()
 
-    def dead_letter(self, message: Delivered[Any], reason: str) -> tuple[str, RecordFields]:
-        """Return the dead-letter topic and the record for it."""
+    def dead_letter(self, message: Delivered[Any], reason: str, *, queues: bool) -> tuple[str, RecordFields]:
+        """Return the dead-letter topic and the record for it. ``queues``: the consumer is a queue worker."""
         origin = self._origin(message)
-        fields = letters.letter(
-            _stored_fields(message), origin, message.attempt, reason, traceback=traceback_in(reason)
-        )
+        routing = self._shell.core.routing
+        route = routing.topics.get(origin.topic)
+        is_marked = not queues and route is not None and route.queues and routing.level >= levels.CONTINUED_JOBS
+        extra = [(letters.BY_OFFSET, b"")] if is_marked else []
+        fields = letters.letter(_stored_fields(message), origin, message.attempt, reason, extra, traceback_in(reason))
         return letters.dead_topic(origin.topic, self._group), fields
 
     def retry_record(self, message: Delivered[Any], reason: str, delay_s: float) -> tuple[str, RecordFields]:
@@ -121,8 +124,8 @@ class DeadLetterWriter:
         """Return where the message was first published. A record of the retry topic names that in its headers."""
         topic = (message.header(letters.TOPIC) or b"").decode(errors="replace")
         if topic and message.topic == letters.retry_topic(topic, self._group):
-            partition, offset = _number(message, letters.PARTITION), _number(message, letters.OFFSET)
-            if partition is not None and offset is not None:
+            partition, offset = number_in(message, letters.PARTITION), number_in(message, letters.OFFSET)
+            if partition >= 0 and offset >= 0:
                 return letters.Origin(topic, partition, offset)
         return letters.Origin(message.topic, message.partition, message.offset)
 
@@ -209,7 +212,7 @@ async def publish_batch(
         try:
             reply = await ask_for(shell, once, PublishOnceReply, group=paxos_group, payload=(batch,))
         except CorgiError as error:
-            if error.code != "too-many-dedup-ids" or settled_for:
+            if error.code != "too-many-dedup-ids" or settled_for is not None:
                 raise
         else:
             return reply.offset, reply.duplicate
@@ -221,13 +224,14 @@ async def publish_batch(
 
 def restore_retry(message: Delivered[Any], now_s: float) -> float:
     """Set the attempt number of a record from the retry topic, and return the seconds until it is due."""
-    message.attempt = _number(message, letters.ATTEMPT) or 1
-    return (_number(message, letters.NOT_BEFORE) or 0) / 1000 - now_s
+    message.attempt = max(number_in(message, letters.ATTEMPT), 1)
+    return max(number_in(message, letters.NOT_BEFORE), 0) / 1000 - now_s
 
 
-def _number(message: Delivered[Any], header: str) -> int | None:
-    text = message.header(header)
-    return int(text[:18]) if text is not None and text.isdigit() else None
+def number_in(message: Message[Any], header: str) -> int:
+    """Return a numeric header, or -1 if it is missing or invalid."""
+    text = message.header(header) or b""
+    return int(text[:18]) if text.isdigit() else -1
 
 
 def _stored_fields(message: Delivered[Any]) -> RecordFields:

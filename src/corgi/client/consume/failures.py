@@ -92,7 +92,7 @@ class FailureHandler:
         if delay_s is None or self._queues:
             reason = Reason.of(reason, traceback_in(reason) or traceback_of(error))
         if delay_s is None:
-            topic, fields = self._writer.dead_letter(message, reason)
+            topic, fields = self._writer.dead_letter(message, reason, queues=self._queues)
             _ = self._track(self._move(leases, message, topic, fields, reason, None, after_dead_letter))
             return
         if self._retry_topic:
@@ -150,7 +150,7 @@ class FailureHandler:
         """Record a failure without settling the message. ``then`` receives the outcome of writing the dead letter."""
 
         async def write() -> None:
-            topic, fields = self._writer.dead_letter(message, reason)
+            topic, fields = self._writer.dead_letter(message, reason, queues=self._queues)
             try:
                 result = await self._writer.place(message, topic, fields)
                 await self._writer.publish(message, topic, result, settles=False)

@@ -169,12 +169,14 @@ class Examiner:
     def _mark(self, marks: Marks, entry: Entry, batch: memoryview, first: int, limit: int) -> Steps[None]:
         """Decode and match a batch in steps. Records that cannot be decoded stay unmarked, and so unsettled."""
         cost = BATCH_COST + entry.length
+        topic = self._host.meta.topics.by_id.get(self._part.log.topic)  # None while this node's metadata lags
         with suppress(CorgiError):
             header = parse_header(batch)
             shift = entry.base_offset - header.base_offset
             records = iter(()) if header.attributes & ATTRIBUTE_CONTROL else iter_batch(bytes(batch), checked=True)
             while (some := list(islice(records, STEP_RECORDS))) and some[0].offset + shift < limit:
-                self._matcher.mark(marks, [one for one in some if first <= one.offset + shift < limit], shift)
+                inside = [one for one in some if first <= one.offset + shift < limit]
+                self._matcher.mark(marks, inside, shift, topic.name if topic else None)
                 yield cost + len(some) * RECORD_COST
                 cost = 0
         if cost:

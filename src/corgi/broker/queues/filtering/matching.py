@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.filters import Filter, Header
-from corgi.base.job_headers import RETRY_FOR
+from corgi.base.job_headers import retried_for
 
 REMEMBERED_BYTES_MAX = 64 * 1024  # of one partition
 _HEADER_BYTES = 128  # what a remembered header costs besides its value
@@ -35,11 +35,11 @@ class Matcher:
 
     def __init__(self, filters: Mapping[str, Filter]) -> None:
         self.filters = filters
-        self._names = {RETRY_FOR, *[condition.header for one in filters.values() for condition in one.conditions]}
+        self._names = {condition.header for one in filters.values() for condition in one.conditions}
         self._groups: dict[tuple[Header, ...], list[str]] = {}
         self._remembered_bytes = 0
 
-    def mark(self, marks: Marks, records: Iterable[DecodedRecord], shift: int) -> None:
+    def mark(self, marks: Marks, records: Iterable[DecodedRecord], shift: int, topic: str | None) -> None:
         """Add records to ``marks``. Adding ``shift`` to a record's offset gives its offset in the partition."""
         names, remembered, wanted = self._names, self._groups, marks.wanted
         shift -= marks.first
@@ -52,10 +52,11 @@ class Matcher:
             marks.seen |= bit
             for group in groups:
                 wanted[group] |= bit
+            if (only_group := retried_for(topic, record.headers, record.value)) and only_group in wanted:
+                wanted[only_group] |= bit
 
     def _match(self, headers: tuple[Header, ...]) -> list[str]:
-        retried_for = (dict(headers).get(RETRY_FOR) or b"").decode(errors="replace")
-        groups = [group for group, one in self.filters.items() if one.matches(headers) or group == retried_for]
+        groups = [group for group, one in self.filters.items() if one.matches(headers)]
         self._groups[headers] = groups
         self._remembered_bytes += sum([_HEADER_BYTES + len(value or b"") for _, value in headers])
         if self._remembered_bytes > REMEMBERED_BYTES_MAX:

@@ -55,5 +55,5 @@ class DeadLetters:
         return self._thread.call(lambda: self._letters.replay(select, unverified=unverified))
 
     def retry(self, select: Selection | None = None) -> Resolution:
-        """Have only this group handle the original messages again. Letters whose original is gone or expired remain."""
+        """Have only this group handle the original messages again. Letters that it would not receive remain."""
         return self._thread.call(lambda: self._letters.retry(select))

@@ -9,7 +9,7 @@ from typing import Any
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.filters import stored_filter
-from corgi.base.job_headers import RETRY_CHECK, RETRY_FOR, retry_check
+from corgi.base.job_headers import retried_for
 from corgi.base.records import read_batch
 from corgi.client.consume.delivered import AssignedUnit, Delivered, UnitState
 from corgi.client.core.slices import KeyedSlices
@@ -141,8 +141,8 @@ class PartitionStream:
         group, _ = source.labels
 
         def is_wanted(record: DecodedRecord) -> bool:
-            if _has_check(record) and record.headers[-1] == retry_check(source.topic, record.value):
-                return (RETRY_FOR, group.encode()) in record.headers
+            if (only_group := retried_for(source.topic, record.headers, record.value)) is not None:
+                return only_group == group
             return group_filter is None or group_filter.matches(record.headers)
 
         matching = list(filter(is_wanted, records))
@@ -163,7 +163,8 @@ class PartitionStream:
             records = records[first:]
             if records:
                 unit.not_before_ms = -1
-        if self.subscription is not None and (self.subscription.filter or any(map(_has_check, records))):
+        copies = (retried_for(None, one.headers, None) for one in records if one.headers)
+        if self.subscription is not None and (self.subscription.filter or any(copies)):
             records = self._matching(unit, records, self.subscription)
         offsets = [record.offset for record in records]
         progress.slices = self._slices
@@ -188,7 +189,3 @@ class PartitionStream:
             )
             for record in records
         ]
-
-
-def _has_check(record: DecodedRecord) -> bool:
-    return bool(record.headers) and record.headers[-1][0] == RETRY_CHECK
