@@ -79,25 +79,24 @@ class GroupCheck:
 
     async def _offset_warning(self, route: TopicRoute, group: str) -> str:
         with suppress(CorgiError):
-            if (group, route.name) not in self._known and await _reads_by_offset(self._shell, route, group):
+            if (group, route.name) not in self._known and await self._reads_by_offset(route, group):
                 return f"consumer group {group!r} reads {route.name!r} by offset, so only queue workers are affected"
         self._known.add((group, route.name))
         return ""
 
-
-async def _reads_by_offset(shell: Shell, route: TopicRoute, group: str) -> bool:
-    """Guess whether a group ignores its settled sets: it has subscribers, or its offsets are ahead of the sets."""
-    request = g.Cursors(group, tuple([(route.topic, partition, 0) for partition in range(route.partitions)]))
-    cursors = (await ask_for(shell, request, g.CursorsReply, timeout_s=LIST_S)).cursors
-    if not any(cursor.owner_epoch or cursor.version for cursor in cursors):
-        return False
-    home = shell.core.routing.home(group)
-    described = await ask_for(shell, g.DescribeGroup(group), g.DescribeGroupReply, group=home, timeout_s=LIST_S)
-    if described.kind != "share" and any(route.name in member.topics for member in described.members):
-        return True
-    floors = {one.partition: one.done_to for one in described.settled if one.topic == route.topic}
-    ends = {one.partition: one.ranges[-1][1] if one.ranges else one.offset for one in cursors}
-    return any(end > floors.get(partition, 0) for partition, end in ends.items())
+    async def _reads_by_offset(self, route: TopicRoute, group: str) -> bool:
+        """Guess whether a group ignores its settled sets: it has subscribers, or its offsets are ahead of the sets."""
+        request = g.Cursors(group, tuple([(route.topic, partition, 0) for partition in range(route.partitions)]))
+        cursors = (await ask_for(self._shell, request, g.CursorsReply, timeout_s=LIST_S)).cursors
+        if not any(cursor.owner_epoch or cursor.version for cursor in cursors):
+            return False
+        query, home = g.DescribeGroup(group), self._shell.core.routing.home(group)
+        described = await ask_for(self._shell, query, g.DescribeGroupReply, group=home, timeout_s=LIST_S)
+        if described.kind != "share" and any(route.name in member.topics for member in described.members):
+            return True
+        floors = {one.partition: one.done_to for one in described.settled if one.topic == route.topic}
+        ends = {one.partition: one.ranges[-1][1] if one.ranges else one.offset for one in cursors}
+        return any(end > floors.get(partition, 0) for partition, end in ends.items())
 
 
 def _warning(group: str, names: list[str]) -> str:

@@ -123,10 +123,9 @@ class DeadLetterWriter:
     def _origin(self, message: Delivered[Any]) -> letters.Origin:
         """Return where the message was first published. A record of the retry topic names that in its headers."""
         topic = (message.header(letters.TOPIC) or b"").decode(errors="replace")
-        if topic and message.topic == letters.retry_topic(topic, self._group):
-            partition, offset = number_in(message, letters.PARTITION), number_in(message, letters.OFFSET)
-            if partition >= 0 and offset >= 0:
-                return letters.Origin(topic, partition, offset)
+        partition, offset = number_in(message, letters.PARTITION), number_in(message, letters.OFFSET)
+        if topic and min(partition, offset) >= 0 and message.topic == letters.retry_topic(topic, self._group):
+            return letters.Origin(topic, partition, offset)
         return letters.Origin(message.topic, message.partition, message.offset)
 
     async def _create(self, topic: str, source: str) -> TopicRoute:
@@ -212,6 +211,8 @@ async def publish_batch(
         try:
             reply = await ask_for(shell, once, PublishOnceReply, group=paxos_group, payload=(batch,))
         except CorgiError as error:
+            if error.code == "permission-denied" and settled_for == ():  # a retry for the only group needs no Read
+                return await publish_batch(shell, topic, partition, paxos_group, batch, dedup_id)
             if error.code != "too-many-dedup-ids" or settled_for is not None:
                 raise
         else:
