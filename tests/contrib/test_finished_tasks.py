@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import contextmanager
 from itertools import chain, repeat
 from unittest import mock
@@ -103,25 +102,57 @@ def test_other_hook_errors_are_only_logged(broker, mq):
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_time_limit_ends_with_actor(broker, fails):
-    class Waiting(dramatiq.Middleware):
+def test_own_hook_may_raise_corgi_error(broker, mq, fails):
+    class Audit(dramatiq.Middleware):
         def after_process_message(self, *_, **__):
-            for _ in range(40):  # an interrupt arrives only between calls
-                time.sleep(0.01)
+            mq.topics.describe("absent")
 
-    runs = []
-
-    @dramatiq.actor(broker=broker, store_results=True, time_limit=200)
-    def work():
-        runs.append(None)
-        if fails and len(runs) == 1:
-            raise ValueError
-        return len(runs)
-
-    broker.add_middleware(Waiting())
-    broker.emit_after("process_boot")
+    actor = dramatiq.actor(mock.Mock(side_effect=[ValueError] * fails + [7]), actor_name="charge", broker=broker)
+    broker.add_middleware(Audit())
     with working(broker):
-        assert result_of(broker, work.send()) == 1 + fails
+        message = actor.send_with_options(store_results=True)
+        assert (dead_letters(mq, broker), result_of(broker, message)) == (0, 7)
+
+
+@pytest.mark.parametrize("refused", ["callback", "result", "step"])
+def test_refusal_keeps_what_is_stored(broker, mq, refused):
+    half = TOO_LARGE[: 5 * 2**20]
+    value = object() if refused == "result" else half
+    if refused == "result":
+        broker.middleware.reverse()  # the next step is stored before the result
+    first = dramatiq.actor(lambda _: value, actor_name="first", broker=broker, store_results=True)
+    second = dramatiq.actor(lambda *_: 7, actor_name="second", broker=broker, store_results=True)
+    steps = [
+        first.message_with_options(args=(half if refused == "callback" else "",), on_success="second"),
+        second.message_with_options(args=(half if refused == "step" else "",), pipe_ignore=refused != "step"),
+    ]
+    messages = dramatiq.pipeline(steps, broker=broker).run().messages
+    with working(broker):
+        assert dead_letters(mq, broker) == (refused == "step")
+    assert refused == "result" or result_of(broker, messages[0]) == half
+    assert refused == "step" or result_of(broker, messages[1]) == 7
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_time_limit_ends_with_actor(broker, fails):
+    deadlines = broker.middleware[0].manager.deadlines
+    is_armed = []
+
+    class Watching(dramatiq.Middleware):
+        def after_process_message(self, *_, **__):
+            is_armed.append(any(deadlines.values()))
+
+    @dramatiq.actor(broker=broker)
+    def work():
+        is_armed.append(any(deadlines.values()))
+        if fails and len(is_armed) == 1:
+            raise ValueError
+
+    broker.add_middleware(Watching())
+    with working(broker):
+        work.send()
+        broker.join("default", timeout=PATIENCE_MS)
+    assert is_armed == [True, False] * (1 + fails)
 
 
 def fill(mq, topic):

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
 from dramatiq.errors import ActorNotFound, BrokerError, ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
-from dramatiq.middleware import Callbacks, Pipelines, Retries, ShutdownNotifications, SkipMessage, TimeLimit
+from dramatiq.middleware import Pipelines, Retries, ShutdownNotifications, SkipMessage, TimeLimit
 from dramatiq.results import Results
 from dramatiq.results.backend import DEFAULT_TIMEOUT, Missing
 from dramatiq.results.errors import ResultFailure, ResultMissing, ResultTimeout
@@ -344,19 +344,23 @@ def _emit(broker: Broker, middleware: list[Middleware], hook: str, message: Mess
     """Call a hook. Unlike Dramatiq, fail the message if its retry, its result or its next step is not stored."""
     if hook.startswith("after"):  # disarm the interrupts first, because other hooks may wait for the cluster
         middleware = sorted(middleware, key=lambda one: isinstance(one, TimeLimit | ShutdownNotifications))[::-1]
+    exception = details.get("exception")
+    essential: tuple[type, ...] = (Pipelines, Results) if exception is None else (Retries,)
     for one in middleware:
         try:
             with suppress(SkipMessage):
                 getattr(one, hook)(broker, message, **details)
+            if isinstance(one, Pipelines) and exception is None and message.options.get("pipe_target"):
+                essential = ()  # the next step is stored, and a retried dead letter would repeat it
         except Exception as error:
             logger.exception("%s of %r has failed", hook, one)
-            is_lost = isinstance(error, CorgiError) or isinstance(one, Retries | Pipelines | Results)
-            is_retried = isinstance(one, Callbacks) and details.get("exception") is not None
-            if is_lost and not (is_retried or message.failed):
+            if isinstance(one, essential) and not message.failed:
                 message.fail()
-                message.stuff_exception(details.get("exception") or error)
+                message.stuff_exception(exception or error)
                 with suppress(Exception):  # of any result backend; the dead letter remains
                     _fail_following(broker, message, error)
+                    _store_failure(broker, message, exception or error)
+                message.options["store_results"] = False  # Results would overwrite a stored success
 
 
 def _fail_following(broker: Broker, message: Any, error: Exception) -> None:
