@@ -149,18 +149,20 @@ def with_cancelled_leases(level: levels.Level = levels.SETTLEMENT_FIELDS) -> App
     return group
 
 
-@pytest.mark.parametrize("level", [levels.STEERED_JOBS, levels.LETTER_DEDUP_IDS])
-def test_creation_time_is_in_snapshots_from_level_6(level: levels.Level) -> None:
+@pytest.mark.parametrize("level", [levels.STEERED_JOBS, levels.LETTER_DEDUP_IDS, levels.SHARE_STARTS])
+def test_start_is_in_snapshots_from_its_level(level: levels.Level) -> None:
     group = Applied()
     group.apply(CommandKind.FEATURE_LEVEL, encode_feature_level(level))
-    group.settle(Settlement(((0, 1),)))
+    group.settle(Settlement(((0, 1),), partitions=3))
     restorer = Restorer(GroupId(1), 2)
     capture = Capture(group.machine)
     for kind, buffers in capture.sections():
         restorer.take(kind, b"".join(map(bytes, buffers)))
     capture.end()
     restorer.finish()
-    assert restorer.state.settled.find(KEY).created_ms == (1000 if level == levels.LETTER_DEDUP_IDS else 0)
+    restored = restorer.state.settled.find(KEY)
+    assert restored.created_ms == (1000 if level >= levels.LETTER_DEDUP_IDS else 0)
+    assert restored.partitions == (3 if level >= levels.SHARE_STARTS else 0)
 
 
 def test_cancelled_leases_are_in_snapshots_and_fingerprints() -> None:

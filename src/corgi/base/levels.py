@@ -129,7 +129,7 @@ SLEEPING_BATCHES = Level(8)  # a leader ends the postponement of a batch when on
 RESERVE_REPORTS = Level(8)  # full nodes report what their reserves admit, so that more than deletions can pass
 FIRST_VALUES = Level(8)  # every node knows the request that stores the first message of a key
 BATCH_CANCELLATION = Level(8)  # one request cancels a batch's jobs, which the results topic keeps for a cancelled batch
-SHARE_STARTS = Level(8)  # a share group starts in partition 0 last, so that added partitions can be recognized
+SHARE_STARTS = Level(8)  # a share group's start records the partition count, which identifies added partitions
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

@@ -72,6 +72,7 @@ def _plain(thing: object) -> object:
                 *sorted(cancelled.items()),
                 *([created_ms] if created_ms else []),
                 *([examined, unstarted] if examined or unstarted else []),
+                *([thing.partitions] if thing.partitions else []),
             )
         case Directory():
             return [_plain(part) for part in msgspec.structs.astuple(thing)]

@@ -75,6 +75,7 @@ class Settled(NamedTuple):
     created_ms: int = 0
     examined: int = 0
     unstarted: bool = False
+    partitions: int = 0  # the topic's partition count when a share group started here (level 8), or 0
 
     def has(self, offset: int) -> bool:
         """Return whether this offset is settled."""
@@ -192,7 +193,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     deadlines = len(settlement.tries) + len(settlement.given) + len(settlement.leased)
     if max(len(settlement.done), deadlines, len(settlement.reopened)) > RANGES_MAX:
         raise CorgiError("invalid-argument", f"a settlement can have at most {RANGES_MAX} ranges")
-    floor, pieces, tries, workers, controls, resets, cancelled, created_ms, examined, unstarted = settled
+    floor, pieces, tries, workers = settled[:4]
     if settlement.done or settlement.reopened:
         changed = dict(pieces)
         _add_done(settled, settlement, changed, end)
@@ -206,7 +207,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
         if len(present) > limit:
             raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
         workers = present or NOTHING
-    return Settled(floor, pieces, tries, workers, controls, resets, cancelled, created_ms, examined, unstarted)
+    return Settled(floor, pieces, tries, workers, *settled[4:])
 
 
 def with_ranges(settled: Settled, ranges: Iterable[Range], *, floor: int = 0) -> Settled:

@@ -206,6 +206,8 @@ class SettledSets:
             present = self._create(key, settlement, log, level, elapsed_ms)
         if present.unstarted and settlement.cause not in _BROKER_CAUSES:
             present = with_ranges(present, (), floor=min(settlement.start, log.end))._replace(unstarted=False)
+        if settlement.partitions and level >= levels.SHARE_STARTS:
+            present = present._replace(partitions=settlement.partitions)
         locks = (
             _deleted_locks(present.tries, settlement, log.start, elapsed_ms) if level >= levels.FENCED_WRITES else []
         )
@@ -282,9 +284,7 @@ class SettledSets:
 
 def _new_set(settlement: Settlement, log: PartitionLog, level: Level, elapsed_ms: int) -> Settled:
     floor = Offset(log.start if settlement.start < 0 else min(settlement.start, log.end))
-    if level < levels.LETTER_DEDUP_IDS:
-        return Settled(floor)
-    return Settled(floor, created_ms=elapsed_ms)
+    return Settled(floor, created_ms=elapsed_ms if level >= levels.LETTER_DEDUP_IDS else 0)
 
 
 def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, elapsed_ms: int) -> list[tuple[int, Try]]:

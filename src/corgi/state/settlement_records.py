@@ -28,7 +28,7 @@ LEVEL_4_FIELDS = 15  # of a settlement; the later ones are written only if they 
 LEVEL_5_FIELDS = 17
 LEVEL_6_FIELDS = 25
 LEVEL_7_FIELDS = 26
-LEVEL_8_FIELDS = 27
+LEVEL_8_FIELDS = 28
 EXAMINED_MAX = 16_384  # offsets in one examination
 
 Leased = tuple[int, int, int, int]  # the first offset of a run, its end, the deadline and the number of the attempt
@@ -95,6 +95,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         postponements: (offset, ``Try.postponement``) of the entries in ``tries`` with the verdict POSTPONE (level 6).
         examination: What the group's filter leaves out. Only ``resets`` may accompany it (level 7).
         lease_flags: (first offset, ``Try.flags``) of the runs in ``leased`` that have any (level 8).
+        partitions: The topic's partition count, if this is the start of a share group (level 8).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -124,6 +125,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     postponements: tuple[tuple[Natural, Natural], ...] = ()
     examination: Examination | None = None
     lease_flags: tuple[tuple[Natural, Natural], ...] = ()
+    partitions: Natural = 0
 
     @property
     def has_deadlines(self) -> bool:
@@ -148,7 +150,7 @@ def encode_settlement(
 
 
 def _field_count(stored: Settlement, level: Level) -> int:
-    if stored.lease_flags and level >= levels.LEASE_FLAGS:
+    if (stored.lease_flags and level >= levels.LEASE_FLAGS) or (stored.partitions and level >= levels.SHARE_STARTS):
         return LEVEL_8_FIELDS
     if stored.examination is not None:
         return LEVEL_7_FIELDS

@@ -46,6 +46,7 @@ from corgi.state.snapshot_sections import (
     SettledSection,
     SettledSectionOfLevel6,
     SettledSectionOfLevel7,
+    SettledSectionOfLevel8,
     StateSection,
     StoredProducer,
     StoredProducerWithHoles,
@@ -222,32 +223,30 @@ def _level_sections(scalars: Scalars) -> Iterator[Section]:
 def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
     pieces = list(settled.pieces.items())
     workers = list(settled.workers.items())
+    head = (key, settled.floor, ())  # of a part without pieces
     for first in range(0, max(len(pieces), 1), SETTLED_PIECES):
         section = [(number, encode_piece(bits)) for number, bits in pieces[first : first + SETTLED_PIECES]]
         yield SectionKind.SETTLED, [_encode(SettledSection(key, settled.floor, section, resets=settled.resets))]
     for first in range(0, len(workers), PIECE):
-        yield SectionKind.SETTLED, [_encode(SettledSection(key, settled.floor, (), (), workers[first : first + PIECE]))]
+        yield SectionKind.SETTLED, [_encode(SettledSection(*head, (), workers[first : first + PIECE]))]
     if settled.created_ms:
-        yield (
-            SectionKind.SETTLED,
-            [_encode(SettledSectionOfLevel6(key, settled.floor, (), created_ms=settled.created_ms))],
-        )
+        yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel6(*head, created_ms=settled.created_ms))]
     if settled.examined or settled.unstarted:
-        filtered = SettledSectionOfLevel7(
-            key, settled.floor, (), examined=settled.examined, unstarted=settled.unstarted
-        )
+        filtered = SettledSectionOfLevel7(*head, examined=settled.examined, unstarted=settled.unstarted)
         yield SectionKind.SETTLED, [_encode(filtered)]
+    if settled.partitions:
+        yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel8(*head, partitions=settled.partitions))]
     cancelled = iter(settled.cancelled.items())
     while leases := list(islice(cancelled, PIECE)):
-        yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel6(key, settled.floor, (), cancelled=leases))]
+        yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel6(*head, cancelled=leases))]
     if settled.controls != NO_CONTROLS:
         keys = settled.controls.paused_keys
         for first in range(0, max(len(keys), 1), PAUSED_KEYS):
             part = msgspec.structs.replace(settled.controls, paused_keys=keys[first : first + PAUSED_KEYS])
-            yield SectionKind.SETTLED, [_encode(SettledSection(key, settled.floor, (), controls=part))]
+            yield SectionKind.SETTLED, [_encode(SettledSection(*head, controls=part))]
     entries = settled.tries.rows()
     while tries := list(islice(entries, PIECE)):
-        yield SectionKind.SETTLED, [_encode(SettledSection(key, settled.floor, (), tries))]
+        yield SectionKind.SETTLED, [_encode(SettledSection(*head, tries))]
 
 
 def _record_sections(scalars: Scalars) -> Iterator[Section]:

@@ -38,7 +38,7 @@ from corgi.state.snapshot_sections import (
     LogTimeSection,
     PromotedPartitionSection,
     SectionKind,
-    SettledSectionOfLevel7,
+    SettledSectionOfLevel8,
     StateSection,
     StoredProducerWithHoles,
     TransactionsSection,
@@ -144,7 +144,7 @@ class Restorer:
     def _take_coordinators(self, terms: list[CoordinatorTerm]) -> None:
         self.state.cursors.coordinators.record(terms)
 
-    def _take_settled(self, section: SettledSectionOfLevel7) -> None:
+    def _take_settled(self, section: SettledSectionOfLevel8) -> None:
         present = self.state.settled.find(section.key) or Settled(Offset(section.floor), resets=section.resets)
         pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
         pieces.update({number: decode_piece(bits) for number, bits in section.pieces})
@@ -157,7 +157,8 @@ class Restorer:
         created_ms = present.created_ms or section.created_ms
         settled = Settled(present.floor, pieces, tries, workers, controls, present.resets, cancelled, created_ms)
         examined, unstarted = present.examined or section.examined, present.unstarted or section.unstarted
-        self.state.settled.put(section.key, settled._replace(examined=examined, unstarted=unstarted))
+        count = present.partitions or section.partitions
+        self.state.settled.put(section.key, settled._replace(examined=examined, unstarted=unstarted, partitions=count))
 
     def _take_timers(self, section: TimerSection) -> None:
         section.restore(self.state.timers)
@@ -263,7 +264,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.TIMERS: (TimerSection, Restorer._take_timers),
     SectionKind.DEDUP_IDS: (DedupSection, Restorer._take_dedup_ids),
     SectionKind.SCHEDULES: (list[Schedule], Restorer._take_schedules),
-    SectionKind.SETTLED: (SettledSectionOfLevel7, Restorer._take_settled),
+    SectionKind.SETTLED: (SettledSectionOfLevel8, Restorer._take_settled),
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
     SectionKind.TRANSACTIONS: (TransactionsSection, Restorer._take_transactions),

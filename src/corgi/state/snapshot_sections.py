@@ -147,10 +147,16 @@ class SettledSectionOfLevel6(SettledSection, frozen=True, array_like=True):
 
 
 class SettledSectionOfLevel7(SettledSectionOfLevel6, frozen=True, array_like=True):
-    """A part with the fields that feature level 7 added. Every part decodes as this type."""
+    """A part with the fields that feature level 7 added."""
 
     examined: int = 0
     unstarted: bool = False
+
+
+class SettledSectionOfLevel8(SettledSectionOfLevel7, frozen=True, array_like=True):
+    """A part with the field that feature level 8 added. Every part decodes as this type."""
+
+    partitions: int = 0
 
 
 class TransactionsSection(msgspec.Struct, frozen=True, array_like=True):

@@ -6,6 +6,7 @@ import pytest
 from tests.broker.queues.share_cluster import TOPIC, Member, ShareCluster
 
 from corgi.base import dead_letters as d
+from corgi.base import levels
 from corgi.base.levels import Level
 from corgi.base.records import encode_batch
 from corgi.broker.key_index import census
@@ -198,22 +199,45 @@ def test_a_topic_without_queues_does_not_import_numpy_on_the_event_loop(monkeypa
     assert (member.ask(), len(member.has)) == ("", 11)
 
 
+def grow_and_publish(world: ShareCluster, partitions: int) -> None:
+    world.ask(AlterTopic("inbox", partitions))
+    batch = encode_batch([(None, b"v", (), world.clock.wall_ms())])
+    for partition in range(partitions):
+        world.ask(Produce(2, 5000, ((TOPIC, partition, len(batch)),)), batch)
+
+
+def fetch_from(world: ShareCluster, partition: int) -> list[int]:
+    member = Member(world, f"member of {partition}")
+    member.partition = partition
+    assert member.ask(at=world.leader(partition % 2)) == ""
+    return list(member.has)
+
+
 def test_added_partitions_start_at_their_first_message() -> None:
     world = ShareCluster(groups=2)
+    grow_and_publish(world, 3)
+    assert (fetch_from(world, 1), fetch_from(world, 0)) == ([], [])
+    grow_and_publish(world, 4)
+    assert (fetch_from(world, 2), fetch_from(world, 3)) == ([], [0])
 
-    def grow_and_publish(partitions: int) -> None:
-        world.ask(AlterTopic("inbox", partitions))
-        batch = encode_batch([(None, b"v", (), world.clock.wall_ms())])
-        for partition in range(partitions):
-            world.ask(Produce(2, 5000, ((TOPIC, partition, len(batch)),)), batch)
 
-    def fetch(partition: int) -> list[int]:
-        member = Member(world, f"member of {partition}")
-        member.partition = partition
-        assert member.ask(at=world.leader(partition % 2)) == ""
-        return list(member.has)
+@pytest.mark.parametrize("first_start", ["old level", "duration"])
+def test_existing_partition_starts_at_its_end(first_start: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = ShareCluster(groups=2)
+    grow_and_publish(world, 2)
+    with monkeypatch.context() as patch:
+        if first_start == "old level":
+            patch.setattr(levels, "SHARE_STARTS", levels.NEWEST + 1)
+        else:
+            world.configure({START: "by_duration:PT0S"})
+        fetch_from(world, 0)
+    world.configure({START: "latest"})
+    world.run(1)
+    assert fetch_from(world, 1) == []
 
-    grow_and_publish(3)
-    assert (fetch(2), fetch(0)) == ([], [])
-    grow_and_publish(4)
-    assert (fetch(1), fetch(3)) == ([1], [0]), "the group started in partition 1 together with partition 0"
+
+def test_start_writes_only_to_its_own_paxos_group() -> None:
+    world = ShareCluster(groups=2)
+    grow_and_publish(world, 2)
+    fetch_from(world, 0)
+    assert not list(world.nodes[world.leader(1)].groups[1].machine.settled.of_group("app"))

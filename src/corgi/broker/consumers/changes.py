@@ -49,7 +49,6 @@ from corgi.state.settlement_records import SettledKey, Settlement, encode_settle
 
 COMMANDS_COST = 3  # step cost of the two commands per unit
 RESETS_MAX = 256  # remembered after their end, so that a repeated one does not interrupt the members
-_AT_END = Settlement(start=2**63 - 1)  # a new set starts at the partition's end at the latest
 
 _Items = Sequence[tuple[int, bytes]]  # the guards or the records of a command
 
@@ -207,23 +206,12 @@ class GroupChanges:
                 group.unbar(barred)
 
     async def latest_start(self, key: SettledKey, end: Offset) -> Offset:
-        """Return where a share group without a set starts at "latest": at ``end``, or at -1 in an added partition.
-
-        The start in partition 0 is written after those in all others. So a partition that lacks one then was added.
-        """
-        first_group = self._router.topics.group_of(key.topic, 0)
-        topic = self._router.topics.by_id[key.topic]
-        if topic.settings.queues or self._host.meta.level < levels.SHARE_STARTS:
-            return end
-        if key.partition:
-            sets = await self._queries.query(None, SETTLED, {first_group: key.group}, SUBMIT_TIMEOUT_S)
-            sets.check()
-            is_added = any(one.topic == key.topic and not (one.partition or one.unstarted) for one in sets.all())
-            return Offset(-1) if is_added else end
-        encode = partial(encode_settlement, timestamp_ms=self._host.wall_ms(), level=self._host.meta.level)
-        starts = {at: encode(key._replace(partition=at), _AT_END) for at in range(1, topic.partitions)}
-        await all_done([self._append(topic.group_of(at), one, SUBMIT_TIMEOUT_S) for at, one in starts.items()])
-        return end
+        """Return ``end``, or -1 if the partition was added after the share group started in partition 0."""
+        asked = {self._router.topics.group_of(key.topic, 0): key.group} if key.partition else {}
+        sets = await self._queries.query(None, SETTLED, asked, SUBMIT_TIMEOUT_S, current=False)  # needs no quorum
+        sets.check()
+        counts = [one.partitions for one in sets.all() if (one.topic, one.partition) == (key.topic, 0)]
+        return Offset(-1) if any(0 < count <= key.partition for count in counts) else end
 
     def _deletion_moves(self, term: Term, name: str, places: GroupProgress) -> list[_Move]:
         """Return a move for each cursor that exists, or that a transfer may still create.

@@ -76,6 +76,7 @@ class SettledIn(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_def
     workers: tuple[str, ...]
     epoch: LeaderEpoch
     unstarted: bool = False
+    partitions: int = 0  # see ``Settled``
 
 
 class NamesOf(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -189,8 +190,8 @@ def _settled(group: PaxosGroup, name: str) -> Iterator[SettledIn | None]:
             continue
         done_to = Offset(max(settled.floor, log.start))
         left = machine.visible_set(name, log).count_open(log.start, log.end)
-        workers = tuple(settled.workers)
-        yield SettledIn(*key, done_to, left, log.start, log.end, workers, machine.epoch, settled.unstarted)
+        workers, epoch = tuple(settled.workers), machine.epoch
+        yield SettledIn(*key, done_to, left, log.start, log.end, workers, epoch, settled.unstarted, settled.partitions)
 
 
 def _names(group: PaxosGroup, asked: NamesOf) -> Iterator[Named | None]:

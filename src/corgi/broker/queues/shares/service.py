@@ -187,7 +187,9 @@ class Shares(Service):
             if found[0] or self._led.partitions.get((part.topic, part.partition)) is not partition:
                 refused(found[0] or NOT_LEADER, "the start of the share group could not be looked up")
             else:
-                self._led.write_settlement(partition, session.group, Settlement(start=found[1]), joined)
+                topic = self._host.meta.topics.by_id.get(part.topic)
+                start = Settlement(start=found[1], partitions=topic.partitions if topic else 0)
+                self._led.write_settlement(partition, session.group, start, joined)
 
         def joined(error: int, text: str) -> None:
             partition = self._led.partitions.get((part.topic, part.partition))
