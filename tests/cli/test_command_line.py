@@ -5,11 +5,9 @@ import os
 import subprocess
 import sys
 import tomllib
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
-from packaging.version import Version
 
 import corgi as package
 from corgi.base.errors import BY_CODE, CorgiError
@@ -154,13 +152,7 @@ def test_every_command_has_long_help_with_examples(command: str, capsys: pytest.
         (["errors", "no-quorom"], "did you mean no-quorum?"),
         (["dev", "--nodes", "three"], "see: corgi dev --help"),
         (["topic", "show"], "see: corgi topic --help"),
-        pytest.param(
-            ["topic", "show", "--help"],
-            "see: corgi topic --help",
-            marks=pytest.mark.skipif(
-                Version(version("cyclopts")) < Version("5.4"), reason="an earlier cyclopts prints the parent's help"
-            ),
-        ),
+        pytest.param(["topic", "show", "--help"], "see: corgi topic --help", id="help-of-unknown-command"),
         (["consume", "t"], "did you mean: corgi sub?"),
         (["ls"], "did you mean: corgi topic list?"),
         (["sub", "t", "--from-beginning"], "use --start earliest; see: corgi sub --help"),
