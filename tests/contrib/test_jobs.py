@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -155,7 +156,7 @@ async def test_connection_moves_to_another_cluster_at_its_address(tmp_path: Path
 
 async def test_publish_times_out_beside_a_waiting_task(tmp_path: Path) -> None:
     async def from_a_task() -> None:
-        workers.current_task.set(object())
+        workers.current_task.set(SimpleNamespace(topic="jobs.default", partition=0, offset=0))
         await workers.publish_task(connection, "jobs.default", b"retry")
 
     cluster = ProcessCluster(tmp_path, nodes=1, groups=1)
