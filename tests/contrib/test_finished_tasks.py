@@ -177,6 +177,7 @@ def test_dramatiq_pipeline_passes_its_full_queue(broker, mq):
         assert result_of(broker, pipeline.messages[-1]) == 1
 
 
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")  # an older Celery reports the refusal so
 def test_celery_chain_passes_only_its_own_full_queue(servers, mq):
     with celery_tasks.create(f"corgi://{servers}") as app:
         echo = app.tasks["echo"]
