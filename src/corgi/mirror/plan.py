@@ -1,4 +1,4 @@
-"""The comparison of the source's topics with the target's: what to create, change, leave or stop. It does no I/O."""
+"""The comparison of the source's topics with the target's, which gives an action for each. It does no I/O."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Selection:
 
 @dataclass(frozen=True, slots=True)
 class TopicPlan:
-    """What to do with one source topic.
+    """The planned action for one source topic.
 
     Attributes:
         target: The topic of that name in the target, if there is one.

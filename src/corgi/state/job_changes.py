@@ -75,7 +75,7 @@ def capture(state: GroupState, places: Collection[Place]) -> JobVersion:
 def changes(
     old: JobVersion, new: JobVersion, places: Collection[Place]
 ) -> Iterator[Change | NewTimer | Schedule | None]:
-    """Yield what turns ``old`` into ``new`` in these partitions. New timers come in the order in which they fire."""
+    """Yield the changes from ``old`` to ``new`` in these partitions. New timers come in the order of firing."""
     if not places:
         return
     for place in [place for place in places if place in new.sets or place in old.sets or place in new.reclaimed]:

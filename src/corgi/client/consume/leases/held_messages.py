@@ -50,7 +50,7 @@ class QueueMessage(Delivered[Any], gc=True):
         return not self.line or self.line[0] is self
 
     def with_followers(self) -> list[QueueMessage]:
-        """Return this message and those behind it in its line."""
+        """Return this message and those after it in its line."""
         return list(dropwhile(lambda other: other is not self, self.line)) if self.line else [self]
 
 
@@ -74,7 +74,7 @@ class HeldMessages(ABC):
         return self.open.get(message.offset) is message
 
     def waiting_followers(self) -> list[QueueMessage]:
-        """Return the messages that wait behind a head."""
+        """Return the messages that wait after a head."""
         return [message for line in self._lines.values() for message in line[1:] if message.state == RESERVED]
 
     def admit(self, delivery: Taken, payload: memoryview, skipped: Container[Lane] = ()) -> None:
@@ -177,7 +177,7 @@ class HeldMessages(ABC):
 
     @abstractmethod
     def reached_head(self, messages: list[QueueMessage]) -> None:
-        """Decide what becomes of new heads. Most are added to ``ready``."""
+        """Classify new heads. Most are added to ``ready``."""
 
     # Listener
 
