@@ -25,6 +25,7 @@ RETRY_OF = "corgi-retry-of"  # the ID of the job that a framework retries with t
 FOLLOWS = "corgi-follows"  # the ID of the running task that has sent this one to its own queue
 RETRY_FOR = "corgi-retry-for"  # on the copy of a retried dead letter: the only consumer group that should get it
 RETRY_CHECK = "corgi-retry-check"  # that copy's last header; see ``retry_check``
+CHECKED_AT_DELIVERY = (EXPIRES_AT, RETRY_CHECK)  # a leader may withhold a message that has one of these
 _DIGITS_MAX = 15  # enough for any representable date
 
 

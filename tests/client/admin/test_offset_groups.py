@@ -140,6 +140,31 @@ async def test_copy_reaches_no_other_group(mq, name, consume, declared):
     assert len(await as_worker(mq, name, "mail")) == 1
 
 
+async def by_polling(mq, topic, group):
+    handled = []
+    while polled := await mq.leases.receive(topic, group=group, wait=QUIET_S):
+        handled.append(polled[0].message)
+        await mq.leases.settle(topic, [corgi.Verdict(polled[0].receipt, "ack")])
+    return handled
+
+
+@pytest.mark.parametrize("consume", [as_worker, by_polling])
+@pytest.mark.parametrize("history", ["reset", "deleted", "new"])
+async def test_copy_reaches_no_group_that_starts_again(mq, name, consume, history):
+    await create(mq, name, cleanup="settled", cleanup_groups=["mail", "ledger"])
+    await as_worker(mq, name, "mail", rejects=True)
+    await mq.dead_letters(name, **MAIL).retry()
+    await mq.publish(name, b"later", key="a")
+    group = "audit" if history == "new" else "ledger"
+    if history == "reset":
+        await mq.groups.reset(group, name, "earliest")
+    if history == "deleted":
+        await mq.groups.delete(group)
+    handled = await consume(mq, name, group)
+    assert [one.value for one in handled] == [b"paid", b"later"]
+    assert [one.value for one in await as_worker(mq, name, "mail")] == [b"paid", b"later"]
+
+
 async def test_copy_passes_the_filter_of_its_own_group(mq, name):
     await create(mq, name, cleanup="settled", cleanup_groups=["mail"])
     await by_offset(mq, name, "mail", rejects=True)
@@ -148,18 +173,19 @@ async def test_copy_passes_the_filter_of_its_own_group(mq, name):
     assert len(await by_offset(mq, name, "mail")) == 1
 
 
-async def test_headers_of_a_copy_hide_no_other_message(mq, name):
+@pytest.mark.parametrize("consume", [by_offset, as_worker])
+async def test_headers_of_a_copy_hide_no_other_message(mq, name, consume):
     """Older SDKs pass all headers on, and so does a dead letter."""
     await create(mq, name, cleanup="settled", cleanup_groups=["mail"])
-    await by_offset(mq, name, "ledger")
+    await consume(mq, name, "ledger")
     await as_worker(mq, name, "mail", rejects=True)
     await mq.dead_letters(name, **MAIL).retry()
     [copy] = await as_worker(mq, name, "mail", rejects=True)
-    await mq.topics.create("next")
+    await mq.topics.create("next", queues=True)
     await mq.publish("next", copy.value, key="a", headers=OwnHeaders(copy.headers))
     await mq.publish(name, b"new", key="a", headers=OwnHeaders(copy.headers))
-    assert [one.value for one in await by_offset(mq, name, "ledger")] == [b"new"]
-    assert len(await by_offset(mq, "next", "ledger")) == 1
+    assert [one.value for one in await consume(mq, name, "ledger")] == [b"new"]
+    assert len(await consume(mq, "next", "ledger")) == 1
     assert len(await by_offset(mq, f"{name}.dead.mail", "ledger")) == 2
 
 

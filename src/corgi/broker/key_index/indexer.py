@@ -17,7 +17,7 @@ from typing import NamedTuple
 from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
-from corgi.base.job_headers import EXPIRES_AT
+from corgi.base.job_headers import CHECKED_AT_DELIVERY
 from corgi.base.limits import MIB
 from corgi.base.ports import DerivedFiles
 from corgi.base.records import may_hold, read_batch
@@ -171,8 +171,8 @@ class Indexer:
             hashes = [UNREADABLE] * entry.records
         else:
             hashes = self.index.names_of(records)
-            if not table.expiring and may_hold(batch, EXPIRES_AT.encode()):
-                table.expiring = EXPIRES_AT in [name for record in records for name, _ in record.headers]
+            if not table.expiring and any(may_hold(batch, name.encode()) for name in CHECKED_AT_DELIVERY):
+                table.expiring = any(name in CHECKED_AT_DELIVERY for one in records for name, _ in one.headers)
             if len(records) != entry.records:  # cleanup has removed some
                 offsets = [record.offset - header.base_offset + entry.base_offset for record in records]
         if entry.base_offset < table.end or stop < entry.base_offset + entry.records:

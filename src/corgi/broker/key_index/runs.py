@@ -62,7 +62,7 @@ class Footer(msgspec.Struct, frozen=True, array_like=True):
         complete: False if some batch could not be read.
         keys: The number of distinct hashes.
         top: (hash, postings) of the most frequent keys.
-        expiring: Some message has an expiry time.
+        expiring: Some message has an expiry time, or another header of ``CHECKED_AT_DELIVERY``.
     """
 
     owner: int

@@ -10,7 +10,7 @@ from corgi.base.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.command import Buffer
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.ids import GroupId, Offset
-from corgi.base.job_headers import expiry_of
+from corgi.base.job_headers import expiry_of, retried_for
 from corgi.base.records import OpenBatch, iter_batch
 from corgi.state.index import Entry
 
@@ -21,12 +21,13 @@ FEW_RECORDS = 32  # decoding this many costs about as much as cutting one out of
 class StoredBatch:
     """A verified batch whose first offset is ``base``. It may have gaps. Raises CorgiError "corrupt-batch"."""
 
-    __slots__ = ("_data", "_expiries", "_open", "base", "epoch", "offsets", "size")
+    __slots__ = ("_data", "_expiries", "_open", "_retries", "base", "epoch", "offsets", "size")
 
     def __init__(self, data: Buffer, base: int, epoch: int) -> None:
         self._data = bytes(data)
         self._open = OpenBatch(self._data)
         self._expiries: dict[int, int] | None = None
+        self._retries: dict[int, str] | None = None
         self.base = base
         self.epoch = epoch
         self.size = self._open.length + ENTRY_BYTES
@@ -51,6 +52,13 @@ class StoredBatch:
             times = [expiry_of(record.headers) for record in self._open]
             self._expiries = {at: time for at, time in zip(self.offsets, times, strict=True) if time is not None}
         return [offset for offset in offsets if self._expiries.get(offset, now_ms + 1) <= now_ms]
+
+    def retried_for_others(self, offsets: Sequence[Offset], topic: str, group: str) -> list[Offset]:
+        """Return those of these offsets whose message is a copy that a retry made for another consumer group."""
+        if self._retries is None:
+            groups = [retried_for(topic, record.headers, record.value) for record in self._open]
+            self._retries = {at: name for at, name in zip(self.offsets, groups, strict=True) if name}
+        return [offset for offset in offsets if self._retries.get(offset, group) != group]
 
     def cut(self, positions: Sequence[int]) -> bytes:
         """Return a batch with only the records at these ascending positions."""

@@ -76,7 +76,7 @@ def pick(
 ) -> Picked:
     """Read about ``bytes_max`` of these ascending offsets, and remove those from the list.
 
-    Offsets that hold nothing to deliver, or an expired message, are removed too, and are released. ``queue``: all are
+    Offsets that hold nothing to deliver, such as an expired message, are removed too, and released. ``queue``: all are
     messages of this queue. ``held``: the consumer has received these before, and keeps them even if they are deleted.
     """
     reader = _Reader(at, taken, waiter, held, bytes_max)
@@ -142,15 +142,21 @@ class _Reader:
             return True
         positions = batch.positions(offsets)
         count = next((i for i, offset in enumerate(offsets) if offset not in positions), len(offsets))
-        sent = self._unexpired(batch, offsets[:count]) if self._expiring else offsets[:count]
+        sent = self._deliverable(batch, offsets[:count]) if self._expiring else offsets[:count]
         if sent:
             self.picked.add(batch.cut([positions[offset] for offset in sent]), batch.base, batch.epoch, sent)
         del self._taken[:count]
         return count > 0
 
-    def _unexpired(self, batch: StoredBatch, offsets: list[Offset]) -> list[Offset]:
-        """Expire the messages whose time has passed, and return those that are still in flight afterwards."""
-        if expired := batch.expired(offsets, self._part.shared.host.timekeeper.confirmed_ms()):
+    def _deliverable(self, batch: StoredBatch, offsets: list[Offset]) -> list[Offset]:
+        """Withdraw expired messages and the retries of other consumer groups, and return what is still in flight."""
+        host = self._part.shared.host
+        topic = host.meta.topics.by_id.get(self._part.log.topic)  # None while this node's metadata lags
+        if topic and (unwanted := batch.retried_for_others(offsets, topic.name, self._at.name)):
+            self._at.dispatch.returns.discard(unwanted)
+            self.expired_bytes += batch.size
+            offsets = [offset for offset in offsets if offset not in unwanted]
+        if expired := batch.expired(offsets, host.timekeeper.confirmed_ms()):
             self._at.expire(expired)
             self.expired_bytes += batch.size
         return list(filter(self._at.dispatch.in_flight.taker_of, offsets)) if self.expired_bytes else offsets
