@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import Any
 
+from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi
 from corgi.client.transport.endpoint import resolve
 from corgi.mirror.corgi_source import CorgiSource
 from corgi.mirror.pace import Pace
+from corgi.mirror.plan import Selection
+from corgi.mirror.promotion import Waits, promote_topics
+from corgi.mirror.runner import Mirror
 from corgi.mirror.source import Fetched, Position, Settings, SourceTopic
+from corgi.mirror.target import Target
 from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.retrying import RETRY_S
 
 PRIMARY, STANDBY = "", "standby-"  # prefixes of the topics
 ADDRESS = "corgi://primary:1"
@@ -43,6 +52,29 @@ class RenamedSource(CorgiSource):
         """Put each copy into the other Paxos group, because the ids of timers are unique in a group."""
         found = await super().settings(names, replicas)
         return {name: one._replace(anchor=1 - one.anchor) for name, one in found.items()}
+
+
+async def run_mirror(names: Collection[str], machine: Machine) -> None:
+    while True:
+        mirror = Mirror(RenamedSource(machine, names), Target(machine.shell), Selection(), lambda _: None, PACE)
+        with suppress(CorgiError):
+            return await mirror.run()
+        await asyncio.sleep(RETRY_S)
+
+
+async def promote(names: Collection[str], machine: Machine) -> None:
+    """Wait until all these topics are mirrored, and promote them."""
+
+    def reach_primary(_address: str) -> Any:
+        return nullcontext(RenamedSource(machine, names))
+
+    waits = Waits(partial(asyncio.sleep, 0), 10.0, drain_s=0.0)
+    while True:
+        with suppress(CorgiError):
+            if len(await client_of(machine).mirrors()) == len(names):
+                await promote_topics(Target(machine.shell), Selection(), reach_primary, waits, force=False)
+                return
+        await asyncio.sleep(RETRY_S)
 
 
 def client_of(machine: Machine) -> Corgi:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any
@@ -18,13 +18,9 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi
 from corgi.client.messages import Message
-from corgi.mirror.plan import Selection
-from corgi.mirror.promotion import Waits, promote_topics
-from corgi.mirror.runner import Mirror
-from corgi.mirror.target import Target
 from corgi.sim.clients.machines import Machine
-from corgi.sim.clients.own_standby import PACE, STANDBY, RenamedSource, client_of
-from corgi.sim.clients.retrying import RETRY_S, attempt, until_done
+from corgi.sim.clients.own_standby import STANDBY, client_of, promote, run_mirror
+from corgi.sim.clients.retrying import attempt, until_done
 from corgi.sim.focus.scenario import Scenario
 
 TOPICS = JOBS, EVENTS = "jobs", "events"
@@ -69,7 +65,7 @@ class Filters(Scenario):
             await until_done(create)
         for topic, group in (*CONSUMERS, (JOBS, IDLE)):
             await until_done(partial(mq.groups.set_filter, group, topic, {"kind": FILTERS[group]}))
-        mirror = self.spawn("mirror", self._mirror)
+        mirror = self.spawn("mirror", partial(run_mirror, (JOBS,)))
         producers = [self.spawn(f"producer {number}", self._produce) for number in range(2)]
         workers = {consumer: self._start_worker(*consumer) for consumer in CONSUMERS}
         while any(producer.alive for producer in producers):
@@ -88,7 +84,7 @@ class Filters(Scenario):
         for worker in workers.values():
             worker.ask_to_stop()
         await self._check_counts(mq, JOBS, stored[JOBS])
-        await self._promote(machine)
+        await promote((JOBS,), machine)
         mirror.kill(silently=False)
         await self._check_counts(mq, STANDBY + JOBS, stored[JOBS])
         self.context.history.other_operations += len(stored[JOBS])
@@ -139,25 +135,6 @@ class Filters(Scenario):
         run = client_of(machine).run
         handler = machine.checked(handle)
         await until_done(partial(run, handler, topic, group=group, start="earliest", stop=machine.stop, **options))
-
-    async def _mirror(self, machine: Machine) -> None:
-        while True:
-            mirror = Mirror(RenamedSource(machine, (JOBS,)), Target(machine.shell), Selection(), lambda _: None, PACE)
-            with suppress(CorgiError):
-                return await mirror.run()
-            await asyncio.sleep(RETRY_S)
-
-    async def _promote(self, machine: Machine) -> None:
-        def reach_primary(_address: str) -> Any:
-            return nullcontext(RenamedSource(machine, (JOBS,)))
-
-        waits = Waits(partial(asyncio.sleep, 0), 10.0, drain_s=0.0)
-        while True:
-            with suppress(CorgiError):
-                if await client_of(machine).mirrors():
-                    await promote_topics(Target(machine.shell), Selection(), reach_primary, waits, force=False)
-                    return
-            await asyncio.sleep(RETRY_S)
 
     # -- checks --------------------------------------------------------------------------------------------------------
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Mapping
-from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import count
 from typing import Any
@@ -22,13 +21,9 @@ from corgi.client.corgi import Corgi
 from corgi.client.messages import Message
 from corgi.client.publish.transactions import Identity, Part, TwoPhases
 from corgi.client.transport.requests import route_of
-from corgi.mirror.plan import Selection
-from corgi.mirror.promotion import Waits, promote_topics
-from corgi.mirror.runner import Mirror
-from corgi.mirror.target import Target
 from corgi.sim.clients.machines import Machine
-from corgi.sim.clients.own_standby import PACE, STANDBY, RenamedSource, client_of
-from corgi.sim.clients.retrying import RETRY_S, attempt, is_transient, until_done
+from corgi.sim.clients.own_standby import STANDBY, client_of, promote, run_mirror
+from corgi.sim.clients.retrying import attempt, is_transient, until_done
 from corgi.sim.focus.scenario import Scenario
 
 TOPICS = ORDERS, MAIL, RECEIPTS = "orders", "mail", "receipts"
@@ -65,7 +60,7 @@ class QueueTransactions(Scenario):
             settings = cleanup if self._cleans and topic != MAIL else {}
             create = partial(mq.topics.create, topic, partitions=PARTITIONS, queues=True, exist_ok=True, **settings)
             await until_done(create)
-        mirror = self.spawn("mirror", self._mirror)
+        mirror = self.spawn("mirror", partial(run_mirror, TOPICS))
         readers = [self.spawn(topic, partial(self._read, topic)) for topic in (MAIL, RECEIPTS)]
         producers = [self.spawn(f"producer {number}", self._produce) for number in range(3)]
         workers = [self.spawn(f"worker {number}", self._work) for number in range(2)]
@@ -79,7 +74,7 @@ class QueueTransactions(Scenario):
             process.ask_to_stop()
         self._check_outcomes()
         await self._check_counts(mq, "")
-        await self._promote(machine)
+        await promote(TOPICS, machine)
         mirror.kill(silently=False)
         await self._check_counts(mq, STANDBY)
         self.context.history.other_operations += len(self._confirmed)
@@ -167,28 +162,6 @@ class QueueTransactions(Scenario):
         self._handled[job.topic].add((value, job.partition, job.offset))
         if value and self.tally.fails("uncommitted-job", value not in self._offered):
             self.context.violate("uncommitted-job", f"order {value!r} runs in {job.topic}, but was not committed")
-
-    # -- the standby ---------------------------------------------------------------------------------------------------
-
-    async def _mirror(self, machine: Machine) -> None:
-        while True:
-            mirror = Mirror(RenamedSource(machine, TOPICS), Target(machine.shell), Selection(), lambda _: None, PACE)
-            with suppress(CorgiError):
-                return await mirror.run()
-            await asyncio.sleep(RETRY_S)
-
-    async def _promote(self, machine: Machine) -> None:
-        def reach_primary(_address: str) -> Any:
-            return nullcontext(RenamedSource(machine, TOPICS))
-
-        waits = Waits(partial(asyncio.sleep, 0), 10.0, drain_s=0.0)
-        mq = client_of(machine)
-        while True:
-            with suppress(CorgiError):
-                if len(await mq.mirrors()) == len(TOPICS):
-                    await promote_topics(Target(machine.shell), Selection(), reach_primary, waits, force=False)
-                    return
-            await asyncio.sleep(RETRY_S)
 
     # -- checks --------------------------------------------------------------------------------------------------------
 
