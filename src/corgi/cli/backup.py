@@ -14,7 +14,7 @@ from cyclopts import App, Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.progress import progress_bar
 from corgi.cli.terminal import format_bytes, plural, printable, say
 
@@ -192,10 +192,8 @@ def prune(
     if keep < 1:
         raise CorgiError("invalid-argument", f"--keep must be at least 1, not {keep}")
     deleted, freed = _archive(location, endpoint).prune(keep, verify=verify)
-    if output == "json":
-        print_json({"deleted": [one.id for one in deleted], "freed_bytes": freed})
-    else:
-        say(f"deleted {plural(len(deleted), 'backup')}, which freed {format_bytes(freed)}")
+    text = f"deleted {plural(len(deleted), 'backup')}, which freed {format_bytes(freed)}"
+    report_done(output, {"deleted": [one.id for one in deleted], "freed_bytes": freed}, text)
     return Exit.OK
 
 
@@ -295,10 +293,7 @@ def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
             await resume_restored(mq._shell)
 
     run(work())
-    if output == "json":
-        print_json({"resumed": True})
-    else:
-        say("retention, timers and uploads are running")
+    report_done(output, {"resumed": True}, "retention, timers and uploads are running")
     return Exit.OK
 
 

@@ -20,7 +20,7 @@ from corgi.cli.cluster_tls import FOLDER, ExtraHostsOption, ValidOption, validit
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.feature_level import describe_level
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import format_bytes, format_duration, plural, say
 from corgi.client.admin.health import linked_nodes, survey_level
 from corgi.server import systemd
@@ -320,10 +320,8 @@ def _set_paused(cluster: str | None, output: str, *, paused: bool) -> int:
             await (mq.nodes.pause() if paused else mq.nodes.resume())
 
     run(work())
-    if output == "json":
-        print_json({"paused": paused})
-    else:
-        say("moves are paused; to continue: corgi cluster resume" if paused else "moves resumed")
+    text = "moves are paused; to continue: corgi cluster resume" if paused else "moves resumed"
+    report_done(output, {"paused": paused}, text)
     return Exit.OK
 
 

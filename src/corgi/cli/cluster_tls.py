@@ -13,7 +13,7 @@ from cyclopts import App, Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import format_duration, plural, printable, say
 
 if TYPE_CHECKING:
@@ -254,10 +254,8 @@ def drop_ca(*, ca: CaOption = FOLDER, output: OutputOption = "table") -> int:
     JSON: {"dropped"}
     """
     dropped = open_cluster_folder(ca).drop_old_cas()
-    if output == "json":
-        print_json({"dropped": dropped})
-    else:
-        say(f"dropped {plural(dropped, 'old CA')}; copy ca.crt to every node and client")
+    text = f"dropped {plural(dropped, 'old CA')}; copy ca.crt to every node and client"
+    report_done(output, {"dropped": dropped}, text)
     return Exit.OK
 
 

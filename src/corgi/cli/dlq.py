@@ -11,7 +11,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.message_format import as_json, iso
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import one_line, plural, printable, say
 
 if TYPE_CHECKING:
@@ -387,10 +387,7 @@ def _resolve(
 
 
 def _report(output: str, field: str, count: int, text: str) -> int:
-    if output == "json":
-        print_json({field: count})
-    else:
-        say(f"{plural(count, 'message')} {text}")
+    report_done(output, {field: count}, f"{plural(count, 'message')} {text}")
     return Exit.OK
 
 

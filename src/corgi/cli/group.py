@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import App, Parameter
@@ -11,9 +10,9 @@ from corgi.base.errors import CorgiError
 from corgi.cli import group_filter
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.sub import start_of
-from corgi.cli.terminal import format_duration, plural, say
+from corgi.cli.terminal import format_duration, is_declined, plural, say
 
 if TYPE_CHECKING:
     from corgi.client.admin.groups import GroupDescription, GroupSummary
@@ -190,10 +189,9 @@ def reset(
             return await mq.groups.reset(group, topic, start_of(to, "--to"), partitions=partition or None)
 
     offsets = run(work())
-    if output == "json":
-        print_json({"group": group, "topic": topic, "offsets": {str(number): at for number, at in offsets.items()}})
-    else:
-        say(f"{group} resumes {topic} at " + ", ".join(f"{number}/{at}" for number, at in offsets.items()))
+    text = f"{group} resumes {topic} at " + ", ".join(f"{number}/{at}" for number, at in offsets.items())
+    by_partition = {str(number): at for number, at in offsets.items()}
+    report_done(output, {"group": group, "topic": topic, "offsets": by_partition}, text)
     return Exit.OK
 
 
@@ -219,7 +217,7 @@ def delete(
     yes
         Do not ask for confirmation. The command asks only on a terminal.
     """
-    if not yes and sys.stdin.isatty() and sys.stderr.isatty() and not _confirm(group):
+    if not yes and is_declined(f"delete {group} and its committed offsets?"):
         say("nothing was deleted")
         return Exit.FAILURE
 
@@ -228,10 +226,7 @@ def delete(
             await mq.groups.delete(group)
 
     run(work())
-    if output == "json":
-        print_json({"deleted": group})
-    else:
-        say(f"deleted {group}")
+    report_done(output, {"deleted": group}, f"deleted {group}")
     return Exit.OK
 
 
@@ -253,9 +248,3 @@ def _late(late: Lateness | None) -> str:
 
 def _short(member: str) -> str:
     return member if len(member) <= MEMBER_SHOWN else member[: MEMBER_SHOWN - 1] + "…"
-
-
-def _confirm(name: str) -> bool:
-    sys.stderr.write(f"delete {name} and its committed offsets? [y/N] ")
-    sys.stderr.flush()
-    return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -9,7 +9,7 @@ from cyclopts import App
 
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -58,10 +58,8 @@ def set_(
             await mq.groups.set_filter(group, topic, parsed.rules)
 
     run(work())
-    if output == "json":
-        print_json({"group": group, "topic": topic, "filter": parsed.rules})
-    else:
-        say(f"{group} now gets only the messages of {topic} that match")
+    text = f"{group} now gets only the messages of {topic} that match"
+    report_done(output, {"group": group, "topic": topic, "filter": parsed.rules}, text)
     return Exit.OK
 
 
@@ -114,8 +112,5 @@ def remove(group: str, topic: str, /, *, cluster: ClusterOption = None, output: 
             await mq.groups.remove_filter(group, topic)
 
     run(work())
-    if output == "json":
-        print_json({"group": group, "topic": topic, "filter": None})
-    else:
-        say(f"{group} now gets all messages of {topic}")
+    report_done(output, {"group": group, "topic": topic, "filter": None}, f"{group} now gets all messages of {topic}")
     return Exit.OK

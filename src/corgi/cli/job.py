@@ -14,7 +14,7 @@ from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
-from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
+from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
 from corgi.cli.queue_controls import GroupOption
 from corgi.cli.terminal import one_line, plural, printable, say
 
@@ -215,10 +215,8 @@ def run_now(
             return 1
 
     count = run(work())
-    if output == "json":
-        print_json({"count": count} if all_ else {"id": job})
-    else:
-        say(f"ended the wait of {plural(count, 'job')}" if all_ else f"{job} is due now")
+    text = f"ended the wait of {plural(count, 'job')}" if all_ else f"{job} is due now"
+    report_done(output, {"count": count} if all_ else {"id": job}, text)
     return Exit.OK
 
 
@@ -229,10 +227,7 @@ def _cancel_submitted(job: str, cluster: str | None, output: str) -> int:
 
     if not run(work()):
         raise CorgiError("job-over", "the job has already ended", hint=f"see how with: corgi job status {job}")
-    if output == "json":
-        print_json({"id": job})
-    else:
-        say(f"cancelled {job}")
+    report_done(output, {"id": job}, f"cancelled {job}")
     return Exit.OK
 
 
@@ -242,10 +237,7 @@ def _cancel_all(topic: str, group: str, task_name: str, cluster: str | None, out
             return await mq.jobs.cancel_all(topic, group=group, task_name=task_name)
 
     count = run(work())
-    if output == "json":
-        print_json({"count": count})
-    else:
-        say(f"cancelled {plural(count, 'task')} named {one_line(task_name)}")
+    report_done(output, {"count": count}, f"cancelled {plural(count, 'task')} named {one_line(task_name)}")
     return Exit.OK
 
 

@@ -15,7 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli.cluster_tls import FOLDER, ExtraHostsOption, ValidOption, validity
 from corgi.cli.connection import connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json
+from corgi.cli.output import OutputOption, print_json, report_done
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -217,7 +217,8 @@ def before_upgrade(
         run(resize.prepare(has_certificate=check_login and _admin_certificate() is not None), until_terminated=True)
         if check_pods:  # again, because a drain can take hours
             await_safe_rollout(pods, timeout_s, say_once)
-    return _done(output, nodes, f"the StatefulSet can change to {nodes} pods")
+    report_done(output, {"nodes": nodes}, f"the StatefulSet can change to {nodes} pods")
+    return Exit.OK
 
 
 @app.command(name="after-upgrade", help_epilogue="")
@@ -236,18 +237,11 @@ def after_upgrade(
 
     resize = Resize(Pods(service, nodes), connected, seconds(timeout, "--timeout"), functools.cache(say))
     run(resize.finish(), until_terminated=True)
-    return _done(output, nodes, f"all {nodes} pods are members of the cluster")
+    report_done(output, {"nodes": nodes}, f"all {nodes} pods are members of the cluster")
+    return Exit.OK
 
 
 def _admin_certificate() -> Path | None:
     """Return the administrator's certificate, if the chart has mounted one."""
     path = Path(os.environ.get("CORGI_CERT_FILE", ""))
     return path if path.is_file() else None
-
-
-def _done(output: str, nodes: int, text: str) -> int:
-    if output == "json":
-        print_json({"nodes": nodes})
-    else:
-        say(text)
-    return Exit.OK

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected_to, run, settings_of
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json
+from corgi.cli.output import OutputOption, print_json, report_done
 from corgi.cli.terminal import one_line, say
 
 if TYPE_CHECKING:
@@ -103,10 +103,8 @@ def logout(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
             code = Exit.FAILURE
     elif was_saved and (session is None or session.access_token):
         say("warning: this login cannot be revoked, so it stays valid at the provider until it expires")
-    if output == "json":
-        print_json({"deleted": was_saved, "revoked": is_revoked})
-    else:
-        say(f"logged out of {endpoint.servers}" if was_saved else f"there is no saved login for {endpoint.servers}")
+    text = f"logged out of {endpoint.servers}" if was_saved else f"there is no saved login for {endpoint.servers}"
+    report_done(output, {"deleted": was_saved, "revoked": is_revoked}, text)
     return code
 
 

@@ -16,7 +16,7 @@ from cyclopts import App, Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table, stderr_console
+from corgi.cli.output import OutputOption, print_json, print_table, report_done, stderr_console
 from corgi.cli.terminal import format_duration, one_line, plural, say
 
 if TYPE_CHECKING:
@@ -444,10 +444,8 @@ def unfreeze(
             return names
 
     names = run(work())
-    if output == "json":
-        print_json({"topics": names})
-    else:
-        say(f"unfroze {plural(len(names), 'topic')}" if names else "no selected topic is frozen in this cluster")
+    text = f"unfroze {plural(len(names), 'topic')}" if names else "no selected topic is frozen in this cluster"
+    report_done(output, {"topics": names}, text)
 
 
 def _say(text: str) -> None:

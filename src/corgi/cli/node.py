@@ -13,7 +13,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli.cluster_tls import FOLDER, CaOption, open_cluster_folder
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import printable, say
 from corgi.server.layout import CONFIG_FILE, CONFIG_FOLDER, UNIT_FILE
 
@@ -254,10 +254,8 @@ def join(
     from corgi.server.joining import join_by_invitation
 
     node = join_by_invitation(file, folder, data, label)
-    if output == "json":
-        print_json({"node": node, "config": str(folder / CONFIG_FILE)})
-    else:
-        say(f"joined as node {node}; start {folder / UNIT_FILE}, or run: corgi server --config {folder / CONFIG_FILE}")
+    text = f"joined as node {node}; start {folder / UNIT_FILE}, or run: corgi server --config {folder / CONFIG_FILE}"
+    report_done(output, {"node": node, "config": str(folder / CONFIG_FILE)}, text)
     return Exit.OK
 
 

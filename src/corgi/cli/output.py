@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
-from corgi.cli.terminal import printable
+from corgi.cli.terminal import printable, say
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -30,6 +30,14 @@ def print_json(document: object) -> None:
     """Print one JSON document on one line and flush it, so that a pipe's reader receives it immediately."""
     sys.stdout.write(json.dumps(document, ensure_ascii=False) + "\n")
     sys.stdout.flush()
+
+
+def report_done(output: str, document: object, text: str) -> None:
+    """Report what a command has done: as a JSON document, or as a message on stderr."""
+    if output == "json":
+        print_json(document)
+    else:
+        say(text)
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str = "") -> None:

@@ -14,7 +14,7 @@ from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
-from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, table_in_place
+from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done, table_in_place
 from corgi.cli.queue_controls import GroupOption
 from corgi.cli.terminal import plural, printable, say
 
@@ -274,10 +274,8 @@ def purge(
             return await mq.queues.purge(topic, key, group=group)
 
     count = run(work())
-    if output == "json":
-        print_json({"purged": count})
-    else:
-        say(f"purged {plural(count, 'message')} of {topic if key is None else key} for consumer group {group}")
+    text = f"purged {plural(count, 'message')} of {topic if key is None else key} for consumer group {group}"
+    report_done(output, {"purged": count}, text)
     return Exit.OK
 
 

@@ -10,7 +10,7 @@ from cyclopts import App, Parameter
 
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
+from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -84,10 +84,7 @@ def put(
             )
 
     schedule = run(work())
-    if output == "json":
-        print_json(_document(schedule))
-    else:
-        say(f"schedule {name} publishes to {topic}, next at {_local(schedule.next)}")
+    report_done(output, _document(schedule), f"schedule {name} publishes to {topic}, next at {_local(schedule.next)}")
     return Exit.OK
 
 
@@ -159,10 +156,9 @@ def fire(
             return await mq.schedules.fire(name, topic)
 
     receipt = run(work())
-    if output == "json":
-        print_json({"fired": name, "topic": receipt.topic, "partition": receipt.partition, "offset": receipt.offset})
-    else:
-        say(f"schedule {name} published to {receipt.topic}/{receipt.partition} at offset {receipt.offset}")
+    text = f"schedule {name} published to {receipt.topic}/{receipt.partition} at offset {receipt.offset}"
+    fired = {"fired": name, "topic": receipt.topic, "partition": receipt.partition, "offset": receipt.offset}
+    report_done(output, fired, text)
     return Exit.OK
 
 
@@ -189,10 +185,7 @@ def delete(
             await mq.schedules.delete(name, topic)
 
     run(work())
-    if output == "json":
-        print_json({"deleted": name})
-    else:
-        say(f"deleted schedule {name}")
+    report_done(output, {"deleted": name}, f"deleted schedule {name}")
     return Exit.OK
 
 

@@ -13,7 +13,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.progress import progress_bar
 from corgi.cli.terminal import format_bytes, plural, printable, say
 
@@ -177,7 +177,8 @@ def take_over(*, force: Flag = False, cluster: ClusterOption = None, output: Out
         return groups
 
     groups = _ask(cluster, work)
-    return _report_change(groups, f"this cluster owns the objects of {plural(len(groups), 'Paxos group')}", output)
+    report_done(output, {"groups": groups}, f"this cluster owns the objects of {plural(len(groups), 'Paxos group')}")
+    return Exit.OK
 
 
 @app.command(help_epilogue="")
@@ -208,7 +209,8 @@ def detach(*, force: Flag = False, cluster: ClusterOption = None, output: Output
         return groups
 
     text = "new objects go into a folder of their own; the earlier ones stay readable until the original deletes them"
-    return _report_change(_ask(cluster, work), text, output)
+    report_done(output, {"groups": _ask(cluster, work)}, text)
+    return Exit.OK
 
 
 @app.command(help_epilogue="")
@@ -303,10 +305,8 @@ def cancel_move(*, cluster: ClusterOption = None, output: OutputOption = "table"
         return ""
 
     location = _ask(cluster, work)
-    if output == "json":
-        print_json({"location": location or None})
-    else:
-        say(f"all objects return to {location}; see: corgi store status" if location else "no move is in progress")
+    text = f"all objects return to {location}; see: corgi store status" if location else "no move is in progress"
+    report_done(output, {"location": location or None}, text)
     return Exit.OK
 
 
@@ -408,11 +408,3 @@ def _show_objects(objects: list[dict[str, Any]]) -> None:
     if objects:
         rows = [(o["topic"], o["partition"], f"{o['first']} to {o['last']}", o["state"], o["name"]) for o in objects]
         print_table(("topic", ">partition", "offsets", "state", "object"), rows)
-
-
-def _report_change(groups: list[GroupId], text: str, output: OutputOption) -> int:
-    if output == "json":
-        print_json({"groups": groups})
-    else:
-        say(text)
-    return Exit.OK

@@ -14,6 +14,15 @@ __all__ = [
 ]  # fmt: skip
 
 
+def is_declined(question: str) -> bool:
+    """Ask for confirmation on a terminal. Without one, nothing is asked or declined."""
+    if not (sys.stdin.isatty() and sys.stderr.isatty()):
+        return False
+    sys.stderr.write(f"{question} [y/N] ")
+    sys.stderr.flush()
+    return sys.stdin.readline().strip().lower() not in ("y", "yes")
+
+
 def say(text: str) -> None:
     """Write one or more lines to stderr. The text is dropped if stderr cannot be written."""
     try:

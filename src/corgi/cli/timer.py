@@ -8,7 +8,7 @@ from cyclopts import App
 
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
+from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -91,8 +91,5 @@ def cancel(
             await mq.timers.cancel(timer, topic=topic)
 
     run(work())
-    if output == "json":
-        print_json({"cancelled": timer})
-    else:
-        say(f"cancelled {timer}")
+    report_done(output, {"cancelled": timer}, f"cancelled {timer}")
     return Exit.OK

@@ -12,7 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli.cluster_gateway_keys import FILE, FileOption
 from corgi.cli.connection import ClusterOption
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
 from corgi.cli.user import call, local_time, print_records
 
@@ -148,10 +148,7 @@ def revoke(
     if token_id.startswith(ACCESS_KEY_PREFIX):
         token_id = _token_of(token_id, key_file)
     call(cluster, lambda mq: mq.tokens.revoke(token_id))
-    if output == "json":
-        print_json({"revoked": token_id})
-    else:
-        say(f"revoked the token {token_id}")
+    report_done(output, {"revoked": token_id}, f"revoked the token {token_id}")
     return Exit.OK
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import App, Parameter
@@ -10,8 +9,8 @@ from cyclopts import App, Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.terminal import plural, say
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
+from corgi.cli.terminal import is_declined, plural, say
 
 if TYPE_CHECKING:
     from corgi.client.messages import PartitionDescription, TopicDescription
@@ -119,10 +118,7 @@ def create(
             )  # fmt: skip
 
     topic = run(work())
-    if output == "json":
-        print_json(document(topic))
-    else:
-        say(f"created {topic.name} with {plural(len(topic.partitions), 'partition')}")
+    report_done(output, document(topic), f"created {topic.name} with {plural(len(topic.partitions), 'partition')}")
     return Exit.OK
 
 
@@ -245,10 +241,8 @@ def alter(
             return await mq.topics.alter(name, partitions=partitions, **_settings(config))
 
     topic = run(work())
-    if output == "json":
-        print_json(document(topic))
-    else:
-        say(f"{topic.name} has {plural(len(topic.partitions), 'partition')}, settings: {_shown(topic.config)}")
+    text = f"{topic.name} has {plural(len(topic.partitions), 'partition')}, settings: {_shown(topic.config)}"
+    report_done(output, document(topic), text)
     return Exit.OK
 
 
@@ -371,7 +365,7 @@ def delete(
     yes
         Do not ask for confirmation. The command asks only on a terminal.
     """
-    if not yes and sys.stdin.isatty() and sys.stderr.isatty() and not _confirm(name):
+    if not yes and is_declined(f"delete {name} and everything in it?"):
         say("nothing was deleted")
         return Exit.FAILURE
 
@@ -380,10 +374,7 @@ def delete(
             await mq.topics.delete(name)
 
     run(work())
-    if output == "json":
-        print_json({"deleted": name})
-    else:
-        say(f"deleted {name}")
+    report_done(output, {"deleted": name}, f"deleted {name}")
     return Exit.OK
 
 
@@ -427,12 +418,6 @@ def _settings(pairs: tuple[str, ...]) -> dict[str, Any]:
             raise CorgiError("invalid-argument", f"a topic has no setting {key!r}", hint="see: corgi topic --help")
         settings[key] = value or None
     return settings
-
-
-def _confirm(name: str) -> bool:
-    sys.stderr.write(f"delete {name} and everything in it? [y/N] ")
-    sys.stderr.flush()
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 def _shown(config: dict[str, str]) -> str:

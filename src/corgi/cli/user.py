@@ -27,7 +27,7 @@ from corgi.auth.credentials import (
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, endpoint_of, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
+from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -202,10 +202,7 @@ def remove(name: str, /, *, cluster: ClusterOption = None, output: OutputOption 
         The user.
     """
     call(cluster, lambda mq: mq.users.remove(name))
-    if output == "json":
-        print_json({"removed": name})
-    else:
-        say(f"removed the user {name}")
+    report_done(output, {"removed": name}, f"removed the user {name}")
     return Exit.OK
 
 
@@ -225,10 +222,8 @@ def lock_out(name: str, /, *, undo: Flag = False, cluster: ClusterOption = None,
         Let the subject log in again.
     """
     call(cluster, lambda mq: mq.users.unlock(name) if undo else mq.users.lock_out(name))
-    if output == "json":
-        print_json({"user": name, "locked_out": not undo})
-    else:
-        say(f"{name} may log in again" if undo else f"{name} is locked out")
+    text = f"{name} may log in again" if undo else f"{name} is locked out"
+    report_done(output, {"user": name, "locked_out": not undo}, text)
     return Exit.OK
 
 

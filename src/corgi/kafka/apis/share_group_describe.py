@@ -9,26 +9,12 @@ from corgi.base.errors import CorgiError
 from corgi.broker.consumers.share_groups import ShareMember
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call, bodies
-from corgi.kafka.codec import Body, Int16, Int32, Uuid
+from corgi.kafka.apis.consumer_group_describe import Assigned, Assignment, Request
+from corgi.kafka.codec import Body, Int16, Int32
 from corgi.kafka.errors import Code, share_group_code_of
 from corgi.kafka.results import results_of, too_many
 
 ASSIGNOR = "all"  # every member has every partition of its topics
-
-
-class Request(Body, frozen=True):
-    groups: tuple[str, ...]
-    operations: bool
-
-
-class Assigned(Body, frozen=True):
-    topic_id: Uuid
-    topic: str
-    partitions: tuple[Int32, ...]
-
-
-class Assignment(Body, frozen=True):
-    topics: tuple[Assigned, ...] = ()
 
 
 class Member(Body, frozen=True):
