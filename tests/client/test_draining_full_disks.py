@@ -10,6 +10,9 @@ from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_work
 
 import corgi
 from corgi.base.limits import KIB
+from corgi.contrib.jobs.lifecycle import follow_up_headers
+from corgi.contrib.jobs.results import ResultStore
+from corgi.contrib.jobs.workers import current_task
 
 pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=2, segment_bytes=256 * KIB, snapshot_segments=1)
 
@@ -64,6 +67,34 @@ async def test_results_are_stored_on_a_full_disk(virtual_cluster):
 
     run_worker(mq.run(handle, "jobs", group="workers", results=True))
     assert await job.result(timeout="30s") == b"done"
+
+
+async def test_only_a_running_task_stores_states_and_next_steps_on_a_full_disk(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("jobs", **SETTLED)
+    await mq.topics.create("others", **SETTLED)
+    await fill(lambda _: mq.publish("jobs", JOB))
+    store = ResultStore("states", 60)
+    assert await fill(lambda _: store.put(mq, "task", b"enqueued")) == 0
+    current_task.set(object())
+    await store.put(mq, "task", b"done")
+    await store.delete(mq, "task")
+    for topic in ("jobs", "others"):
+        await mq.publish(topic, JOB, headers=follow_up_headers("jobs/0@0", topic))
+    assert await fill(lambda _: store.put(mq, "task", JOB)) > 10
+    await mq.topics.delete("jobs")
+    await until(lambda: has_space(virtual_cluster))
+
+
+async def test_status_names_the_lag_that_keeps_a_disk_full(virtual_cluster):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("jobs", **SETTLED | {"min_compaction_lag_ms": 3_600_000})
+    await fill(lambda _: mq.publish("jobs", JOB))
+    assert (await mq.health())["warnings"] == []
+    await mq.queues.purge_all("jobs", group="workers")
+    assert "corgi topic alter jobs --config min_compaction_lag_ms=0" in " ".join((await mq.health())["warnings"])
+    await mq.topics.alter("jobs", min_compaction_lag_ms=0)
+    await until(lambda: has_space(virtual_cluster))
 
 
 async def test_letters_stop_at_the_end_of_their_part(virtual_cluster):

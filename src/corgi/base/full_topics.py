@@ -12,4 +12,4 @@ def is_needed_to_shrink(batch: Buffer, *, compacted: bool, queues: bool) -> bool
     if compacted:
         return all(record.value is None for record in iter_batch(batch, checked=True))
     headers = (dict(record.headers) for record in iter_batch(batch, checked=True))
-    return queues and all(RETRY_OF in names or FOLLOWS in names for names in headers)
+    return queues and all(RETRY_OF in names or names.get(FOLLOWS) for names in headers)

@@ -467,7 +467,8 @@ class DiskUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     topic: str
     bytes: int
     recent_bytes: int  # stored in the last hour
-    finished_bytes: int  # of settled jobs, in a queue without cleanup=settled
+    finished_bytes: int  # of settled jobs, in a queue without cleanup=settled or with a lag_ms
+    lag_ms: int = 0  # the min_compaction_lag_ms of a queue with cleanup=settled
 
 
 class HeldJobs(msgspec.Struct, frozen=True, array_like=True, gc=False):

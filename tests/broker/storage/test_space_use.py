@@ -6,8 +6,10 @@ import pytest
 import corgi
 from corgi.base import dead_letters
 from corgi.base.command import CommandKind, encode_append
+from corgi.base.full_topics import is_needed_to_shrink
 from corgi.base.records import encode_batch
 from corgi.broker.storage.space_use import SpaceUse, use_of
+from corgi.contrib.jobs.lifecycle import follow_up_headers
 from corgi.paxos.node_messages import Heartbeat, HeartbeatReply, before_level_8
 from corgi.wire.frame import encode_header
 
@@ -41,6 +43,12 @@ async def test_batch_is_new_unless_all_its_records_are_letters(virtual_cluster, 
     await mq.topics.create("events")
     meta = catalog(virtual_cluster)
     assert use_of(CommandKind.DATA, encode_append(meta.topics.get("events").topic, 0, batch), meta) is SpaceUse.MESSAGE
+
+
+@pytest.mark.parametrize(("topic", "is_exempt"), [("jobs", True), ("others", False)])
+def test_follow_up_exceeds_only_the_limit_of_its_own_queue(topic, is_exempt):
+    batch = encode_batch([(b"key", b"value", tuple(follow_up_headers("jobs/0@0", topic).items()), 1)])
+    assert is_needed_to_shrink(batch, compacted=False, queues=True) is is_exempt
 
 
 @pytest.mark.parametrize("kind", [Heartbeat, HeartbeatReply])

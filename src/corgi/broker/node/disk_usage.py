@@ -25,12 +25,15 @@ def disk_usage(groups: Sequence[Group], meta: Catalog, now_ms: int) -> tuple[Dis
     stored: Counter[TopicId] = Counter()
     recent: Counter[TopicId] = Counter()
     finished: Counter[TopicId] = Counter()
+    lags_ms: Counter[TopicId] = Counter()
     for machine, log in nlargest(PARTITIONS_MAX, logs, key=lambda pair: pair[1].bytes):
         if not log.count:
             continue
         stored[log.topic] += log.bytes
         recent[log.topic] += log.bytes_from(log.find_slot(machine.timeline.since(now_ms - RECENT_MS)), log.count)
-        if log.settings.queues and not log.settings.settling_groups:
+        if log.settings.settling_groups:
+            lags_ms[log.topic] = log.settings.min_compaction_lag_ms
+        if log.settings.queues and (lags_ms[log.topic] or not log.settings.settling_groups):
             finished[log.topic] += log.bytes - partition_size(machine, log).bytes
     listed = dict(recent.most_common(TOPICS_MAX) + finished.most_common(TOPICS_MAX))
-    return tuple([DiskUsage(topics[one].name, stored[one], recent[one], finished[one]) for one in listed])
+    return tuple([DiskUsage(topics[one].name, stored[one], recent[one], finished[one], lags_ms[one]) for one in listed])

@@ -17,7 +17,7 @@ from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, parse_header
 from corgi.base.command import Buffer, CommandKind, decode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, DELAY, FIRST_USER_TOPIC, TRANSACTIONS, TopicId
-from corgi.base.job_headers import RETRY_OF
+from corgi.base.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.job_results import RESULTS_SUFFIX, source_of
 from corgi.base.records import iter_batch
 from corgi.state.catalog import Catalog
@@ -34,7 +34,7 @@ class SpaceUse(IntEnum):
 
     FREEING = 0  # deletions, changes of settings and elections; the submitter declares it with ``frees_space``
     ORDINARY = 1  # everything without messages, such as leases, settlements and commits
-    RESULT = 2  # the messages that continue accepted ones: results, dead letters and retries
+    RESULT = 2  # the messages that continue accepted ones: results, dead letters, retries and follow-ups
     TIMER = 3  # delayed messages that have become due
     MESSAGE = 4  # new messages, and copies that use space before they free any
 
@@ -49,7 +49,7 @@ def use_of(kind: int, body: Buffer, meta: Catalog) -> SpaceUse:
 
 
 def is_new(topic: TopicId, batch: Buffer, meta: Catalog) -> bool:
-    """Return whether a batch for a user topic has new messages, and not only results, dead letters or retries."""
+    """Return whether a batch for a user topic has new messages, and not only ones that continue accepted work."""
     return not (_may_hold_results(topic, meta) or _continues_jobs(batch))
 
 
@@ -77,10 +77,10 @@ def _is_transactional(batch: Buffer) -> bool:
 
 
 def _continues_jobs(batch: Buffer) -> bool:
-    """Return whether every record is a dead letter, a record for a retry topic, or a framework's retry."""
+    """Return whether every record is a dead letter, a record for a retry topic, a retry or a follow-up."""
     try:
         names = (dict(record.headers).keys() for record in iter_batch(batch, checked=True))
-        return all(RETRY_OF in headers or headers >= _LETTER_HEADERS for headers in names)
+        return all(FOLLOWS in headers or RETRY_OF in headers or headers >= _LETTER_HEADERS for headers in names)
     except CorgiError:  # plain topics store batches without decoding them
         return False
 

@@ -39,8 +39,13 @@ def disk_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
     queues = {usage.topic: usage for usage in usages if 2 * usage.finished_bytes > usage.bytes}
     for name, usage in sorted(queues.items()):
         text = f"the queue {name} keeps {format_bytes(usage.finished_bytes)} of finished jobs"
-        command = f"corgi topic alter {name} --config cleanup=settled --config cleanup_groups=GROUPS"
-        warnings.append(("finished-jobs-kept", f"{text}; to delete them, name all its consumer groups in: {command}"))
+        alter = f"corgi topic alter {name} --config"
+        if usage.lag_ms:
+            text += f" for {format_duration(usage.lag_ms / 1000)}"
+            remedy = f"run: {alter} min_compaction_lag_ms=0"
+        else:
+            remedy = f"name all its consumer groups in: {alter} cleanup=settled --config cleanup_groups=GROUPS"
+        warnings.append(("finished-jobs-kept", f"{text}; to delete them, {remedy}"))
     return warnings
 
 

@@ -322,7 +322,7 @@ class CorgiBackend(private.Backend):
 
     @property
     def _results(self) -> jobs.ResultStore:
-        return self._shared(jobs.ResultStore, self._cluster.results, self.expires)
+        return self._shared(_worker_store, self._cluster.results, self.expires)
 
     @property
     def _chords(self) -> Chords:
@@ -385,6 +385,10 @@ class CorgiBackend(private.Backend):
         """Return whether a worker is calling. It may have loaded this backend only for its first task."""
         task = self.app.current_worker_task
         return self.in_worker or (task is not None and not task.request.is_eager)
+
+
+def _worker_store(topic: str, expires_s: float | None) -> jobs.ResultStore:
+    return jobs.ResultStore(topic, expires_s, follows=True)
 
 
 def _store_retry(headers: Any, body: Any, **_: Any) -> None:

@@ -22,6 +22,7 @@ from celery import current_task
 
 from corgi import Corgi, CorgiError
 from corgi.base.end_notices import default_topic
+from corgi.base.job_headers import FOLLOW_UP
 from corgi.base.origin_headers import TIMER
 from corgi.contrib import jobs
 from corgi.contrib.celery import bodies, records
@@ -234,7 +235,8 @@ class Broker:
             kind, queues = None, [] if is_reply and not is_task and routing_key not in self.durable else [routing_key]
 
         def destination(topic: str, create: Callable[[], Awaitable[None]], **given: Any) -> Any:
-            marked = [*headers, *lifecycle.follow_up_headers(job, topic).items()]
+            is_control = exchange.endswith(".pidbox")  # a worker cannot start without it
+            marked = [*headers, *([FOLLOW_UP] if is_control else lifecycle.follow_up_headers(job, topic).items())]
             return topic, lambda timeout_s: jobs.creating(
                 partial(self._store, mq, topic, message, marked, timeout=timeout_s, **given), create
             )

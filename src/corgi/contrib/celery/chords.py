@@ -87,7 +87,7 @@ class Chords:
     def __init__(self, client: jobs.ProcessClient, topic: str, expires_s: float | None) -> None:
         self.tallies: dict[str, Tally] = {}  # least recently used first
         self._client = client
-        self._scratch = Scratch(topic, max(expires_s, ABANDONED_S) if expires_s else None)
+        self._scratch = Scratch(topic, max(expires_s, ABANDONED_S) if expires_s else None, follows=True)
         self._sweeping: asyncio.Task[None] | None = None
 
     async def set_size(self, mq: Corgi, chord: str, size: int) -> None:

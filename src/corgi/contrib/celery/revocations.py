@@ -26,7 +26,7 @@ class Revocations:
     """The time of each revocation, by task id."""
 
     def __init__(self, topic: str) -> None:
-        self._store = jobs.ResultStore(topic, KEPT_S)
+        self._store = jobs.ResultStore(topic, KEPT_S, follows=True)
 
     async def add(self, mq: Corgi, task_ids: list[str]) -> None:
         now = b"%d" % (time.time() * 1000)

@@ -14,6 +14,7 @@ import time
 from collections.abc import Sequence
 
 from corgi import Corgi
+from corgi.base.job_headers import FOLLOW_UP
 from corgi.contrib import jobs
 
 # The keys are JSON arrays that start with one of these.
@@ -77,7 +78,7 @@ class Routes:
         """Store the entries that differ from this copy. None deletes an entry."""
         for key, value in changes.items():
             if self._entries.get(key) != value:
-                await mq.publish(self._topic, value, key=json.dumps(key), partition=0)
+                await mq.publish(self._topic, value, key=json.dumps(key), partition=0, headers=[FOLLOW_UP])
                 self._apply(json.dumps(key).encode(), None if value is None else value.encode())
 
     def _apply(self, raw_key: bytes | None, value: bytes | None) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 
 from corgi import Corgi, CorgiError, Message
 from corgi._internal import group_warnings_to
+from corgi.base.job_headers import FOLLOW_UP
 from corgi.contrib import jobs
 
 logger = logging.getLogger("corgi.celery")
@@ -25,10 +26,12 @@ class Scratch:
     Args:
         topic: The topic.
         kept_s: How long a record that is never discarded is kept. None keeps it indefinitely.
+        follows: Whether the records continue accepted work, so that a full disk takes them.
     """
 
-    def __init__(self, topic: str, kept_s: float | None = ABANDONED_S) -> None:
+    def __init__(self, topic: str, kept_s: float | None = ABANDONED_S, *, follows: bool = False) -> None:
         self.topic = topic
+        self._headers = [FOLLOW_UP] if follows else None
         self._retention_ms = NO_LIMIT if kept_s is None else int(kept_s * 1000)
         self._checked = False
 
@@ -36,7 +39,9 @@ class Scratch:
         """Store a record durably, and return its offset."""
         if not self._checked:
             await self._ensure(mq)
-        receipt = await jobs.creating(lambda: mq.publish(self.topic, value, key=key), lambda: self._ensure(mq))
+        receipt = await jobs.creating(
+            lambda: mq.publish(self.topic, value, key=key, headers=self._headers), lambda: self._ensure(mq)
+        )
         return receipt.offset
 
     async def read(

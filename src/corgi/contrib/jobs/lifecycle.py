@@ -55,8 +55,10 @@ def retry_headers(retried_job: str) -> dict[str, bytes | None]:
 
 
 def follow_up_headers(running_job: str, topic: str) -> dict[str, bytes | None]:
-    """Return the headers of a task that a job sends. Its own queue accepts it when full, or could never drain."""
-    return {FOLLOWS: running_job.encode()} if running_job.startswith(f"{topic}/") else {}
+    """Return the headers of a task that a job sends. Full disks accept it, and so does the job's own full queue."""
+    if not running_job:
+        return {}
+    return {FOLLOWS: running_job.encode() if running_job.startswith(f"{topic}/") else b""}
 
 
 async def is_cancelled(mq: Corgi, running_job: str) -> bool:

@@ -13,8 +13,10 @@ from typing import Any
 
 from corgi import Corgi, CorgiError, Message
 from corgi._internal import publish_first
+from corgi.base.job_headers import FOLLOW_UP
 from corgi.contrib.jobs.connection import publish_timeout_s
 from corgi.contrib.jobs.topics import creating, ensure_topic
+from corgi.contrib.jobs.workers import current_task
 
 logger = logging.getLogger("corgi.jobs")
 EXPIRES_AT = "expires-at"  # the header with a value's expiry time, in milliseconds since 1970
@@ -28,10 +30,12 @@ class ResultStore:
         topic: The topic.
         expires_s: How long a value is kept by default. None keeps it until it is deleted.
         compact: Whether superseded values may be deleted. Without compaction, `changes` returns every value of a key.
+        follows: Whether every write continues accepted work, so that a full disk takes it. A running task's always do.
     """
 
-    def __init__(self, topic: str, expires_s: float | None, *, compact: bool = True) -> None:
+    def __init__(self, topic: str, expires_s: float | None, *, compact: bool = True, follows: bool = False) -> None:
         self.topic = topic
+        self._follows = follows
         self._expires_s = expires_s or None
         self._settings: dict[str, Any] = {"cleanup": "compact,delete"} if compact else {"queues": True}
         self._checked_ms = 0  # the longest retention that the topic was checked for
@@ -67,7 +71,10 @@ class ResultStore:
         wanted_ms = _retention_ms(expires_s)
         if not _covers(self._checked_ms, wanted_ms):
             await self._ensure(mq, wanted_ms)
-        return expiry_headers(expires_s)
+        return [*(expiry_headers(expires_s) or ()), *self._marks()] or None
+
+    def _marks(self) -> list[tuple[str, bytes]]:
+        return [FOLLOW_UP] if self._follows or current_task.get() is not None else []
 
     async def get(self, mq: Corgi, key: str | bytes, *, wait_s: float | None = None) -> bytes | None:
         """Return the newest value of a key, or None. With `wait_s`, wait that long for the key to be written."""
@@ -89,7 +96,7 @@ class ResultStore:
 
     async def delete(self, mq: Corgi, key: str | bytes) -> None:
         """Delete a key's value, if it has one."""
-        await creating(lambda: mq.publish(self.topic, None, key=key), lambda: self.create(mq))
+        await creating(lambda: mq.publish(self.topic, None, key=key, headers=self._marks()), lambda: self.create(mq))
 
     async def create(self, mq: Corgi, expires_s: float | None = None) -> None:
         """Create the topic, unless it exists. `expires_s` overrides the store's default."""
