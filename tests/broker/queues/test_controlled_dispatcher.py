@@ -39,6 +39,16 @@ def test_the_state_of_key_rates_is_bounded(monkeypatch: pytest.MonkeyPatch) -> N
     assert [limits.of(key, 1).allowance(1) for key in (19, 0)] == [0, 1]
 
 
+@pytest.mark.parametrize(("refunded", "allowed"), [(0, 0), (1, 1)])
+def test_lower_key_rate_delays_only_a_key_that_has_had_a_message(refunded, allowed):
+    limits = rates.KeyRateLimits(250)
+    limit = limits.of(1, 0)
+    limit.charge(limit.allowance(0))
+    limit.charge(-refunded)
+    limits.interval_ms = 3_600_000
+    assert limits.of(1, 100).allowance(100) == allowed
+
+
 def test_partitions_share_a_rate_by_their_backlogs() -> None:
     assert shares_of({}, 2, 100) == [0.5, 0.5]
     assert shares_of({0: 5_000, 1: 100}, 3, 100) == [0.5, 0.5, 1 / 3]

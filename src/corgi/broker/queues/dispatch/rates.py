@@ -63,7 +63,9 @@ class KeyRateLimits:
 
     def of(self, key: int, now_ms: int) -> RateLimit:
         limits = self._limits
-        limit = limits.pop(key, None) or RateLimit(self.interval_ms)
+        limit = limits.pop(key, None)
+        if limit is None or (limit.interval_ms != self.interval_ms and limit.allowance(now_ms)):
+            limit = RateLimit(self.interval_ms)  # after a refund, the old limit's time is not that of a message
         for _ in range(min(len(limits), 2)):
             if len(limits) >= KEYS_MAX or next(iter(limits.values())).is_idle(now_ms):
                 limits.popitem(last=False)
