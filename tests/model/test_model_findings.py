@@ -521,6 +521,21 @@ def test_returned_jobs_do_not_use_the_rates_of_their_keys(kind):
     )
 
 
+def test_age_of_a_delayed_job_counts_from_its_due_time():
+    JobRun.check(Publish(1, delay_s=14.0), Wait(), Alter("queue_age_ms", 16_000), Wait(), StartWorker(2))
+
+
+def test_stop_frees_the_key_of_a_cancelled_thread():
+    JobRun.check(
+        StartWorker(worker=1, kind="threads"),
+        Publish(job=2, key="b"),
+        StartWorker(worker=3),
+        Publish(job=4, key="b"),
+        Cancel(job=2),
+        StopWorker(worker=1),
+    )
+
+
 def test_retried_copy_passes_a_later_filter():
     JobRun.check(
         StartWorker(worker=3),

@@ -136,6 +136,8 @@ class JobModel(State, kw_only=True):
     def fire(self, timers):
         for job in sorted(timers, key=lambda timer: timer.due):
             self.timers.remove(job)
+            if job.due <= self.now:  # its timestamp is its due time, unless it is fired early
+                job.stored_at = job.due
             job.due = inf
             self.add(job)
 
@@ -158,8 +160,8 @@ class JobModel(State, kw_only=True):
         self.fire([job for job in self.timers if job.due <= self.now])
         for schedule in self.schedules.values():
             if schedule.due <= self.now:
+                self.add(Job(schedule.value, schedule.value, schedule.key, stored_at=schedule.due))
                 schedule.due = inf
-                self.add(Job(schedule.value, schedule.value, schedule.key))
         for group in self.groups:
             for job, view in self.running(group):
                 if view.lease_ends <= self.now:

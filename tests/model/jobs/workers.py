@@ -2,6 +2,7 @@
 
 import asyncio
 from functools import partial
+from math import inf
 from random import Random
 from typing import Any, NamedTuple
 
@@ -10,6 +11,7 @@ from model.jobs.records import ATTEMPTS, ELSEWHERE, OUTPUTS, RECEIVER_KINDS, RES
 from model.states import Mismatch
 
 PADDING_BYTES = 1_500  # of a job that a handler returns, so that several need more than one small batch
+GRACE_S = 0.5  # of a stop
 
 
 class Order(NamedTuple):
@@ -39,6 +41,7 @@ class Consumer:
         self._run = run
         self._step = step
         self._stop = asyncio.Event()
+        self._gives_up_at = inf
         self._attempts = {}
         self._abandoned = set()  # the attempts that the model no longer counts as running
         self._has_left = False
@@ -47,6 +50,7 @@ class Consumer:
 
     async def stop(self):
         self._stop.set()
+        self._gives_up_at = self._run.site.now() + GRACE_S
         self._run.stopping.append(self)
         try:
             await self.task
@@ -56,7 +60,9 @@ class Consumer:
     def report_abandoned_threads(self):
         """A thread cannot be interrupted. Once it is notified, its job may start again, even before ``run`` returns."""
         for seen, attempt in list(self._attempts.items()):
-            if self._step.kind == "threads" and attempt.message.abandoned and seen not in self._abandoned:
+            is_overdue = attempt.message.cancelled and self._run.site.now() >= self._gives_up_at  # it stays "cancelled"
+            is_abandoned = attempt.message.abandoned or is_overdue
+            if self._step.kind == "threads" and is_abandoned and seen not in self._abandoned:
                 self._abandoned.add(seen)
                 self._report(f"abandons {seen.value}", partial(self._interrupted, seen))
 
@@ -96,7 +102,7 @@ class Consumer:
     async def _call_handlers(self):
         mq, step = self.mq, self._step
         options = {"group": step.group, "attempts": ATTEMPTS, "concurrency": step.slots}
-        options |= {"stop": self._stop, "rebalance_timeout": "500ms", "backoff": "10ms"}
+        options |= {"stop": self._stop, "rebalance_timeout": GRACE_S, "backoff": "10ms"}
         options |= self._run.site.worker_options
         match step.kind:
             case "batches":
