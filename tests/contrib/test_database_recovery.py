@@ -1,6 +1,7 @@
 """Offsets in a database after the cluster was restored or recovered, and uses its offsets again."""
 
 import asyncio
+import re
 import shutil
 import sys
 
@@ -105,11 +106,58 @@ async def test_restored_cluster_continues_from_the_offsets_of_the_original(tmp_p
             assert await handle(servers, database, topic, last=b"new") == [b"new"]
 
 
+async def restore(cluster, backup, cluster_id):
+    config = cluster.node(1).config
+    await command("backup", str(backup), "--cluster", cluster.native)
+    cluster.down(1)
+    cluster.wipe(1)
+    config.write_text(re.sub(r'cluster_id = "\w+"', f'cluster_id = "{cluster_id * 16}"', config.read_text()))
+    await command("backup", "restore", str(backup), "--config", str(config))
+    await cluster.up(1)
+
+
+async def recreate(servers, topic, *values):
+    async with corgi.connect(servers, request_timeout=PATIENCE_S) as mq:
+        await mq.topics.delete(topic)
+    await publish(servers, topic, *values)
+
+
+async def test_restored_topic_inherits_only_its_own_offset(tmp_path, engine):
+    database = Database(engine)
+    async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
+        servers = cluster.native
+        for topic in ("before", "after", "twice"):
+            await publish(servers, topic, b"old", b"older")
+            await handle(servers, database, topic, last=b"older")
+        await recreate(servers, "before", b"handled")
+        await handle(servers, database, "before", last=b"handled")
+        await restore(cluster, tmp_path / "first", "ab")
+
+        await publish(servers, "before", b"new")
+        assert await handle(servers, database, "before", last=b"new") == [b"new"]
+        database.set_offset("after", "after", 0, 2)
+        await recreate(servers, "after", b"1", b"2", b"3")
+        assert await handle(servers, database, "after", last=b"3") == [b"1", b"2", b"3"]
+
+        await publish(servers, "twice", b"kept", b"lost")
+        await handle(servers, database, "twice", last=b"lost")
+        with engine.begin() as connection:  # the database is restored too
+            rows = database.table.update().filter_by(cluster="ab" * 16, topic="twice")
+            connection.execute(rows.values(next_offset=3))
+        await restore(cluster, tmp_path / "second", "cd")
+        with pytest.raises(CorgiError, match=r"offsets \[2, 3\]"):
+            await handle(servers, database, "twice", last=b"lost")
+        database.set_offset("twice", "twice", 0, 3)
+        assert await handle(servers, database, "twice", last=b"lost") == [b"lost"]
+
+
 @pytest.mark.parametrize("is_standby", [True, False])
 async def test_only_a_promoted_topic_inherits_the_offset_of_another_cluster(engine, is_standby):
     database = Database(engine)
     async with Broker(groups=1) as first, Broker(groups=1) as second:
-        await publish(first.servers, "t", b"handled")
+        await publish(first.servers, "t", b"of a", b"deleted", b"topic")
+        await handle(first.servers, database, "t", last=b"topic")
+        await recreate(first.servers, "t", b"handled")
         await handle(first.servers, database, "t", last=b"handled")
         if is_standby:
             async with corgi.connect(first.servers) as source, corgi.connect(second.servers) as target:

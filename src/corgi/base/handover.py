@@ -38,6 +38,11 @@ def source_history(config: Mapping[str, str]) -> str:
     return history_id(cluster.removeprefix(CORGI_CLUSTER), topic.partition(".")[2])
 
 
+def source_topic_id(config: Mapping[str, str]) -> str:
+    """Return the ID of the topic from which a topic is or was copied, or ""."""
+    return config.get(mirrors.ORIGIN, "").rpartition("/")[2].partition(".")[0]
+
+
 def has_handed_over(history: str, configs: Iterable[Mapping[str, str]]) -> bool:
     """Return whether some of the topics with these settings are from that source, and all of those are promoted."""
     states = {config.get(mirrors.STATE) for config in configs if source_history(config) == history}

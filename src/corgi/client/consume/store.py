@@ -9,6 +9,7 @@ from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import error_text
 
 NOT_BEGUN = -1
+EarlierOffset = tuple[int, str] | tuple[int, str, int]
 
 
 class LocalUnit(NamedTuple):
@@ -51,8 +52,9 @@ class Store(Protocol):
 
     - `async offset_history(unit) -> str` and `async set_offset_history(unit, history)` read and write one text for each
       partition. It is "" at first, and when an operator has set the offset.
-    - `async earlier_offsets(unit) -> list[tuple[int, str]]` returns the offset and that text for each other cluster
-      that has an offset for the same consumer group, topic name and partition.
+    - `async earlier_offsets(unit) -> list[tuple[int, str, int]]` returns each offset that another cluster has for the
+      same consumer group, topic name and partition, with that text and its `topic_id`. The ID may be omitted, but a
+      deleted topic's offset can then be mistaken for that of a new one.
     - `async forget_owner(unit)` sets the partition's owner epoch to 0.
     """
 
@@ -101,7 +103,7 @@ class HistoryStore(Protocol):
 
     async def set_offset_history(self, unit: LocalUnit, history: str) -> None: ...
 
-    async def earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str]]: ...
+    async def earlier_offsets(self, unit: LocalUnit) -> Sequence[EarlierOffset]: ...
 
     async def forget_owner(self, unit: LocalUnit) -> None: ...
 

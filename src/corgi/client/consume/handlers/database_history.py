@@ -10,11 +10,13 @@ a promoted standby have another ID, and inherit the offset from the row of the c
 
 from __future__ import annotations
 
-from corgi.base import mirrors
+from collections.abc import Sequence
+
+from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.delivered import AssignedUnit
-from corgi.client.consume.store import NOT_BEGUN, HistoryStore, LocalUnit, Store
+from corgi.client.consume.store import NOT_BEGUN, EarlierOffset, HistoryStore, LocalUnit, Store
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import Cursors, CursorsReply
@@ -46,15 +48,15 @@ class DatabaseHistory:
         if self._store is None or not (earlier := await self._store.earlier_offsets(self._identity)):
             return NOT_BEGUN
         cursors = await self._cursors()
-        if not (cursors.restored or await self._is_promoted()):
-            return NOT_BEGUN  # unrelated clusters may share a database
+        if not (rows := await self._of_this_topic(earlier, is_restored=cursors.restored)):
+            return NOT_BEGUN
         committed = _committed(cursors)
-        offsets = {offset for offset, _ in earlier}
+        offsets = {row[0] for row in rows}
         latest = max(offsets)
-        is_trusted = not any(history for _, history in earlier)
+        is_trusted = not any(row[1] for row in rows)
         if latest == committed or (len(offsets) == 1 and (latest < committed or is_trusted)):
             return latest
-        raise self._outdated(latest, committed)
+        raise self._outdated(latest, committed) if latest > committed else self._ambiguous(sorted(offsets))
 
     async def forget_earlier_owner(self) -> bool:
         """Drop the stored owner epoch unless it is from this history, whose epochs can be lower. Return whether so."""
@@ -66,9 +68,27 @@ class DatabaseHistory:
     async def _cursors(self) -> CursorsReply:
         return await ask_for(self._shell, Cursors(self._identity.group, (self._unit.key,)), CursorsReply)
 
-    async def _is_promoted(self) -> bool:
-        topic = await Topics(self._shell).describe(self._unit.topic)
-        return topic.config.get(mirrors.STATE) == mirrors.PROMOTED
+    async def _of_this_topic(self, earlier: Sequence[EarlierOffset], *, is_restored: bool) -> Sequence[EarlierOffset]:
+        """Leave out the rows of deleted topics, and all rows in a cluster that continues no other.
+
+        A restore keeps a topic's ID. A standby knows only its source's, which has no row if that was a standby too.
+        """
+        config = (await Topics(self._shell).describe(self._unit.topic)).config
+        is_promoted = config.get(mirrors.STATE) == mirrors.PROMOTED
+        ids = {str(self._identity.topic_id)} if is_restored else set()
+        if is_promoted:
+            ids.add(handover.source_topic_id(config))
+        rows = [row for row in earlier if ids and (len(row) == 2 or str(row[2]) in ids)]
+        return earlier if is_promoted and not rows else rows
+
+    def _ambiguous(self, offsets: Sequence[int]) -> CorgiError:
+        unit = self._identity
+        return CorgiError(
+            "cluster-replaced",
+            f"the database has the offsets {offsets} of {unit.topic}/{unit.partition} from several earlier clusters",
+            hint=f"call database.set_offset({unit.group!r}, {unit.topic!r}, {unit.partition}, OFFSET) with the offset "
+            f"of the most recent one; database.checkpoints({unit.group!r}) lists them",
+        )
 
     def _outdated(self, offset: int, committed: int) -> CorgiError:
         unit = self._identity
