@@ -235,7 +235,9 @@ def _groups_of(
         objects.adopt(machine, live)
         yield machine, objects.without_objects(part.group, archive.values(part, live))
     for number in range(manifest.groups, first_groups):
-        yield Machine(GroupId(number), first_groups), ()
+        machine = Machine(GroupId(number), first_groups)
+        fence_old_clients(machine)
+        yield machine, ()
 
 
 def _declare_absent_objects(machine: Machine, part: GroupBackup) -> None:

@@ -86,6 +86,9 @@ def take(
 
     async def work() -> tuple[Manifest, Progress]:
         async with connected(cluster) as mq:
+            if in_memory := [one.name for one in await mq.topics.list() if one.config.get("durability") == "memory"]:
+                topics = f"{plural(len(in_memory), 'memory topic')}, such as {in_memory[0]}"
+                say(f"warning: the backup will lack the messages, schedules and consumer group controls of {topics}")
             with progress_bar("backing up") as show:
 
                 def report(now: Progress) -> None:

@@ -1,0 +1,49 @@
+"""Topics with durability="memory" in a backup, which has only their settings."""
+
+import asyncio
+import sys
+from asyncio.subprocess import PIPE
+
+import pytest
+from tests.server.founding_support import FixedCommandCluster
+
+import corgi
+from waiting import PATIENCE_S
+
+pytestmark = pytest.mark.long
+
+
+async def test_backup_warns_and_a_lost_job_gets_no_other_ending(tmp_path):
+    backup = tmp_path / "backup"
+    async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
+        config = cluster.node(1).config
+        async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
+            await mq.topics.create("durable")
+            await mq.topics.create("fast", kind="jobs", partitions=1, durability="memory", results="1d")
+            await mq.run(ignore, "fast", group="workers", results=True, until_idle=True)
+            warnings = await command("backup", backup, "--cluster", cluster.native)
+            lost = await mq.submit("fast", b"lost")
+        assert "fast" in warnings
+        assert "durable" not in warnings
+        cluster.down(1)
+        cluster.wipe(1)
+        config.write_text(config.read_text().replace(cluster.cluster_id, "ab" * 16))
+        await command("backup", "restore", backup, "--config", config)
+        await cluster.up(1)
+        async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
+            await mq.publish("fast", b"other")
+            await mq.run(ignore, "fast", group="workers", until_idle=True)
+            await mq.topics.trim("fast", "latest")
+            assert (await mq.job(lost.id).status()).state == "result_expired"
+
+
+async def ignore(_message):
+    pass
+
+
+async def command(*words):
+    """Run the command, and return its messages."""
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "corgi", *map(str, words), stderr=PIPE)
+    _, messages = await process.communicate()
+    assert process.returncode == 0, messages
+    return messages.decode()
