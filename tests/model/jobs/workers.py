@@ -59,10 +59,11 @@ class Consumer:
 
     def report_abandoned_threads(self):
         """A thread cannot be interrupted. Once it is notified, its job may start again, even before ``run`` returns."""
+        if self._step.kind != "threads":
+            return
         for seen, attempt in list(self._attempts.items()):
             is_overdue = attempt.message.cancelled and self._run.site.now() >= self._gives_up_at  # it stays "cancelled"
-            is_abandoned = attempt.message.abandoned or is_overdue
-            if self._step.kind == "threads" and is_abandoned and seen not in self._abandoned:
+            if (attempt.message.abandoned or is_overdue) and seen not in self._abandoned:
                 self._abandoned.add(seen)
                 self._report(f"abandons {seen.value}", partial(self._interrupted, seen))
 
