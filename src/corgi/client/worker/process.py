@@ -170,7 +170,9 @@ class Process:
 
     def _handle_signals(self) -> None:
         """A forked child, as in a ``multiprocessing`` pool, gets the usual handlers back."""
-        usual = {number: signal.signal(number, self._on_signal) for number in _SIGNALS}
+        has_own_handler = callable(signal.getsignal(signal.SIGTERM))  # installed when the application was imported
+        numbers = (signal.SIGINT,) if has_own_handler else _SIGNALS
+        usual = {number: signal.signal(number, self._on_signal) for number in numbers}
         signal.signal(_INTERRUPT, self._on_interrupt)
         os.register_at_fork(after_in_child=lambda: [signal.signal(*pair) for pair in usual.items()])
 

@@ -104,7 +104,7 @@ class BatchRunner(HandlerRunner):
 
     async def _work(self, attempt: Attempt) -> None:
         task = self._workers[attempt]
-        while not self._ended.is_set():
+        while not self._is_ending():
             if attempt.checked_at > self._gate.open_until:
                 await self._gate.wait()
             async with self._filling:
@@ -122,7 +122,7 @@ class BatchRunner(HandlerRunner):
         The second result is whether a short batch has left followers behind.
         """
         source, (size, wait_s, followers) = self._source, self._limits
-        while not self._ended.is_set():
+        while not self._is_ending():
             supply, now = source.supply(size, followers=followers), self._loop.time()
             self._due_at = min(self._due_at, now + wait_s) if supply.ready else inf
             if now >= self._due_at or self._is_complete(supply):

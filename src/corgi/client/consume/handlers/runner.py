@@ -240,6 +240,10 @@ class HandlerRunner:
                 self._threads.close()
             await self._source.close()
 
+    def _is_ending(self) -> bool:
+        """Return whether no more handlers may start. A process's stop sets ``_ended`` only some iterations later."""
+        return self._ended.is_set() or (self._supervised is not None and self._supervised.grace_s is not None)
+
     def _is_cancelled(self) -> bool:
         """Return whether a worker's cancellation is meant for the whole run.
 
@@ -269,7 +273,7 @@ class HandlerRunner:
             try:
                 if attempt.checked_at > gate.open_until:
                     await gate.wait()
-                    if self._ended.is_set():
+                    if self._is_ending():
                         return
                 message = take()
                 if message is None:
@@ -441,14 +445,14 @@ class HandlerRunner:
             with JobReport(self._report, attempt, self._clock):
                 return await self._invoke_in_time(attempt, copy, more)
         if not self._options.handler_timeout_s:
-            return await self._invoke(copy, more)
+            return await self._invoke(attempt, copy, more)
         return await self._invoke_in_time(attempt, copy, more)
 
     async def _invoke_in_time(self, attempt: Attempt, copy: object, more: tuple[object, ...]) -> object:
         timeout = attempt.timeout = asyncio.timeout(self._options.handler_timeout_s or None)
         try:
             async with timeout:
-                return await self._invoke(copy, more)
+                return await self._invoke(attempt, copy, more)
         except TimeoutError:
             if timeout.expired():
                 raise CorgiError("handler-timeout") from None
@@ -456,11 +460,11 @@ class HandlerRunner:
         finally:
             attempt.timeout = None
 
-    async def _invoke(self, copy: object, more: tuple[object, ...]) -> object:
+    async def _invoke(self, attempt: Attempt, copy: object, more: tuple[object, ...]) -> object:
         if self._threads is None:
             returned = self._handler(copy, *more)
         else:
-            returned = await self._threads.call(self._for_thread(copy), *more)
+            returned = await self._threads.call(attempt.timeout, self._for_thread(copy), *more)
         return await returned if returned is not None and inspect.isawaitable(returned) else returned
 
     @staticmethod

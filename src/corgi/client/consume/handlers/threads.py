@@ -141,12 +141,20 @@ class HandlerThreads:
                     self._freed.clear()
                     await self._freed.wait()
 
-    def call(self, *arguments: object) -> asyncio.Future[Any]:
-        """Start the handler in the caller's context, which carries the message's trace."""
+    async def call(self, timeout: asyncio.Timeout | None, *arguments: object) -> Any:
+        """Run the handler in the caller's context, which carries the message's trace.
+
+        A handler that has ended keeps its outcome if ``timeout`` expires, since a blocked loop learns of both at once.
+        """
         future = self._pool.submit(copy_context().run, self._handler, *arguments)
         self._busy += 1
         future.add_done_callback(self._finished_in_thread)
-        return asyncio.wrap_future(future, loop=self._loop)
+        try:
+            return await asyncio.wrap_future(future, loop=self._loop)
+        except asyncio.CancelledError:
+            if timeout is None or not timeout.expired() or not future.done() or future.cancelled():
+                raise
+        return future.result()
 
     def close(self) -> None:
         """Release the idle threads, without waiting for abandoned ones."""
