@@ -173,6 +173,18 @@ def test_stop_returns_the_job_of_a_thread_that_never_ends(start, client, name, f
         assert [job.attempt for job in receiver.receive(timeout=PATIENCE_S)] == [1]
 
 
+@pytest.mark.parametrize("target", ["command", "child"])
+def test_sigterm_stops_the_process_and_calls_a_handler_from_the_import(start, client, name, tmp_path, target):
+    (tmp_path / "app.py").write_text(APPLICATION + "signal.signal(signal.SIGTERM, lambda *_: log.info('signalled'))")
+    client.topics.create(name, queues=True)
+    client.publish(name, b"", key="k")
+    worker = start("app:plain", "--grace", "0s")
+    worker.wait_for("working")
+    os.kill(worker.wait_for("connected")["pid"] if target == "child" else worker.process.pid, signal.SIGTERM)
+    worker.wait_for("cleaned up")
+    assert len(worker.events("signalled")) == 1
+
+
 def test_stop_abandons_a_database_handler(start, client, name):
     client.topics.create(name, partitions=1)
     client.publish(name, b"")

@@ -71,6 +71,22 @@ async def test_grace_period_replaces_the_rebalance_timeout(mq, supervise, grace_
     assert (totals.handled, totals.failed) == (handled, 0)
 
 
+@pytest.mark.parametrize(("method", "options"), [("run", {}), ("run_batches", {"batch": 1})])
+async def test_no_job_starts_after_a_stop_that_follows_a_blocking_handler(mq, supervise, monkeypatch, method, options):
+    runs = supervise()
+    await publish(mq, b"a", b"b", b"c")
+    clock, blocked, late_starts = mq._shell.precise_time, [], []
+    monkeypatch.setattr(mq._shell, "precise_time", lambda: clock() + sum(blocked))
+
+    def handle(_):
+        late_starts.append(runs.is_stopping)
+        asyncio.get_running_loop().call_soon(runs.stop)
+        blocked.append(0.5)
+
+    await getattr(mq, method)(handle, "jobs", group="g", concurrency=1, **options)
+    assert late_starts == [False]
+
+
 @pytest.mark.parametrize("method", ["run", "run_batches"])
 async def test_slow_job_is_logged_once_while_it_runs(mq, supervise, caplog, method):
     runs = supervise(grace_s=0)

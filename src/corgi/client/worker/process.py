@@ -170,9 +170,9 @@ class Process:
 
     def _handle_signals(self) -> None:
         """A forked child, as in a ``multiprocessing`` pool, gets the usual handlers back."""
-        has_own_handler = callable(signal.getsignal(signal.SIGTERM))  # installed when the application was imported
-        numbers = (signal.SIGINT,) if has_own_handler else _SIGNALS
-        usual = {number: signal.signal(number, self._on_signal) for number in numbers}
+        usual = {number: signal.signal(number, self._on_signal) for number in _SIGNALS}
+        if callable(own := usual[signal.SIGTERM]):  # installed when the application was imported
+            signal.signal(signal.SIGTERM, lambda *arguments: [call(*arguments) for call in (self._on_signal, own)])
         signal.signal(_INTERRUPT, self._on_interrupt)
         os.register_at_fork(after_in_child=lambda: [signal.signal(*pair) for pair in usual.items()])
 

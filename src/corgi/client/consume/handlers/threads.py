@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import inspect
 import logging
 import threading
 from collections.abc import Callable
@@ -154,6 +155,8 @@ class HandlerThreads:
         except asyncio.CancelledError:
             if timeout is None or not timeout.expired() or not future.done() or future.cancelled():
                 raise
+        if inspect.isawaitable(future.result()):  # no time is left for it
+            raise TimeoutError
         return future.result()
 
     def close(self) -> None:
