@@ -11,12 +11,13 @@ class Isolation:
     def __init__(self) -> None:
         self.running: dict[Hashable, None] = {}
         self._alone = False
-        self._waiting: list[Callable[[], None]] = []
+        self.exclusive: object = None  # while this token is set, runs start no other job
+        self.waiting: dict[Callable[[], None], None] = {}
 
     def enter(self, suspect: Hashable, retry: Callable[[], None], *, alone: bool) -> bool:
         """Return whether the suspect may run now. If not, ``retry`` is called when no other is running."""
         if self.running and (alone or self._alone):
-            self._waiting.append(retry)
+            self.waiting[retry] = None
             return False
         self.running[suspect], self._alone = None, alone
         return True
@@ -24,6 +25,11 @@ class Isolation:
     def leave(self, suspect: Hashable) -> None:
         self.running.pop(suspect, None)
         if not self.running:
-            waiting, self._waiting = self._waiting, []
+            self.resume(self.exclusive)
+
+    def resume(self, token: object) -> None:
+        if token is self.exclusive:
+            self.exclusive = None
+            waiting, self.waiting = self.waiting, {}
             for retry in waiting:
                 retry()

@@ -143,16 +143,13 @@ class HandlerThreads:
                     await self._freed.wait()
 
     async def call(self, timeout: asyncio.Timeout | None, *arguments: object) -> Any:
-        """Run the handler in the caller's context, which carries the message's trace.
-
-        A handler that has ended keeps its outcome if ``timeout`` expires, since a blocked loop learns of both at once.
-        """
+        """Run the handler in the caller's context, which carries the message's trace."""
         future = self._pool.submit(copy_context().run, self._handler, *arguments)
         self._busy += 1
         future.add_done_callback(self._finished_in_thread)
         try:
             return await asyncio.wrap_future(future, loop=self._loop)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError:  # a blocked loop learns of the outcome and the timeout at once; the outcome wins
             if timeout is None or not timeout.expired() or not future.done() or future.cancelled():
                 raise
         if inspect.isawaitable(future.result()):  # no time is left for it
