@@ -343,7 +343,7 @@ class JobModel(State, kw_only=True):
         return not self._earlier(job, name)
 
     def _awaits_started_jobs(self, name):
-        """Return whether a suspect's last retry may be waiting for a worker's started jobs, which pauses that worker."""
+        """Return whether a suspect's last retry may be waiting for started jobs, which pauses its worker."""
         if not any(view.holder != POLLER for _, view in self.running(name)):
             return False
         last = [job for job, view in self.waiting(name) if view.suspect and view.attempts == ATTEMPTS - 1]
