@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.progress import progress_bar
@@ -291,11 +291,7 @@ def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
     """
     from corgi.backup.source import resume_restored
 
-    async def work() -> None:
-        async with connected(cluster) as mq:
-            await resume_restored(mq._shell)
-
-    run(work())
+    call(cluster, lambda mq: resume_restored(mq._shell))
     report_done(output, {"resumed": True}, "retention, timers and uploads are running")
     return Exit.OK
 

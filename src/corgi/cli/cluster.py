@@ -17,7 +17,7 @@ from corgi.cli import cluster_gateway_keys, cluster_tls
 from corgi.cli.cluster_recover import recover
 from corgi.cli.cluster_settings import settings
 from corgi.cli.cluster_tls import FOLDER, ExtraHostsOption, ValidOption, validity
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.feature_level import describe_level
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
@@ -315,11 +315,7 @@ def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
 
 def _set_paused(cluster: str | None, output: str, *, paused: bool) -> int:
-    async def work() -> None:
-        async with connected(cluster) as mq:
-            await (mq.nodes.pause() if paused else mq.nodes.resume())
-
-    run(work())
+    call(cluster, lambda mq: mq.nodes.pause() if paused else mq.nodes.resume())
     text = "moves are paused; to continue: corgi cluster resume" if paused else "moves resumed"
     report_done(output, {"paused": paused}, text)
     return Exit.OK

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import format_duration, plural, printable, say
@@ -54,12 +54,7 @@ def check(*, ca: Path | None = None, cluster: ClusterOption = None, output: Outp
     from corgi.client.admin.tls_report import check_tls
 
     differences = None if ca is None else open_cluster_folder(ca).differences
-
-    async def work() -> dict[str, Any]:
-        async with connected(cluster) as mq:
-            return await check_tls(mq, differences)
-
-    report = run(work())
+    report = call(cluster, lambda mq: check_tls(mq, differences))
     if output == "json":
         print_json(report)
     else:

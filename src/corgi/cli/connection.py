@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import signal
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from cyclopts import Parameter
@@ -84,6 +84,16 @@ async def _with_near_name(mq: Corgi, error: CorgiError) -> CorgiError:
             known = await (mq.topics.list() if error.code == "unknown-topic" else mq.groups.list())
             near = difflib.get_close_matches(named[1], [one.name for one in known], n=1)
     return CorgiError(error.code, error.message, hint=f"did you mean {near[0]!r}? Or {error.hint}") if near else error
+
+
+def call(cluster: str | None, work: Callable[[Corgi], Awaitable[T]]) -> T:
+    """Connect, run ``work`` and return its result."""
+
+    async def connect_and_work() -> T:
+        async with connected(cluster) as mq:
+            return await work(mq)
+
+    return run(connect_and_work())
 
 
 def run(work: Coroutine[Any, Any, T], *, until_terminated: bool = False) -> T:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.message_format import as_json, harmless
 from corgi.cli.output import OutputOption
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
-    from corgi.client.messages import Message
+    pass
 
 
 def get(
@@ -39,12 +39,7 @@ def get(
     wait
         How long to wait if the key has no value, such as 10s.
     """
-
-    async def work() -> Message[bytes] | None:
-        async with connected(cluster) as mq:
-            return await mq.get(topic, key, wait=wait)
-
-    message = run(work())
+    message = call(cluster, lambda mq: mq.get(topic, key, wait=wait))
     if output == "json":
         sys.stdout.buffer.write((b"null" if message is None else as_json(message)) + b"\n")
     elif message is None:

@@ -8,14 +8,14 @@ from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.cli import group_filter
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.sub import start_of
 from corgi.cli.terminal import format_duration, is_declined, plural, say
 
 if TYPE_CHECKING:
-    from corgi.client.admin.groups import GroupDescription, GroupSummary
+    from corgi.client.admin.groups import GroupDescription
     from corgi.client.admin.lateness import Lateness
 
 app = App(
@@ -44,12 +44,7 @@ def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
     kind is native, queues (a consumer group on a queue topic), classic or share
     (Kafka clients). The coordinator is a node id, or 0 during an election.
     """
-
-    async def work() -> list[GroupSummary]:
-        async with connected(cluster) as mq:
-            return await mq.groups.list()
-
-    groups = run(work())
+    groups = call(cluster, lambda mq: mq.groups.list())
     if output == "json":
         print_json(
             [
@@ -220,12 +215,7 @@ def delete(
     if not yes and is_declined(f"delete {group} and its committed offsets?"):
         say("nothing was deleted")
         return Exit.FAILURE
-
-    async def work() -> None:
-        async with connected(cluster) as mq:
-            await mq.groups.delete(group)
-
-    run(work())
+    call(cluster, lambda mq: mq.groups.delete(group))
     report_done(output, {"deleted": group}, f"deleted {group}")
     return Exit.OK
 

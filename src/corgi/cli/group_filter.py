@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from cyclopts import App
 
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
@@ -52,12 +52,7 @@ def set_(
     from corgi.base.filters import parse_filter
 
     parsed = parse_filter(rules)
-
-    async def work() -> None:
-        async with connected(cluster) as mq:
-            await mq.groups.set_filter(group, topic, parsed.rules)
-
-    run(work())
+    call(cluster, lambda mq: mq.groups.set_filter(group, topic, parsed.rules))
     text = f"{group} now gets only the messages of {topic} that match"
     report_done(output, {"group": group, "topic": topic, "filter": parsed.rules}, text)
     return Exit.OK
@@ -106,11 +101,6 @@ def remove(group: str, topic: str, /, *, cluster: ClusterOption = None, output: 
     topic
         The topic.
     """
-
-    async def work() -> None:
-        async with connected(cluster) as mq:
-            await mq.groups.remove_filter(group, topic)
-
-    run(work())
+    call(cluster, lambda mq: mq.groups.remove_filter(group, topic))
     report_done(output, {"group": group, "topic": topic, "filter": None}, f"{group} now gets all messages of {topic}")
     return Exit.OK

@@ -11,7 +11,7 @@ from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.cli.cluster_tls import FOLDER, CaOption, open_cluster_folder
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import printable, say
@@ -50,12 +50,7 @@ def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
     JSON: [{"node", "address", "label", "connected", "leaving", "groups", "leads",
     "coming", "going"}]. The last four fields count Paxos groups.
     """
-
-    async def work() -> tuple[ClusterNode, ...]:
-        async with connected(cluster) as mq:
-            return await mq.nodes.list()
-
-    nodes = run(work())
+    nodes = call(cluster, lambda mq: mq.nodes.list())
     if output == "json":
         print_json([{name: getattr(one, name) for name in one.__struct_fields__} for one in nodes])
         return Exit.OK
@@ -131,12 +126,7 @@ def safe_to_delete(folder: Path, /, *, cluster: ClusterOption = None, output: Ou
     from corgi.backup.old_folders import deletion_blockers
 
     path = folder.resolve()
-
-    async def work() -> list[str]:
-        async with connected(cluster) as mq:
-            return await deletion_blockers(mq, path)
-
-    reasons = run(work())
+    reasons = call(cluster, lambda mq: deletion_blockers(mq, path))
     if output == "json":
         print_json({"safe": not reasons, "reasons": reasons})
     else:
@@ -389,12 +379,7 @@ def remove(
     force
         Remove the node even if its spool holds messages.
     """
-
-    async def work() -> int | None:
-        async with connected(cluster) as mq:
-            return await mq.nodes.remove(node, force=force)
-
-    spooled = run(work())
+    spooled = call(cluster, lambda mq: mq.nodes.remove(node, force=force))
     if spooled != 0:
         verb = "did not answer, and may have" if spooled is None else "has"
         say(f"node {node} {verb} spooled messages: copy spool/ from its data folder to that of a stopped node")

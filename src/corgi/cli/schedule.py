@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import App, Parameter
 
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
     from corgi.client.admin.schedules import Schedule
-    from corgi.client.messages import Receipt
 
 app = App(
     name="schedule",
@@ -111,12 +109,7 @@ def list_(
     limit
         Maximum number of schedules to show, up to 10,000.
     """
-
-    async def work() -> Sequence[Schedule]:
-        async with connected(cluster) as mq:
-            return await mq.schedules.list(topic, limit=limit)
-
-    found = run(work())
+    found = call(cluster, lambda mq: mq.schedules.list(topic, limit=limit))
     if output == "json":
         print_json({"schedules": [_document(one) for one in found]})
     elif found:
@@ -150,12 +143,7 @@ def fire(
     topic
         Its topic, if several topics have a schedule of this name.
     """
-
-    async def work() -> Receipt:
-        async with connected(cluster) as mq:
-            return await mq.schedules.fire(name, topic)
-
-    receipt = run(work())
+    receipt = call(cluster, lambda mq: mq.schedules.fire(name, topic))
     text = f"schedule {name} published to {receipt.topic}/{receipt.partition} at offset {receipt.offset}"
     fired = {"fired": name, "topic": receipt.topic, "partition": receipt.partition, "offset": receipt.offset}
     report_done(output, fired, text)
@@ -179,12 +167,7 @@ def delete(
     topic
         Its topic, if several topics have a schedule of this name.
     """
-
-    async def work() -> None:
-        async with connected(cluster) as mq:
-            await mq.schedules.delete(name, topic)
-
-    run(work())
+    call(cluster, lambda mq: mq.schedules.delete(name, topic))
     report_done(output, {"deleted": name}, f"deleted schedule {name}")
     return Exit.OK
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from corgi.base.limits import MIB
 from corgi.base.memory import USES
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.feature_level import describe_level
 from corgi.cli.output import OutputOption, print_json, print_table
@@ -41,12 +41,7 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
     [node], "replicas": [node], "missing", "live_bytes"}], "moves": as in corgi
     cluster plan, "paused", "feature_level": as in corgi cluster level}
     """
-
-    async def work() -> dict[str, Any]:
-        async with connected(cluster) as mq:
-            return await check_health(mq)
-
-    document = run(work())
+    document = call(cluster, check_health)
     if output == "json":
         print_json(document)
     else:

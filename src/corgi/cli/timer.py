@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 from cyclopts import App
 
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
-    from corgi.client.publish.timers import TimerList
+    pass
 
 app = App(
     name="timer",
@@ -48,12 +48,7 @@ def list_(
     limit
         Maximum number of messages to show, up to 10,000.
     """
-
-    async def work() -> TimerList:
-        async with connected(cluster) as mq:
-            return await mq.timers.list(topic, limit=limit)
-
-    found = run(work())
+    found = call(cluster, lambda mq: mq.timers.list(topic, limit=limit))
     if output == "json":
         timers = [
             {"id": one.id, "topic": one.topic, "partition": one.partition, "due_ms": one.due} for one in found.next
@@ -85,11 +80,6 @@ def cancel(
     topic
         The topic of a message that was published with a timer ID.
     """
-
-    async def work() -> None:
-        async with connected(cluster) as mq:
-            await mq.timers.cancel(timer, topic=topic)
-
-    run(work())
+    call(cluster, lambda mq: mq.timers.cancel(timer, topic=topic))
     report_done(output, {"cancelled": timer}, f"cancelled {timer}")
     return Exit.OK

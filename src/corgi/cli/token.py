@@ -10,11 +10,11 @@ from cyclopts import App, Parameter
 from corgi.auth.tokens import ACCESS_KEY_PREFIX
 from corgi.base.errors import CorgiError
 from corgi.cli.cluster_gateway_keys import FILE, FileOption
-from corgi.cli.connection import ClusterOption
+from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
-from corgi.cli.user import call, local_time, print_records
+from corgi.cli.user import local_time, print_records
 
 app = App(
     name="token",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import is_declined, plural, say
@@ -140,12 +140,7 @@ def list_(
     system
         Include Corgi's internal topics.
     """
-
-    async def work() -> list[TopicDescription]:
-        async with connected(cluster) as mq:
-            return await mq.topics.list(system=system)
-
-    topics = run(work())
+    topics = call(cluster, lambda mq: mq.topics.list(system=system))
     if output == "json":
         print_json([document(topic) for topic in topics])
     elif topics:
@@ -174,12 +169,7 @@ def describe(name: str, /, *, cluster: ClusterOption = None, output: OutputOptio
     name
         The topic.
     """
-
-    async def work() -> TopicDescription:
-        async with connected(cluster) as mq:
-            return await mq.topics.describe(name)
-
-    topic = run(work())
+    topic = call(cluster, lambda mq: mq.topics.describe(name))
     if output == "json":
         print_json(document(topic, offsets=True))
         return Exit.OK
@@ -235,12 +225,7 @@ def alter(
     config = (*config, *(f"{key}={value}" for key, value in named.items() if value))
     if not partitions and not config:
         raise CorgiError("invalid-argument", "no change was requested", hint="use --partitions or --config")
-
-    async def work() -> TopicDescription:
-        async with connected(cluster) as mq:
-            return await mq.topics.alter(name, partitions=partitions, **_settings(config))
-
-    topic = run(work())
+    topic = call(cluster, lambda mq: mq.topics.alter(name, partitions=partitions, **_settings(config)))
     text = f"{topic.name} has {plural(len(topic.partitions), 'partition')}, settings: {_shown(topic.config)}"
     report_done(output, document(topic), text)
     return Exit.OK
@@ -328,12 +313,7 @@ def free_dedup_id(
     partition
         The partition with which it was published, if any.
     """
-
-    async def work() -> bool:
-        async with connected(cluster) as mq:
-            return await mq.topics.free_dedup_id(name, dedup_id, key=key, partition=partition)
-
-    freed = run(work())
+    freed = call(cluster, lambda mq: mq.topics.free_dedup_id(name, dedup_id, key=key, partition=partition))
     if output == "json":
         print_json({"freed": freed})
     elif freed:
@@ -368,12 +348,7 @@ def delete(
     if not yes and is_declined(f"delete {name} and everything in it?"):
         say("nothing was deleted")
         return Exit.FAILURE
-
-    async def work() -> None:
-        async with connected(cluster) as mq:
-            await mq.topics.delete(name)
-
-    run(work())
+    call(cluster, lambda mq: mq.topics.delete(name))
     report_done(output, {"deleted": name}, f"deleted {name}")
     return Exit.OK
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import App, Parameter
 
@@ -25,7 +25,7 @@ from corgi.auth.credentials import (
     credential_of,
 )
 from corgi.base.errors import CorgiError
-from corgi.cli.connection import ClusterOption, connected, endpoint_of, run
+from corgi.cli.connection import ClusterOption, call, endpoint_of, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
@@ -44,7 +44,6 @@ corgi user add billing --publish invoices --consume 'orders.*'
 corgi user list""",
     help_format="plaintext",
 )
-T = TypeVar("T")
 Flag = Annotated[bool, Parameter(negative=())]
 Patterns = Annotated[list[str], Parameter(negative=())]
 _BOTH = (SCRAM_SHA_256, SCRAM_SHA_512)
@@ -535,16 +534,6 @@ def entry(
     if superuser:
         print("superuser = true")
     return Exit.OK
-
-
-def call(cluster: str | None, work: Callable[[Corgi], Awaitable[T]]) -> T:
-    """Connect, run ``work`` and return its result."""
-
-    async def connect_and_work() -> T:
-        async with connected(cluster) as mq:
-            return await work(mq)
-
-    return run(connect_and_work())
 
 
 def print_records(records: object) -> None:
