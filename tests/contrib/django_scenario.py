@@ -1,9 +1,14 @@
 """Tasks and checks that need a configured Django. ``test_task_adapters`` runs ``check`` in a new process."""
 
+import multiprocessing
+import signal
+import sys
 import threading
+import time
 from datetime import timedelta
 
 import django_app
+import pytest
 from django.core.management import execute_from_command_line
 from django.db import transaction
 from django.utils import timezone
@@ -33,6 +38,38 @@ def overtaken(context, fails):
         raise ValueError
 
 
+@django_app.task()
+def spoil(items, *, options, fails):
+    items.append(object())
+    options.clear()
+    if fails:
+        raise ValueError
+
+
+@django_app.task()
+def quote(text):
+    raise ValueError(text)
+
+
+@django_app.task()
+def measure(text):
+    return len(text)
+
+
+@django_app.task()
+def inflate():
+    return "x" * (9 << 20)
+
+
+@django_app.task()
+def terminate_child():
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(PATIENCE_S / 4,))
+    child.start()
+    child.terminate()
+    child.join()
+    return child.exitcode
+
+
 def is_finished(result):
     result.refresh()
     return result.is_finished
@@ -46,10 +83,13 @@ def finished(result):
 def check():
     check_late_ending(fails=True)
     check_late_ending(fails=False)
+    check_retry_of_shortened_status()
     check_exhausted_task()
     check_order_and_failures()
     check_errors()
     check_example()
+    check_unruly_tasks()
+    check_dead_thread()
 
 
 def work():
@@ -71,11 +111,24 @@ def check_late_ending(*, fails):
     assert result.worker_ids[-1] == "other"
 
 
+def check_retry_of_shortened_status():
+    result = measure.enqueue("abc")
+    backend = measure.get_backend()
+    backend.save(backend.load(result.id) | {"args": None, "kwargs": None})
+    use_an_attempt()
+    work_until(lambda: is_finished(result))
+    assert result.return_value == 3
+
+
+def use_an_attempt():
+    with corgi.connect_sync() as mq, mq.receiver("django.default", group="workers") as receiver:
+        receiver.receive()[0].retry(after=0.001).result()
+
+
 def check_exhausted_task():
     position.get_backend().settings["CRASHES"] = 1
     exhausted = position.enqueue()
-    with corgi.connect_sync() as mq, mq.receiver("django.default", group="workers") as receiver:
-        receiver.receive()[0].retry(after=0.001).result()
+    use_an_attempt()
     work_until(lambda: is_finished(exhausted))
     assert exhausted.errors[0].exception_class.__name__ == "WorkerLostError"
     ran.clear()
@@ -107,6 +160,29 @@ def check_errors():
     except exceptions.TaskException as error:
         code = error.code
     assert code == "record-too-large"
+
+
+def check_unruly_tasks():
+    spoiled = [spoil.enqueue([1], options={"to": "ada"}, fails=fails) for fails in (False, True)]
+    large = quote.enqueue("x" * ((8 << 20) - 50_000))
+    inflated, parent = inflate.enqueue(), terminate_child.enqueue()
+    work_until(lambda: {result.id for result in (*spoiled, large, inflated, parent)} <= set(ran))
+    stored = [spoil.get_result(result.id) for result in spoiled]
+    assert [result.status for result in stored] == ["SUCCESSFUL", "FAILED"]
+    assert [(result.args, result.kwargs["options"]) for result in stored] == [([[1]], {"to": "ada"})] * 2
+    assert finished(large).errors[0].exception_class is ValueError
+    assert "record-too-large" in finished(inflated).errors[0].traceback
+    assert finished(parent).return_value == -signal.SIGTERM
+
+
+def check_dead_thread():
+    def leave(**_):
+        sys.exit(0)
+
+    signals.task_finished.connect(leave)
+    quote.enqueue("fails")
+    with pytest.raises(RuntimeError, match="a thread of the worker has failed"):
+        work_until(lambda: False)
 
 
 def check_example():

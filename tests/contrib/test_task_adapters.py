@@ -433,7 +433,7 @@ def test_django_priorities_delays_transactions_and_failures(monkeypatch):
     program = [sys.executable, "-c", "import django_scenario; django_scenario.check()"]
     done = subprocess.run(program, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert (done.returncode, done.stdout) == (0, "2.0\n"), done.stderr
-    assert failures("django.default", 1)[1][-1] == DIVISION
+    assert DIVISION in failures("django.default", 1)[1]
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -42,6 +42,7 @@ settings.configure(
 django.setup()
 
 from corgi.contrib.django.framework import exceptions, signals, tasks  # noqa: E402 - it reads the settings
+from corgi.contrib.django.outbox.relaying import RelayThread  # noqa: E402
 from corgi.contrib.django.outbox.statements import Statements  # noqa: E402
 from corgi.contrib.django.worker import Worker  # noqa: E402
 
@@ -145,6 +146,10 @@ def check_pool(mq):
         connection.close()
         eventually_sync(lambda: len(ran) == 2)
     connection.close_pool()
+    relay = RelayThread(note.get_backend().outbox)
+    assert relay.has_caught_up(PATIENCE_S)
+    assert connection.pool.closed  # a fork would share its connections
+    relay.stop()
 
 
 def check_open_transaction(mq):

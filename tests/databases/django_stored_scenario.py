@@ -2,10 +2,12 @@
 
 import json
 import os
+import time
 from datetime import timedelta
 from importlib.util import find_spec
 from io import StringIO
-from tempfile import NamedTemporaryFile
+from tempfile import NamedTemporaryFile, TemporaryDirectory
+from unittest.mock import patch
 
 import django
 import pymysql
@@ -18,19 +20,24 @@ from django.utils import timezone
 import corgi
 from corgi.contrib.jobs import process_client
 from corgi.contrib.jobs.workers import TIMEOUTS
+from corgi.contrib.stored_outbox import relay
 from waiting import PATIENCE_S, eventually_sync
 
 PREFIX = os.environ["OUTBOX_PREFIX"]
 OPTIONS = {"STORED_OUTBOX": True, "PREFIX": PREFIX}
 BACKEND = "corgi.contrib.django.CorgiBackend"
+DIRECTORY = TemporaryDirectory()
+OTHER_DATABASE = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{DIRECTORY.name}/other"}
 TIMEOUTS.update(dict.fromkeys(TIMEOUTS, PATIENCE_S))
 if find_spec("MySQLdb") is None:
     pymysql.install_as_MySQLdb()
 settings.configure(
     INSTALLED_APPS=["corgi.contrib.django", "corgi.contrib.django.stored_outbox"],
-    DATABASES={"default": json.loads(os.environ["OUTBOX_DATABASE"])},
+    DATABASES={"default": json.loads(os.environ["OUTBOX_DATABASE"]), "other": OTHER_DATABASE},
     TASKS={
         "default": {"BACKEND": BACKEND, "OPTIONS": OPTIONS},
+        "quiet": {"BACKEND": BACKEND, "OPTIONS": OPTIONS | {"RELAY": False}},
+        "other": {"BACKEND": BACKEND, "OPTIONS": OPTIONS | {"DATABASE": "other"}},
         "down": {"BACKEND": BACKEND, "OPTIONS": OPTIONS | {"URL": os.environ["OUTBOX_DOWN"]}},
     },
 )
@@ -46,8 +53,14 @@ def note(text):
     ran.append(text)
 
 
-def unsent():
-    call_command("corgi_outbox", "status", stdout=(output := StringIO()))
+@tasks.task
+def follow_up():
+    time.sleep(0.1)  # until the relay has found the table empty
+    note.using(backend="quiet").enqueue("follow-up")
+
+
+def unsent(backend="default"):
+    call_command("corgi_outbox", "status", backend=backend, stdout=(output := StringIO()))
     return json.loads(output.getvalue())["unsent"]
 
 
@@ -61,6 +74,27 @@ def check_search_path():
         cursor.execute("DROP TABLE tenant.corgi_stored_outbox")
         note.enqueue("in the shared table")
         transaction.set_rollback(True)
+
+
+def check_burst():
+    follow_up.enqueue()
+    with patch.object(relay, "POLL_GROWTH", 1000), patch.object(relay, "POLL_S_MAX", PATIENCE_S):
+        call_command("corgi_worker", burst=True, threads=1)
+    assert "follow-up" in ran
+
+
+def check_closed_pool():
+    """A process closes its pool before it forks."""
+    connection.close()
+    connection.close_pool()
+    assert note.get_backend().stored_outbox.relay().flush(PATIENCE_S)
+    assert connection.pool.closed
+
+
+def check_other_database():
+    call_command("migrate", database="other", verbosity=0)
+    note.using(backend="other").enqueue("from another database")
+    eventually_sync(lambda: not unsent("other"))
 
 
 def check():
@@ -87,6 +121,7 @@ def check():
     assert note.get_result(committed.id).is_finished
     with corgi.connect_sync(request_timeout=PATIENCE_S) as mq:
         assert int(mq.topics.describe(f"{PREFIX}-results").config["retention_ms"]) > 30 * 86_400_000
+    check_burst()
 
     process_client.close_clients()  # and with them the worker's relay
     waiting = note.enqueue("sent by the application")
@@ -95,4 +130,7 @@ def check():
     with NamedTemporaryFile(suffix=".json") as dump:
         call_command("dumpdata", output=dump.name)
         call_command("loaddata", dump.name, verbosity=0)
+    if connection.settings_dict["OPTIONS"].get("pool"):
+        check_closed_pool()
+    check_other_database()
     connection.close()

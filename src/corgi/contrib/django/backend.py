@@ -62,6 +62,7 @@ _DEFAULTS: dict[str, Any] = {
 }
 _NORMAL_LEVEL = 7
 _ID_CHARACTERS_MAX = 64
+_SHORT_TRACEBACK_CHARACTERS = 2_000
 
 
 class BackendError(FrameworkError, exceptions.TaskException):  # type: ignore[misc]
@@ -93,7 +94,8 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
             self.outbox = Outbox(self.client, database, f"{self.prefix}-outbox")
         self.stored_outbox: StoredOutbox | None = None
         if self.settings["STORED_OUTBOX"]:
-            producer = f"{self.prefix}-stored-outbox"
+            suffix = "" if database == DEFAULT_DB_ALIAS else f"-{database}"  # each table needs its own producer name
+            producer = f"{self.prefix}-stored-outbox{suffix}"
             self.stored_outbox = StoredOutbox(
                 self.client, database, producer, self._results, relays=self.settings["RELAY"]
             )
@@ -136,9 +138,16 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         return None if value is None else json.loads(value)
 
     def save(self, record: Record) -> None:
+        """Store a status. One that is too large loses its arguments and the start of its tracebacks."""
         value = encode(record)
-        with _translated():
-            call(self.client(), lambda mq: self._results.put(mq, record["id"], value))
+        try:
+            with _translated():
+                call(self.client(), lambda mq: self._results.put(mq, record["id"], value))
+        except BackendError as error:
+            if error.code != "record-too-large" or record.get("args") is None:
+                raise
+            errors = [[path, text[-_SHORT_TRACEBACK_CHARACTERS:]] for path, text in record["errors"]]
+            self.save(record | {"args": None, "kwargs": None, "errors": errors})
 
     def _send(self, topic: str, result: Any) -> None:
         update(result, enqueued_at=timezone.now())

@@ -43,7 +43,7 @@ class Worker:
         self._backend = backend
         self._threads = threads
         self._burst = burst
-        self._error: CorgiError | None = None
+        self._error: BaseException | None = None
         self._topics = [queue_topic(backend.prefix, name) for name in queues]
         self._source = BlockingSource(backend.client(), self._topics, threads, backend.settings["CRASHES"])
 
@@ -54,9 +54,7 @@ class Worker:
             while self._burst and relay is not None and not (self._stopping or relay.has_caught_up(RECEIVE_S)):
                 pass  # tasks in the outbox are waiting too
             if self._backend.stored_outbox is not None:
-                stored = self._backend.stored_outbox.relay()
-                while self._burst and not (self._stopping or stored.flush(RECEIVE_S)):
-                    pass
+                self._backend.stored_outbox.relay()
             self._run_threads()
         finally:
             if relay is not None:
@@ -76,20 +74,26 @@ class Worker:
             thread.join()
         endings.stop()
         self._source.close()
-        if self._error is not None:
+        if isinstance(self._error, CorgiError):
             raise self._error
+        if self._error is not None:  # it may be SystemExit(0)
+            raise RuntimeError("a thread of the worker has failed") from self._error
 
     def _work(self) -> None:
+        outbox = self._backend.stored_outbox
+        is_flushed = False
         try:
             while not self._stopping:
                 if self._burst and not self._source.ready(RECEIVE_S):
                     continue
                 messages = self._source.receive(1, RECEIVE_S)
-                if self._burst and not messages:
+                is_idle = self._burst and not messages
+                if is_idle and (outbox is None or is_flushed):
                     return
+                is_flushed = is_idle and outbox is not None and outbox.relay().flush(RECEIVE_S)
                 if messages and self._source.start(messages[0]):
                     self._handle(messages[0])
-        except CorgiError as error:
+        except BaseException as error:  # noqa: BLE001 - raised in the main thread
             self._error = error
             self.stop()
         finally:
@@ -137,11 +141,12 @@ class Worker:
         try:
             record: Record = json.loads(message.value or b"")
             task_id = str(record["id"])
+            arguments = {"args": record["args"], "kwargs": record["kwargs"]}
         except (ValueError, KeyError, TypeError) as invalid:
             logger.error("offset %d of %s is not a Django task; dead-lettering it", message.offset, message.topic)
             return invalid
         if message.attempt > 1 or message.suspect:
-            record = self._backend.load(task_id) or record
+            record = (self._backend.load(task_id) or record) | arguments
             if record.get("status") == "SUCCESSFUL":  # the previous worker died before its acknowledgement
                 return None
         try:
@@ -156,9 +161,9 @@ class Worker:
             update(result, status=base.TaskResultStatus.RUNNING, last_attempted_at=now)
             update(result, started_at=result.started_at or now)
             self._backend.save(record_of(result))
-        return self._execute(result, message)
+        return self._execute(result, message, arguments)
 
-    def _execute(self, result: Any, message: Received[bytes]) -> BaseException | None:
+    def _execute(self, result: Any, message: Received[bytes], arguments: Record) -> BaseException | None:
         sender, task = type(self._backend), result.task
         try:
             if message.exhausted:
@@ -168,23 +173,23 @@ class Worker:
             value = normalize_json(task.call(*context, *result.args, **result.kwargs))
             update(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
             private.set_return_value(result, value)
-            self._save_ending(result)
+            self._save_ending(result, arguments)
         except BaseException as error:  # noqa: BLE001 - the task's failure, even if it calls sys.exit()
             path, text = _described(error)
             result.errors.append(base.TaskError(exception_class_path=path, traceback=text))
             update(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now())
             private.set_return_value(result, None)
-            self._save_ending(result)
+            self._save_ending(result, arguments)
             signals.task_finished.send_robust(sender, task_result=result)  # here, so that receivers see the exception
             return error
         signals.task_finished.send_robust(sender, task_result=result)
         return None
 
-    def _save_ending(self, result: Any) -> None:
+    def _save_ending(self, result: Any, arguments: Record) -> None:
         """Store a result, unless this worker has lost its lease and another one has started the task."""
         stored = self._backend.load(result.id)
         if stored is None or len(stored["worker_ids"]) <= len(result.worker_ids):
-            self._backend.save(record_of(result))
+            self._backend.save(record_of(result) | arguments)  # the task may have changed those of the result
 
 
 def _record_in(notice: Received[bytes]) -> Record | None:

@@ -17,6 +17,7 @@ from django.db import connections
 
 from corgi import Corgi, CorgiError
 from corgi.contrib.django.outbox.enqueuing import Outbox
+from corgi.contrib.django.outbox.search_path import unpooled
 from corgi.contrib.outbox.relay import Relay
 from corgi.contrib.outbox.rows import Row
 
@@ -94,12 +95,9 @@ class RelayThread:
 
     def _attempt(self, query: Callable[[], object]) -> tuple[object, Exception | None]:
         try:
-            connection = connections[self._statements.alias]
-            connection.set_autocommit(True)  # whatever the settings say; Django sets it again for the next borrower
-            result = query()
-            if connection.settings_dict["OPTIONS"].get("pool"):
-                connection.close()  # returns it to the pool
-            return result, None
+            connection = unpooled(connections[self._statements.alias])
+            connection.set_autocommit(True)  # whatever the settings say
+            return query(), None
         except Exception as error:  # noqa: BLE001 - raised in the relay
             with suppress(Exception):
                 connections.close_all()  # the next query connects again

@@ -47,9 +47,15 @@ def first_row(connection: Any, query: str) -> Sequence[Any]:
     return row
 
 
+def unpooled(connection: Any) -> Any:
+    """Make a new connection bypass Django's pool. A relay would reopen a pool that was closed for a fork."""
+    options = connection.settings_dict["OPTIONS"]
+    if options.get("pool"):
+        connection.settings_dict = connection.settings_dict | {"OPTIONS": options | {"pool": False}}
+    return connection
+
+
 def _oid_for_new_connection(alias: str, table: str) -> int | None:
     """Bypass the pool, all of whose connections may belong to transactions that are waiting here."""
     with closing(connections.create_connection(alias)) as fresh:
-        options = fresh.settings_dict["OPTIONS"] | {"pool": False}
-        fresh.settings_dict = fresh.settings_dict | {"OPTIONS": options}
-        return oid_of(fresh, table)
+        return oid_of(unpooled(fresh), table)

@@ -20,7 +20,7 @@ from corgi import Corgi
 from corgi._internal import feature_level, prepared_messages_of
 from corgi.base import levels
 from corgi.contrib.django.outbox.delays import DUE_AT
-from corgi.contrib.django.outbox.search_path import check_relayed, oid_of
+from corgi.contrib.django.outbox.search_path import check_relayed, oid_of, unpooled
 from corgi.contrib.jobs import ProcessClient, ResultStore, ensure_task_queue
 from corgi.contrib.jobs.results import EXPIRES_AT
 from corgi.contrib.jobs.topics import creating
@@ -78,7 +78,7 @@ class StoredOutbox:
     @contextmanager
     def _begin(self) -> Iterator[Statements]:
         """Run a transaction in the relay's thread. ``atomic`` could take SQLite's write lock for each poll."""
-        connection = connections[self._alias]
+        connection = unpooled(connections[self._alias])
         isolation = "ISOLATION LEVEL READ COMMITTED"
         try:
             connection.set_autocommit(True)
@@ -93,8 +93,6 @@ class StoredOutbox:
             with closing(connection):
                 connection.rollback()
             raise
-        if connection.settings_dict["OPTIONS"].get("pool"):
-            connection.close()
 
     async def _ensure_topic(self, mq: Corgi, topic: str, rows: Sequence[Row]) -> None:
         route = partial(prepared_messages_of(mq).route, topic)

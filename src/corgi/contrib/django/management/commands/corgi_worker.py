@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from argparse import ArgumentParser
+from functools import partial
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -51,9 +53,16 @@ def _run_until_signal(worker: Worker) -> None:
         for number in numbers:
             signal.signal(number, signal.SIG_DFL)
 
-    previous = [signal.signal(number, stop) for number in numbers]
+    def restore() -> None:
+        while previous:
+            signal.signal(*previous.popitem())
+
+    previous = {number: signal.signal(number, stop) for number in numbers}
+    if hasattr(os, "register_at_fork"):  # a task's child gets the usual handlers back, and no signal before that
+        unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, numbers)
+        os.register_at_fork(before=partial(signal.pthread_sigmask, signal.SIG_BLOCK, numbers), after_in_child=restore)
+        os.register_at_fork(after_in_parent=unblock, after_in_child=unblock)
     try:
         worker.run()
     finally:
-        for number, handler in zip(numbers, previous, strict=True):
-            signal.signal(number, handler)
+        restore()
