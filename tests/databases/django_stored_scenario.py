@@ -2,7 +2,6 @@
 
 import json
 import os
-import time
 from datetime import timedelta
 from importlib.util import find_spec
 from io import StringIO
@@ -55,7 +54,7 @@ def note(text):
 
 @tasks.task
 def follow_up():
-    time.sleep(0.1)  # until the relay has found the table empty
+    assert follow_up.get_backend().stored_outbox.relay().flush(PATIENCE_S)  # it has found no rows
     note.using(backend="quiet").enqueue("follow-up")
 
 
