@@ -23,7 +23,8 @@ from corgi.client.consume.received import finish_running, keep_running
 from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
-from corgi.client.core.routing import TopicRoute
+from corgi.client.core.routing import Routing, TopicRoute
+from corgi.client.corgi import connect_with_fallback, routing_of
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.publish.first_values import publish_first
 from corgi.client.publish.job_options import job_headers
@@ -54,6 +55,7 @@ __all__ = [
     "Pause",
     "QueueClients",
     "Reason",
+    "Routing",
     "TopicRoute",
     "allows_attempt",
     "as_bytes",
@@ -65,6 +67,7 @@ __all__ = [
     "check_url",
     "checked_stats",
     "claim_renewal",
+    "connect_with_fallback",
     "consumer_groups",
     "count_messages",
     "fates_of",
@@ -90,6 +93,7 @@ __all__ = [
     "request_json",
     "retries_of",
     "retrieve_exception",
+    "routing_of",
     "seconds",
     "seconds_in",
     "session_milliseconds",

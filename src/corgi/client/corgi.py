@@ -31,6 +31,7 @@ from corgi.client.codecs import Codec, Format, codec_for
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.timed import Leases
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES, ClientOptions
+from corgi.client.core.routing import Routing
 from corgi.client.messages import Message
 from corgi.client.pages import Page
 from corgi.client.publish.transaction_api import TransactionApi
@@ -442,6 +443,22 @@ class Connecting:
     ) -> None:
         if self._mq is not None:
             await self._mq.__aexit__(kind, error, trace)
+
+
+def routing_of(mq: Corgi) -> Routing:
+    return mq._shell.core.routing
+
+
+async def connect_with_fallback(connecting: Connecting, known: Routing) -> Corgi:
+    """Connect, or if the given addresses are unreachable, connect to the nodes that another client has discovered."""
+    addresses = tuple(known.addresses.values())
+    try:
+        return await connecting
+    except CorgiError as error:
+        if error.code != "unreachable" or set(addresses) <= set(connecting._endpoint.addresses):
+            raise
+    options = replace(connecting._options, cluster=known.cluster)
+    return await Connecting(options, replace(connecting._endpoint, addresses=addresses))
 
 
 def connect(

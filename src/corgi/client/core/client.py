@@ -188,6 +188,7 @@ class Client:
     # Events
 
     def start(self) -> None:
+        self._peers.follow()  # the routing table may have been copied from another client
         self.advance()
 
     def link_up(self, link: Link, hello: HelloReply, address: Address) -> None:

@@ -140,6 +140,7 @@ class _Keeper:
         workers.stand_in_for(self._workers)
         known, routing = self._shell.core.routing, shell.core.routing
         routing.cluster, routing.incarnation = known.cluster, known.incarnation  # the twins end in another history
+        routing.addresses = known.addresses  # the initial ones may be gone
         try:
             shell.core.start()
             for twin in twins:

@@ -50,6 +50,7 @@ class QueueClients:
 
     Attributes:
         hints: By topic, the routing table of a recent client. It tells a new one which node to try first.
+        known: The routing table of any client, for the nodes to try after the seeds.
     """
 
     def __init__(self, endpoint: Endpoint, *, connect_timeout_s: float, request_timeout_s: float) -> None:
@@ -58,6 +59,7 @@ class QueueClients:
         self.seeds = endpoint.addresses
         self.options = ClientOptions(connect_timeout_s=connect_timeout_s, request_timeout_s=request_timeout_s)
         self.hints: dict[str, Routing] = {}
+        self.known = Routing()
         self._encryption = None if endpoint.tls is None else Encryption(endpoint.tls)
         self._connector = Connector()
         self._scratch = Scratch()
@@ -272,7 +274,8 @@ class QueueClient:
             self._started.set_result(None)
 
     def _addresses(self) -> Sequence[Address]:
-        return list(dict.fromkeys([*self.routing.addresses.values(), *self._shared.seeds]))
+        shared = self._shared
+        return list(dict.fromkeys([*self.routing.addresses.values(), *shared.seeds, *shared.known.addresses.values()]))
 
     def _leader(self, routing: Routing) -> NodeId:
         """Return the leader of the queue's partition, or NO_NODE if it is unknown or has just failed."""
