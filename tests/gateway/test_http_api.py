@@ -367,7 +367,15 @@ async def test_a_paused_group_receives_nothing_and_then_the_highest_priority(sit
         (message,) = await receive(site.http, topic, limit=1)
         assert message["value"] == expected
         await settle(site.http, topic, ack=[message["receipt"]])
+    assert (await site.http.post(f"{topic}/queues/purge", params=group | {"key": "a"})).status_code == 400
     assert (await site.http.post(f"{topic}/queues/purge", params=group)).json() == {"purged": 1}
+
+
+async def test_batch_keeps_the_order_of_a_key_with_and_without_dedup_ids(site: Site) -> None:
+    topic = await new_topic(site, 1)
+    keys = ({"key": "a"}, {"key_base64": "YQ==", "dedup_id": "1"}, {"key": "a"}, {"key": "a", "dedup_id": "3"})
+    response = await site.http.post(f"{topic}/batch", json={"messages": [{"value": "x", **key} for key in keys]})
+    assert [one["offset"] for one in response.json()["results"]] == [0, 1, 2, 3]
 
 
 async def test_an_idempotency_key_makes_a_retry_safe(site: Site, other: httpx.AsyncClient) -> None:

@@ -222,6 +222,16 @@ def test_purge_removes_visible_invisible_and_delayed_messages(site: Site) -> Non
     assert (new["Body"], queue.counts()) == ("new", (0, 0, 0))
 
 
+@pytest.mark.parametrize("groups", ["sqs,billing", '["sqs","billing"]'])
+def test_purge_keeps_the_delayed_messages_of_other_consumer_groups(site: Site, groups: str) -> None:
+    queue = site.queue()
+    site.run(site.mq.topics.alter(queue.name, cleanup_groups=groups))
+    queue.send("due")
+    queue.send("delayed", DelaySeconds=900)
+    queue.purge_queue()
+    assert queue.counts() == (0, 0, 1)
+
+
 # -- messages ---------------------------------------------------------------------------------------------------------
 
 

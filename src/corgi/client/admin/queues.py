@@ -497,9 +497,9 @@ async def reopen_once(shell: Shell, topic: str, partition: int, offset: int, gro
     await queues._reopen_once(await queues._route(topic), partition, (Offset(offset),), group, token)
 
 
-async def purge_with_leases(queues: Queues, topic: str, group: str) -> int:
+async def purge_with_leases(queues: Queues, topic: str, group: str, *, delayed: bool = True) -> int:
     """Like `mq.queues.purge_all`, but also purge the messages with timed leases. Pass `mq.queues`."""
-    return await (await queues._of(topic, group)).purge(delayed=True, leased=True)
+    return await (await queues._of(topic, group)).purge(delayed=delayed, leased=True)
 
 
 def _described(info: QueueInfo, first: Message[bytes]) -> QueueDescription:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from base64 import b64encode
+from collections.abc import Iterator, Sequence
 from itertools import repeat
 from operator import attrgetter
 from typing import Annotated, Any, Protocol, cast
@@ -256,9 +257,20 @@ async def _publish_each(
 
     await mq.topic_known(topic)
     results: list[Published] = []
-    for first in range(0, len(messages), TASKS_AT_ONCE):
-        results += await asyncio.gather(*map(publish, range(first, min(first + TASKS_AT_ONCE, len(messages)))))
+    while len(results) < len(messages):
+        results += await asyncio.gather(*map(publish, _concurrent(messages, len(results), prefix)))
     return results, errors
+
+
+def _concurrent(messages: list[NewMessage], first: int, prefix: str | None) -> Iterator[int]:
+    """Yield the next indexes that can be sent together. Messages with and without an ID would overtake each other."""
+    has_ids: dict[str, bool] = {}  # by key
+    for index, message in enumerate(messages[first : first + TASKS_AT_ONCE], first):
+        key = message.key_base64 if message.key is None else b64encode(message.key.encode()).decode()
+        has_id = message.dedup_id is not None or prefix is not None
+        if key is not None and has_ids.setdefault(key, has_id) != has_id:
+            return
+        yield index
 
 
 def _query_arguments(query: bytes, ignored: tuple[str, ...]) -> tuple[dict[str, Any], list[str]]:

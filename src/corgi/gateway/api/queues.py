@@ -11,6 +11,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from corgi import QueueControls, QueueDescription, QueueStats
 from corgi._internal import HOT_MAX
+from corgi.base.errors import CorgiError
 from corgi.base.queue_controls import CONCURRENCY_MAX
 from corgi.gateway.api.common import (
     After,
@@ -24,6 +25,7 @@ from corgi.gateway.api.common import (
     bytes_of,
     required_key,
 )
+from corgi.gateway.bodies import GatewayRequest
 from corgi.gateway.messages import StoredMessage, text_or_base64, to_json
 
 _Concurrency = Annotated[int, Meta(ge=1, le=CONCURRENCY_MAX)]
@@ -191,8 +193,10 @@ async def count_messages(mq: Client, topic: TopicPath, group: Group) -> QueueSta
 
 
 @post("/topics/{topic:str}/queues/purge", status_code=200)
-async def purge_queues(mq: Client, topic: TopicPath, group: Group) -> Purged:
+async def purge_queues(request: GatewayRequest, mq: Client, topic: TopicPath, group: Group) -> Purged:
     """Purge all queues and the delayed messages"""
+    if "key" in request.query_params or "key_base64" in request.query_params:
+        raise CorgiError("invalid-argument", "this path purges every key", hint="for one key, use queue/purge")
     return Purged(await mq.queues.purge_all(topic, group=group))
 
 

@@ -79,7 +79,9 @@ async def delete_queue(call: Call, request: shapes.OfQueue) -> Result:
 
 
 async def purge_queue(call: Call, request: shapes.OfQueue) -> Result:
-    await purge_with_leases(call.mq.queues, (await call.queue(request.queue_url)).name, GROUP)
+    queue = await call.queue(request.queue_url, current=True)
+    is_only_group = ParsedSettings.of(queue.config).cleanup_groups == (GROUP,)  # all groups share the delayed messages
+    await purge_with_leases(call.mq.queues, queue.name, GROUP, delayed=is_only_group)
     return None
 
 

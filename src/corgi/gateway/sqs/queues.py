@@ -16,6 +16,7 @@ from corgi import Corgi
 from corgi._internal import cached_settings
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
+from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.context import Gateway
 from corgi.gateway.sqs.errors import SqsError, missing
 from corgi.gateway.sqs.login import Login
@@ -48,8 +49,7 @@ class Queue(NamedTuple):
     @property
     def exists(self) -> bool:
         """Whether the topic is an SQS queue."""
-        groups = self.config.get("cleanup_groups", "")
-        return (groups == GROUP or GROUP in groups.replace(" ", "").split(",")) and bool(NAME.fullmatch(self.name))
+        return GROUP in ParsedSettings.of(self.config).cleanup_groups and bool(NAME.fullmatch(self.name))
 
     def attribute(self, name: str, default: str = "") -> str:
         return self.config.get(ATTRIBUTE + name, default)
