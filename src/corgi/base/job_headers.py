@@ -8,7 +8,7 @@ Both are decimal text, and stay on the message. If a header is repeated, the las
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 from zlib import crc32
 
@@ -16,6 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.records import Header
 
 if TYPE_CHECKING:  # the command line loads this module for its help, and the settings are slow to import
+    from corgi.base.compiled_codec import DecodedRecord
     from corgi.base.topic_settings import ParsedSettings
 
 PRIORITY = "corgi-priority"
@@ -40,16 +41,24 @@ def expiry_of(headers: Iterable[Header]) -> int | None:
     return _last_number(headers, EXPIRES_AT)
 
 
-def retry_check(topic: str, value: bytes | None) -> Header:
+def retry_check(topic: str, value: bytes | None, timestamp: int) -> Header:
     """Return the header that ties ``RETRY_FOR`` to one message, because dead letters and older SDKs pass headers on."""
-    return RETRY_CHECK, b"%d" % crc32(value or b"", crc32(topic.encode()))
+    return RETRY_CHECK, b"%d@%d" % (crc32(value or b"", crc32(topic.encode())), timestamp)
 
 
-def retried_for(topic: str | None, headers: Sequence[Header], value: bytes | None) -> str | None:
-    """Return the consumer group for which a retry made this record, if any. Without a topic, any check is accepted."""
-    if not headers or headers[-1][0] != RETRY_CHECK or (topic and headers[-1] != retry_check(topic, value)):
+def retried_for(topic: str | None, record: DecodedRecord, *, at_any_time: bool = False) -> str | None:
+    """Return the consumer group for which a retry made this record, if any. Without a topic, any check is accepted.
+
+    Only the timestamp tells a copy from a new message with its content, and a topic may replace timestamps. A caller
+    that delivers because of the answer therefore passes ``at_any_time``, and one that withholds does not.
+    """
+    if not record.headers or record.headers[-1][0] != RETRY_CHECK:
         return None
-    return (dict(headers).get(RETRY_FOR) or b"").decode(errors="replace")
+    checksum, _, time = (record.headers[-1][1] or b"").partition(b"@")
+    check = RETRY_CHECK, b"%b@%b" % (checksum, b"%d" % record.timestamp if at_any_time else time)
+    if topic and check != retry_check(topic, record.value, record.timestamp):
+        return None
+    return (dict(record.headers).get(RETRY_FOR) or b"").decode(errors="replace")
 
 
 def check_job_headers(headers: Iterable[Header], priorities: int) -> None:

@@ -165,12 +165,14 @@ async def test_copy_reaches_no_group_that_starts_again(mq, name, consume, histor
     assert [one.value for one in await as_worker(mq, name, "mail")] == [b"paid", b"later"]
 
 
-async def test_copy_passes_the_filter_of_its_own_group(mq, name):
-    await create(mq, name, cleanup="settled", cleanup_groups=["mail"])
-    await by_offset(mq, name, "mail", rejects=True)
+@pytest.mark.parametrize("consume", [by_offset, as_worker])
+@pytest.mark.parametrize("settings", [{}, {"timestamp_type": "LogAppendTime"}], ids=["create time", "append time"])
+async def test_copy_passes_the_filter_of_its_own_group(mq, name, consume, settings):
+    await create(mq, name, cleanup="settled", cleanup_groups=["mail"], **settings)
+    await consume(mq, name, "mail", rejects=True)
     await mq.groups.set_filter("mail", name, {"type": "refunded"})
     assert await mq.dead_letters(name, **MAIL).retry() == (1, 0)
-    assert len(await by_offset(mq, name, "mail")) == 1
+    assert len(await consume(mq, name, "mail")) == 1
 
 
 @pytest.mark.parametrize("consume", [by_offset, as_worker])
@@ -184,7 +186,8 @@ async def test_headers_of_a_copy_hide_no_other_message(mq, name, consume):
     await mq.topics.create("next", queues=True)
     await mq.publish("next", copy.value, key="a", headers=OwnHeaders(copy.headers))
     await mq.publish(name, b"new", key="a", headers=OwnHeaders(copy.headers))
-    assert [one.value for one in await consume(mq, name, "ledger")] == [b"new"]
+    await mq.publish(name, copy.value, key="a", headers=OwnHeaders(copy.headers))
+    assert [one.value for one in await consume(mq, name, "ledger")] == [b"new", b"paid"]
     assert len(await consume(mq, "next", "ledger")) == 1
     assert len(await by_offset(mq, f"{name}.dead.mail", "ledger")) == 2
 

@@ -56,7 +56,7 @@ class StoredBatch:
     def retried_for_others(self, offsets: Sequence[Offset], topic: str, group: str) -> list[Offset]:
         """Return those of these offsets whose message is a copy that a retry made for another consumer group."""
         if self._retries is None:
-            groups = [retried_for(topic, record.headers, record.value) for record in self._open]
+            groups = [retried_for(topic, record) for record in self._open]
             self._retries = {at: name for at, name in zip(self.offsets, groups, strict=True) if name}
         return [offset for offset in offsets if self._retries.get(offset, group) != group]
 

@@ -387,9 +387,10 @@ class DeadLetters:
             original = stored.get(letter.offset, letter if usable else None)
             if original is None or (original.key is None and route.needs_key):
                 return False
-            if (headers := copies.headers_of(original, letter)) is None:
+            now_ms = int(self._shell.wall() * 1000)
+            if (headers := copies.headers_of(original, letter, now_ms)) is None:
                 return False
-            fields = (original.key, original.value, headers, int(self._shell.wall() * 1000))
+            fields = (original.key, original.value, headers, now_ms)
             partition = _partition_for(route, letter, original.key)
             home = int(route.groups[partition])
             atomic = not is_separate and (two_phases or home == dead.groups[letter.partition])

@@ -49,7 +49,7 @@ class LetterCopies:
             return None
         return job_results.token_of(message.headers)
 
-    def headers_of(self, original: Message[bytes], letter: Message[bytes]) -> OwnHeaders | None:
+    def headers_of(self, original: Message[bytes], letter: Message[bytes], now_ms: int) -> OwnHeaders | None:
         """Return the headers of a copy, or None if it would not run. The letter may stand in for the original."""
         is_retried_request = self._is_retry and job_results.REQUEST in dict(original.headers)
         dropped = _NOT_IN_RETRIED_REQUESTS if is_retried_request else _NOT_REPLAYED
@@ -57,7 +57,7 @@ class LetterCopies:
             dropped = dropped | {letters.UNVERIFIED}
         headers = OwnHeaders([header for header in original.headers if header[0] not in dropped])
         expires_ms = expiry_of(headers)
-        if expires_ms is not None and expires_ms <= self._shell.wall() * 1000:
+        if expires_ms is not None and expires_ms <= now_ms:
             return None
         if token := self.token_of(original):
             headers.append((job_results.TOKEN, token))
@@ -65,7 +65,7 @@ class LetterCopies:
             first_offset = original.header(job_results.FIRST_OFFSET) or letter.header(letters.OFFSET)
             headers.append((job_results.FIRST_OFFSET, first_offset))
         if self._is_retry and self._is_active:
-            headers += [(RETRY_FOR, self._group.encode()), retry_check(self._topic.name, original.value)]
+            headers += [(RETRY_FOR, self._group.encode()), retry_check(self._topic.name, original.value, now_ms)]
         elif self._filter is not None and not self._filter.matches(headers):
             return None
         return headers

@@ -88,10 +88,11 @@ class RedrivenLetters:
 
         async def publish(some: Sequence[Message[bytes]]) -> None:
             for letter in some:
-                if (headers := copies.headers_of(letter, letter)) is None:
+                now_ms = int(self._shell.wall() * 1000)
+                if (headers := copies.headers_of(letter, letter, now_ms)) is None:
                     continue
                 key = letter.key if source.needs_key else letter.key or None
-                copy = key, letter.value, headers, int(self._shell.wall() * 1000)
+                copy = key, letter.value, headers, now_ms
                 partition = copies.partition_of(letter) if key is None else source.keyed[key]
                 if partition is None:
                     partition = letter.offset % source.partitions

@@ -295,14 +295,15 @@ class _Run:
         copies = [_copy(one, destination) for one in letters]
         sources = {_target_of(one, "") for one in letters if token_of(one.headers)} & {one.topic for one in copies}
         replays = {name: await replay_copies(self._mq.dead_letters(name, group=GROUP)) for name in sources}
+        now_ms = int(time() * 1000)
         continued = {}  # the submitted jobs that return to their own queue
         for index, (letter, copy) in enumerate(zip(letters, copies, strict=True)):
             replay = replays.get(copy.topic) if copy.topic == _target_of(letter, "") else None
             if replay is not None and replay.token_of(letter):
-                headers = replay.headers_of(Message(headers=tuple(copy.headers)), letter) or ()
+                headers = replay.headers_of(Message(headers=tuple(copy.headers)), letter, now_ms) or ()
                 copies[index] = copy._replace(headers=headers, partition=replay.partition_of(letter))
                 continued[index] = replay
-        published = await publish_in_order(self._mq, copies, int(time() * 1000))
+        published = await publish_in_order(self._mq, copies, now_ms)
         for index, replay in continued.items():
             if isinstance(receipt := published[index], Receipt):
                 await replay.record(copies[index].headers, receipt.partition, receipt.offset)

@@ -52,7 +52,7 @@ class Matcher:
             marks.seen |= bit
             for group in groups:
                 wanted[group] |= bit
-            if (only_group := retried_for(topic, record.headers, record.value)) and only_group in wanted:
+            if (only_group := retried_for(topic, record, at_any_time=True)) and only_group in wanted:
                 wanted[only_group] |= bit
 
     def _match(self, headers: tuple[Header, ...]) -> list[str]:

@@ -141,9 +141,10 @@ class PartitionStream:
         group, _ = source.labels
 
         def is_wanted(record: DecodedRecord) -> bool:
-            if (only_group := retried_for(source.topic, record.headers, record.value)) is not None:
-                return only_group == group
-            return group_filter is None or group_filter.matches(record.headers)
+            if retried_for(source.topic, record, at_any_time=True) == group:
+                return True
+            is_for_another = retried_for(source.topic, record) is not None
+            return not is_for_another and (group_filter is None or group_filter.matches(record.headers))
 
         matching = list(filter(is_wanted, records))
         if len(matching) < len(records):
@@ -163,7 +164,7 @@ class PartitionStream:
             records = records[first:]
             if records:
                 unit.not_before_ms = -1
-        copies = (retried_for(None, one.headers, None) for one in records if one.headers)
+        copies = (retried_for(None, one) for one in records if one.headers)
         if self.subscription is not None and (self.subscription.filter or any(copies)):
             records = self._matching(unit, records, self.subscription)
         offsets = [record.offset for record in records]
