@@ -536,21 +536,6 @@ def test_stop_frees_the_key_of_a_cancelled_thread():
     )
 
 
-def test_last_attempt_of_a_suspect_waits_for_started_jobs():
-    JobRun.check(
-        StartWorker(worker=1),
-        Publish(job=2, key="a"),
-        Finish(job=2, verdict="retry"),
-        KillWorker(worker=1),
-        Pause(key="a"),
-        StartWorker(worker=4),
-        Publish(job=5, key="c"),
-        Resume(key="a"),
-        Publish(job=6, key="d"),
-        Finish(job=5),
-    )
-
-
 def test_retried_copy_passes_a_later_filter():
     JobRun.check(
         StartWorker(worker=3),

@@ -333,21 +333,12 @@ class JobModel(State, kw_only=True):
             return False
         if any(one.suspect for one in running):  # suspects may run one at a time, and the others may wait in slots
             return False
-        if self._awaits_started_jobs(name):
-            return False
         if job.key is None or group.key_concurrency > 1:
             return True
         queue = [one for other, one in self.unsettled(name) if other.key == job.key]
         if view.reopened and any(one.not_before > self.now for one in queue):  # the queue waits for a later job
             return False
         return not self._earlier(job, name)
-
-    def _awaits_started_jobs(self, name):
-        """Return whether a suspect's last retry may be waiting for started jobs, which pauses its worker."""
-        if not any(view.holder != POLLER for _, view in self.running(name)):
-            return False
-        last = [job for job, view in self.waiting(name) if view.suspect and view.attempts == ATTEMPTS - 1]
-        return any(not self.obstacle(job, name) for job in last)
 
     def reader_of(self, job, group):
         readers = [number for number, one in self.consumers(group).items() if one.key and one.key == job.key]

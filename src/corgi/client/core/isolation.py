@@ -11,13 +11,12 @@ class Isolation:
     def __init__(self) -> None:
         self.running: dict[Hashable, None] = {}
         self._alone = False
-        self.exclusive: object = None  # while this token is set, runs start no other job
-        self.waiting: dict[Callable[[], None], None] = {}
+        self._waiting: list[Callable[[], None]] = []
 
     def enter(self, suspect: Hashable, retry: Callable[[], None], *, alone: bool) -> bool:
         """Return whether the suspect may run now. If not, ``retry`` is called when no other is running."""
         if self.running and (alone or self._alone):
-            self.waiting[retry] = None
+            self._waiting.append(retry)
             return False
         self.running[suspect], self._alone = None, alone
         return True
@@ -25,11 +24,6 @@ class Isolation:
     def leave(self, suspect: Hashable) -> None:
         self.running.pop(suspect, None)
         if not self.running:
-            self.resume(self.exclusive)
-
-    def resume(self, token: object) -> None:
-        if token is self.exclusive:
-            self.exclusive = None
-            waiting, self.waiting = self.waiting, {}
+            waiting, self._waiting = self._waiting, []
             for retry in waiting:
                 retry()

@@ -75,58 +75,6 @@ async def test_a_crash_in_the_last_attempt_needs_no_other_consumer(mq, name, del
     assert (stats.dead, stats.ready + stats.retrying) == (dead, 3 - dead)
 
 
-async def last_attempt_among_new_jobs(mq, name, method, handle):
-    """Run a suspect's last attempt in a client whose other run is working on b"running", with b"new" to follow."""
-    started = asyncio.Event()
-
-    async def call(jobs):
-        started.set()
-        await handle((jobs[0] if method == "run_batches" else jobs).value)
-
-    await fill(mq, name, 1)
-    dying = await corgi.connect(mq.servers)
-    await dying.receiver(name, group="g", attempts=2).receive()
-    await crash(dying)
-    await asyncio.sleep(5)
-    await mq.topics.create("other", queues=True, partitions=1)
-    await mq.publish("other", b"running", key="a")
-    run = getattr(mq, method)
-    async with asyncio.timeout(200), asyncio.TaskGroup() as tasks:
-        tasks.create_task(run(call, "other", group="g", until_idle=True))
-        await started.wait()
-        tasks.create_task(run(call, name, group="g", attempts=2, until_idle=True))
-        await asyncio.sleep(1)
-        await mq.publish("other", b"new", key="b")
-
-
-@pytest.mark.parametrize("method", ["run", "run_batches"])
-async def test_last_attempt_of_a_suspect_runs_alone(mq, name, method):
-    events, began_at = [], asyncio.get_running_loop().time()
-
-    async def handle(value):
-        events.append(value)
-        await asyncio.sleep(3)
-        events.append(value)
-
-    await last_attempt_among_new_jobs(mq, name, method, handle)
-    assert events == [b"running", b"running", b"0", b"0", b"new", b"new"]
-    assert asyncio.get_running_loop().time() - began_at < 30
-
-
-@pytest.mark.parametrize("waiter", [b"running", b"0"])
-async def test_exclusive_attempt_does_not_deadlock_a_handler_that_awaits_a_job(mq, name, waiter):
-    has_run, finished = asyncio.Event(), set()
-
-    async def handle(value):
-        if value == b"new":
-            has_run.set()
-        await (has_run.wait() if value == waiter else asyncio.sleep(3))
-        finished.add(value)
-
-    await last_attempt_among_new_jobs(mq, name, "run", handle)
-    assert finished == {b"running", b"0", b"new"}
-
-
 async def test_drain_revokes_reserved_messages_and_keeps_started_ones(mq, name):
     await fill(mq, name, 6)
     revoked = []

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, 
 from functools import partial
 from itertools import groupby, repeat
 from operator import attrgetter
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, TypeVar
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
@@ -116,7 +116,6 @@ class QueueSource:
             self._attach(route, number, credit, queue, (starts or {}).get((route.name, number), -1))
         pooled = queue is None and not exact
         self._prefetch = Prefetch(self.partitions, concurrency, prefetch_bytes, batch=batch) if pooled else None
-        self._resume_run = partial(listener.notify, concurrency) if pooled else None  # only runs are paused
         shell.on_close[self.close] = None
         keep_leases(shell, session_ms / 1000)
 
@@ -170,8 +169,13 @@ class QueueSource:
 
     def take(self, *, reserve: bool = False) -> Delivered[Any] | None:
         """Return a message that has now started, unless it is a suspect or ``reserve`` is set; see ``start``."""
-        while (partition := self._next_partition()) is not None:
-            self._rotation.rotate(-1)
+        rotation = self._rotation
+        while rotation and not (self._closing or self._draining):
+            partition = rotation[0]
+            if not (partition.ready and self._shell.core.queue_workers.holds(partition.work)):
+                self._in_rotation.remove(rotation.popleft())
+                continue
+            rotation.rotate(-1)
             message = partition.ready.popleft()
             if message._suspect:
                 if not self._suspects.admit(message):
@@ -200,7 +204,11 @@ class QueueSource:
     def take_batch(self, limit: int, *, followers: bool) -> list[Delivered[Any]]:
         batch: list[Delivered[Any]] = []
         rotation, lost = self._rotation, self._lost
-        while len(batch) < limit and (partition := self._next_partition()) is not None:
+        while rotation and len(batch) < limit and not (self._closing or self._draining):
+            partition = rotation[0]
+            if not (partition.ready and self._shell.core.queue_workers.holds(partition.work)):
+                self._in_rotation.remove(rotation.popleft())
+                continue
             alone = runs_alone(partition.ready[0], self._failures.policy)
             if alone and batch:
                 break
@@ -237,10 +245,8 @@ class QueueSource:
 
     async def start(self, message: Delivered[Any]) -> bool:
         started: asyncio.Future[bool] = self._shell.loop.create_future()
+        self.start_suspect(message, lambda result: None if started.done() else started.set_result(result))
         try:
-            if self._resume_run is not None and runs_alone(message, self._failures.policy) and self.holds(message):
-                await self._suspects.exclude_others(cast("QueueMessage", message))
-            self.start_suspect(message, lambda result: None if started.done() else started.set_result(result))
             return await started
         except asyncio.CancelledError:
             if message.held.has(message):
@@ -379,18 +385,6 @@ class QueueSource:
         )  # fmt: skip
         self.partitions.append(QueuePartition(self._shell, route.name, spec, self, self._settler))
         return self.partitions[-1]
-
-    def _next_partition(self) -> QueuePartition | None:
-        """Return the first partition in the rotation from which a message may be taken now."""
-        rotation, workers = self._rotation, self._shell.core.queue_workers
-        if workers.isolation.exclusive is not None and self._resume_run is not None:
-            workers.isolation.waiting[self._resume_run] = None
-            return None
-        while rotation and not (self._closing or self._draining):
-            if rotation[0].ready and workers.holds(rotation[0].work):
-                return rotation[0]
-            self._in_rotation.remove(rotation.popleft())
-        return None
 
     def _start_next(self, partition: QueuePartition, limit: int, *, followers: bool) -> list[QueueMessage]:
         """Take messages for a batch. One that has failed before, or is a suspect, comes without its followers."""

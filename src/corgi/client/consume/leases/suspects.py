@@ -3,12 +3,11 @@
 Only a message that the leader knows to have started uses up an attempt when its consumer dies. A start is normally
 reported a little later, which a quick crash prevents. A suspect therefore starts only after the leader has confirmed
 the report. After two failed attempts, and on its last attempt, it runs while no other suspect runs in the same client.
-A run's last attempt also excludes new jobs. A poison message thus runs out of attempts, and its neighbours do not.
+A poison message thus runs out of attempts, and its neighbours do not.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Container
 from functools import partial
 from typing import cast
@@ -20,8 +19,6 @@ from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.queue_workers import QueueWorkers
 
 ALONE_FROM_ATTEMPT = 3
-EXCLUSIVE_S = 60.0  # limited, because a handler may never end, or await another job of its client
-POLL_S = 0.05
 
 Confirmed = Callable[[bool], None]
 
@@ -43,17 +40,6 @@ class Suspects:
             return False
         self._admitted[id(message)] = message
         return True
-
-    async def exclude_others(self, message: QueueMessage) -> None:
-        """Pause the client's runs until this suspect leaves. Spend up to half of the pause waiting for started jobs."""
-        loop, workers = asyncio.get_running_loop(), self._workers
-        workers.isolation.exclusive = token = object()
-        loop.call_later(EXCLUSIVE_S, workers.isolation.resume, token)
-        until = loop.time() + EXCLUSIVE_S / 2
-        while loop.time() < until and message.held.has(message):
-            if not any(work.listener.started(unreported=False) for work in workers.attachments()):
-                return
-            await asyncio.sleep(POLL_S)
 
     def start(self, message: QueueMessage, then: Confirmed) -> None:
         """Report an admitted suspect to the leader. ``then`` receives whether it may start."""
