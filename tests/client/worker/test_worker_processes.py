@@ -175,7 +175,8 @@ def test_stop_returns_the_job_of_a_thread_that_never_ends(start, client, name, f
 
 @pytest.mark.parametrize("target", ["command", "child"])
 def test_sigterm_stops_the_process_and_calls_a_handler_from_the_import(start, client, name, tmp_path, target):
-    (tmp_path / "app.py").write_text(APPLICATION + "signal.signal(signal.SIGTERM, lambda *_: log.info('signalled'))")
+    handler = "lambda *_: (log.info('signalled'), __import__('sys').exit(3))"
+    (tmp_path / "app.py").write_text(APPLICATION + f"signal.signal(signal.SIGTERM, {handler})")
     client.topics.create(name, queues=True)
     client.publish(name, b"", key="k")
     worker = start("app:plain", "--grace", "0s")
@@ -183,6 +184,7 @@ def test_sigterm_stops_the_process_and_calls_a_handler_from_the_import(start, cl
     os.kill(worker.wait_for("connected")["pid"] if target == "child" else worker.process.pid, signal.SIGTERM)
     worker.wait_for("cleaned up")
     assert len(worker.events("signalled")) == 1
+    assert not worker.events("function-failed")
 
 
 def test_stop_abandons_a_database_handler(start, client, name):

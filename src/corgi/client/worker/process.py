@@ -27,6 +27,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from math import inf
 
 import msgspec
@@ -172,12 +173,17 @@ class Process:
         """A forked child, as in a ``multiprocessing`` pool, gets the usual handlers back."""
         usual = {number: signal.signal(number, self._on_signal) for number in _SIGNALS}
         if callable(own := usual[signal.SIGTERM]):  # installed when the application was imported
-            signal.signal(signal.SIGTERM, lambda *arguments: [call(*arguments) for call in (self._on_signal, own)])
+            signal.signal(signal.SIGTERM, partial(self._on_signal_with, own))
         signal.signal(_INTERRUPT, self._on_interrupt)
         os.register_at_fork(after_in_child=lambda: [signal.signal(*pair) for pair in usual.items()])
 
     def _on_signal(self, *_: object) -> None:
         self._stop("signal")
+
+    def _on_signal_with(self, own: Callable[..., object], *arguments: object) -> None:
+        self._on_signal()
+        with contextlib.suppress(SystemExit, KeyboardInterrupt):  # they ask for the stop that has just begun
+            own(*arguments)
 
     def _on_interrupt(self, *_: object) -> None:
         if time.monotonic() >= self._interrupt_at and (interrupt := self._interrupt) is not None:
