@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Generator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from os import PathLike
@@ -455,10 +456,11 @@ async def connect_with_fallback(connecting: Connecting, known: Routing) -> Corgi
     try:
         return await connecting
     except CorgiError as error:
-        if error.code != "unreachable" or set(addresses) <= set(connecting._endpoint.addresses):
-            raise
-    options = replace(connecting._options, cluster=known.cluster)
-    return await Connecting(options, replace(connecting._endpoint, addresses=addresses))
+        if error.code == "unreachable" and not set(addresses) <= set(connecting._endpoint.addresses):
+            options = replace(connecting._options, cluster=known.cluster, patient=False)
+            with suppress(CorgiError):
+                return await Connecting(options, replace(connecting._endpoint, addresses=addresses))
+        raise
 
 
 def connect(
