@@ -172,6 +172,21 @@ async def test_only_a_promoted_topic_inherits_the_offset_of_another_cluster(engi
         assert await handle(second.servers, database, "t", last=b"new") == expected
 
 
+async def test_promoted_topic_inherits_nothing_from_a_deleted_one(engine):
+    database = Database(engine)
+    async with Broker(groups=1) as first, Broker(groups=1) as second:
+        await publish(first.servers, "t", b"old")
+        await handle(first.servers, database, "t", last=b"old")
+        database.set_offset("t", "t", 0, 1)
+        await recreate(first.servers, "t", b"1", b"2")
+        async with corgi.connect(first.servers) as source, corgi.connect(second.servers) as target:
+            world = MirrorFixture([first, second], [source, target], native=True)
+            async with world.mirror("t"):
+                await world.caught_up("t")
+                await world.promote()
+        assert await handle(second.servers, database, "t", last=b"2") == [b"1", b"2"]
+
+
 async def test_offset_ahead_of_the_committed_one_is_accepted_only_in_its_history(servers, name, engine, monkeypatch):
     database = Database(engine)
 

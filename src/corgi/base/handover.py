@@ -30,17 +30,19 @@ def is_pending(config: Mapping[str, str]) -> bool:
     return config.get(mirrors.STATE) == mirrors.PROMOTED and config.get(HANDOVER) == PENDING
 
 
-def source_history(config: Mapping[str, str]) -> str:
-    """Return the history of the Corgi cluster from which a topic is or was copied, or ""."""
+def source_of(config: Mapping[str, str]) -> tuple[str, str, str]:
+    """Return the cluster ID, topic ID and incarnation of a copy's source. They are empty unless that is Corgi."""
     cluster, _, topic = config.get(mirrors.ORIGIN, "").rpartition("/")
     if not cluster.startswith(CORGI_CLUSTER):
-        return ""
-    return history_id(cluster.removeprefix(CORGI_CLUSTER), topic.partition(".")[2])
+        return "", "", ""
+    topic_id, _, incarnation = topic.partition(".")
+    return cluster.removeprefix(CORGI_CLUSTER), topic_id, incarnation
 
 
-def source_topic_id(config: Mapping[str, str]) -> str:
-    """Return the ID of the topic from which a topic is or was copied, or ""."""
-    return config.get(mirrors.ORIGIN, "").rpartition("/")[2].partition(".")[0]
+def source_history(config: Mapping[str, str]) -> str:
+    """Return the history of the Corgi cluster from which a topic is or was copied, or ""."""
+    cluster, _, incarnation = source_of(config)
+    return cluster and history_id(cluster, incarnation)
 
 
 def has_handed_over(history: str, configs: Iterable[Mapping[str, str]]) -> bool:

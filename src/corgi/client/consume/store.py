@@ -9,7 +9,6 @@ from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import error_text
 
 NOT_BEGUN = -1
-EarlierOffset = tuple[int, str] | tuple[int, str, int]
 
 
 class LocalUnit(NamedTuple):
@@ -20,6 +19,9 @@ class LocalUnit(NamedTuple):
     topic: str
     topic_id: int
     partition: int
+
+
+EarlierOffset = tuple[int, str] | tuple[int, str, LocalUnit]
 
 
 class StoreTroubleError(Exception):
@@ -52,8 +54,8 @@ class Store(Protocol):
 
     - `async offset_history(unit) -> str` and `async set_offset_history(unit, history)` read and write one text for each
       partition. It is "" at first, and when an operator has set the offset.
-    - `async earlier_offsets(unit) -> list[tuple[int, str, int]]` returns each offset that another cluster has for the
-      same consumer group, topic name and partition, with that text and its `topic_id`. The ID may be omitted, but a
+    - `async earlier_offsets(unit) -> list[tuple[int, str, LocalUnit]]` returns each offset that another cluster has
+      for the same consumer group, topic name and partition, with that text and its unit. The unit may be omitted, but a
       deleted topic's offset can then be mistaken for that of a new one.
     - `async forget_owner(unit)` sets the partition's owner epoch to 0.
     """

@@ -293,13 +293,13 @@ class _Store:
     async def set_offset_history(self, unit: LocalUnit, history: str) -> None:
         await self._bookkeeping(partial(self._histories.write, unit, history))
 
-    async def earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str, int]]:
+    async def earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str, LocalUnit]]:
         return await self._bookkeeping(partial(self._earlier_offsets, unit))
 
     async def forget_owner(self, unit: LocalUnit) -> None:
         await self._bookkeeping(partial(self._forget_owner, unit))
 
-    def _earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str, int]]:
+    def _earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str, LocalUnit]]:
         t = self._table.c
         wanted = (
             sa.select(t.cluster, t.topic_id, t.next_offset)
@@ -308,10 +308,8 @@ class _Store:
         )
         with self._engine.connect() as connection:
             rows = connection.execute(wanted).all()
-        return [
-            (offset, self._histories.read(unit._replace(cluster=cluster, topic_id=topic_id)), topic_id)
-            for cluster, topic_id, offset in rows
-        ]
+        offsets = {unit._replace(cluster=cluster, topic_id=topic_id): offset for cluster, topic_id, offset in rows}
+        return [(offset, self._histories.read(earlier), earlier) for earlier, offset in offsets.items()]
 
     def _forget_owner(self, unit: LocalUnit) -> None:
         lowest = sa.case((self._table.c.owner_epoch < 0, ~0), else_=0)

@@ -71,15 +71,18 @@ class DatabaseHistory:
     async def _of_this_topic(self, earlier: Sequence[EarlierOffset], *, is_restored: bool) -> Sequence[EarlierOffset]:
         """Leave out the rows of deleted topics, and all rows in a cluster that continues no other.
 
-        A restore keeps a topic's ID. A standby knows only its source's, which has no row if that was a standby too.
+        A restore keeps a topic's ID. A standby knows only its source, which may have been a standby without consumers.
         """
         config = (await Topics(self._shell).describe(self._unit.topic)).config
         is_promoted = config.get(mirrors.STATE) == mirrors.PROMOTED
-        ids = {str(self._identity.topic_id)} if is_restored else set()
-        if is_promoted:
-            ids.add(handover.source_topic_id(config))
-        rows = [row for row in earlier if ids and (len(row) == 2 or str(row[2]) in ids)]
-        return earlier if is_promoted and not rows else rows
+        if not (is_restored or is_promoted):
+            return ()
+        source, source_id, _ = handover.source_of(config) if is_promoted else ("", "", "")
+        ids = {source_id, str(self._identity.topic_id)} if is_restored else {source_id}
+        named = [row for row in earlier if len(row) == 3]
+        rows = [row for row in named if str(row[2].topic_id) in ids]
+        is_source_unused = is_promoted and all(row[2].cluster != source for row in named)
+        return earlier if not named or (is_source_unused and not rows) else rows
 
     def _ambiguous(self, offsets: Sequence[int]) -> CorgiError:
         unit = self._identity
