@@ -24,6 +24,8 @@ from corgi.broker.users.changes import TOKEN_EDITS_MAX
 from corgi.broker.users.copy import DirectoryCopy
 from corgi.cli.user import _recover
 from corgi.client.admin.users import _change
+from corgi.client.core.links import Address
+from corgi.client.transport import token_cache
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.runtime import listening, net
 from corgi.testing.embedded import Broker
@@ -393,6 +395,35 @@ async def test_a_change_has_only_a_few_token_edits(login: Login) -> None:
     assert (await refusal(_change(mq._shell, *edits))).code == "invalid-argument"
     await _change(mq._shell, *edits[1:])
     assert len(await mq.tokens.list()) == TOKEN_EDITS_MAX
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+async def test_client_reads_its_token_file_again_when_its_token_ends(broker, admin, tmp_path, monkeypatch, is_replaced):
+    monkeypatch.setattr(token_cache, "RETRY_S", 0.01)
+    old, new = await admin.tokens.create(), await admin.tokens.create()
+    (path := tmp_path / "token").write_text(old.secret)
+    async with corgi.connect(broker.servers, token=corgi.TokenFile(path)) as mq:
+        [link] = mq._shell.core.routing.links.values()
+        path.write_text(new.secret if is_replaced else old.secret)
+        await eventually(lambda: asyncio.get_running_loop().time() > mq._shell.tokens._due_at)
+        await admin.tokens.revoke(old.id)
+        await eventually(lambda: link not in mq._shell.core.routing.links.values())
+        if is_replaced:
+            await mq.topics.create("t")
+        else:
+            assert (await refusal(mq.topics.create("t"))).code == "authentication-failed"
+
+
+async def test_client_warns_once_of_a_single_node_that_refuses_it(admin, caplog):
+    shell, address = admin._shell, Address("127.0.0.1", 0)
+    shell.core._peers.know([address], node=9)
+    for _ in range(2):
+        shell.core.dial_failed(address, CorgiError("authentication-failed"))
+        shell._watch()
+    assert caplog.text.count("a node refuses this client") == 1
+    assert [error.code for error in shell.core.refusals()] == ["authentication-failed"]
+    shell.core._peers.follow()
+    assert shell.core.refusals() == []
 
 
 async def test_a_token_made_with_a_token_does_not_outlive_it(broker: Broker, admin: corgi.Corgi) -> None:

@@ -74,6 +74,7 @@ class Client:
         self._wake = wake
         self._peers = Peers(options, self.routing, clock, chance, dialer, self._expects_pushes, self._unanswered_bytes)
         self._peers.know(seeds)
+        self.refusals = self._peers.refusals
         self.requests = RequestTracker(options, self.routing, clock, chance)
         self.producer = Producer(options, self.routing, clock, chance, self.need_topic, self._need_identity, wake)
         self.consumer = Consumer(options, self.routing, clock, chance, self.requests, self.need_topic, wake)

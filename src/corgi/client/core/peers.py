@@ -205,6 +205,11 @@ class Peers:
         refusals = sum(error is not None and error.code == "authentication-failed" for error in errors)
         return not self._links and 2 * refusals > len(errors)
 
+    def refusals(self) -> list[CorgiError]:
+        """Return the errors of the nodes that refuse this client's credentials or TLS settings."""
+        errors = [peer.error for peer in self._peers.values() if peer.node and peer.node not in self._routing.links]
+        return [error for error in errors if error and error.code in ("authentication-failed", "tls-failed")]
+
     def all_unreachable(self) -> bool:
         """Return whether every address was tried and is unreachable."""
         errors = [peer.error for peer in self._peers.values()]

@@ -239,7 +239,7 @@ class Connection(asyncio.BufferedProtocol):
             self._token_login.stop()
             if self._error.code == "authentication-failed":
                 self._shell.tokens.refused()
-            self._error = self._shell.tokens.for_redial(self._error)
+            self._error = self._shell.tokens.for_redial(self._error, was_accepted=self._up)
         self._shell.lost(self)
         if not self._up:
             self._shell.core.dial_failed(self._address, self._error)

@@ -92,7 +92,7 @@ class Shell:
         self._unobserved = UnobservedFailures(self.loop)
         self._life: AsyncGenerator[None, None] | None = None
         self._unreachable_since: float | None = None  # since when no node has been reachable
-        self._unreachable_logged = False
+        self._unreachable_logged = self._refusal_logged = False
         self.core = Client(
             options,
             seeds,
@@ -332,6 +332,9 @@ class Shell:
         """Log when all nodes become unreachable and when one returns, since consumers wait indefinitely."""
         now = self.loop.time()
         if self.core.routing.links:
+            if (refusals := self.core.refusals()) and not self._refusal_logged:
+                logger.warning("a node refuses this client, which cannot consume its partitions: %s", refusals[0])
+            self._refusal_logged = bool(refusals)
             if self._unreachable_logged:
                 logger.warning("a node is reachable again")
             self._unreachable_since, self._unreachable_logged = None, False

@@ -88,9 +88,10 @@ class TokenCache:
         """Record a refusal. An accepted token ends early if its key is withdrawn, or this machine was suspended."""
         self._due_at = min(self._due_at, self._retry_at)
 
-    def for_redial(self, error: CorgiError) -> CorgiError:
-        """Return the error of a failed login. Once a provider's token was accepted, the client tries newer ones."""
-        if not self._has_logged_in or error.code not in ("authentication-failed", "invalid-configuration"):
+    def for_redial(self, error: CorgiError, *, was_accepted: bool = False) -> CorgiError:
+        """Return the error of a login. A newer token is tried after an accepted one, and always after a provider's."""
+        may_renew = was_accepted or self._has_logged_in
+        if not may_renew or error.code not in ("authentication-failed", "invalid-configuration"):
             return error
         if error.message != self._logged_refusal:
             self._logged_refusal = error.message

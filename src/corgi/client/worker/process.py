@@ -239,7 +239,7 @@ class Process:
 
     def _check_connection(self, mq: Corgi) -> None:
         """A client never switches to another cluster. Closing it ends the function, and the next process connects."""
-        error = mq.connection_error
+        error = mq.connection_error or next(iter(mq._shell.core.refusals()), None)
         if error is None:
             self._unready = self._runs.unready
             return

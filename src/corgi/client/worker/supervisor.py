@@ -75,7 +75,8 @@ class Supervisor:
 
     def status(self) -> list[Status]:
         """Return the state of each slot whose function has not returned."""
-        found = {slot: Status(None, is_stuck=False, unready=reason) for slot, reason in self._vacant.items()}
+        vacant = self._vacant if self._stopped_at is None else dict.fromkeys(self._vacant, "stopping")
+        found = {slot: Status(None, is_stuck=False, unready=reason) for slot, reason in vacant.items()}
         for slot, child in self._children.items():
             is_stuck = self._is_stuck(child)
             unready = "stuck" if is_stuck else "stopping" if child.stop_reason else child.report.unready
