@@ -90,6 +90,7 @@ def check():
     check_example()
     check_unruly_tasks()
     check_dead_thread()
+    check_fork_keeps_blocked_signals()
 
 
 def work():
@@ -183,6 +184,14 @@ def check_dead_thread():
     quote.enqueue("fails")
     with pytest.raises(RuntimeError, match="a thread of the worker has failed"):
         work_until(lambda: False)
+
+
+def check_fork_keeps_blocked_signals():
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    child = multiprocessing.get_context("fork").Process(target=int)
+    child.start()
+    child.join()
+    assert signal.pthread_sigmask(signal.SIG_SETMASK, before) == before | {signal.SIGTERM}
 
 
 def check_example():

@@ -2,6 +2,7 @@
 
 import json
 import os
+from contextlib import closing
 from datetime import timedelta
 from importlib.util import find_spec
 from io import StringIO
@@ -12,11 +13,13 @@ import django
 import pymysql
 import pytest
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.utils import timezone
 
 import corgi
+from corgi.contrib.django.outbox.search_path import unpooled
 from corgi.contrib.jobs import process_client
 from corgi.contrib.jobs.workers import TIMEOUTS
 from corgi.contrib.stored_outbox import relay
@@ -42,6 +45,7 @@ settings.configure(
 )
 django.setup()
 
+from corgi.contrib.django.backend import CorgiBackend  # noqa: E402
 from corgi.contrib.django.framework import tasks  # noqa: E402 - it reads the settings
 
 ran = []
@@ -90,7 +94,29 @@ def check_closed_pool():
     assert connection.pool.closed
 
 
+def check_pool_credentials():
+    """A connection outside the pool uses the pool's class, and the current settings."""
+
+    class Connection(connection.Database.Connection):
+        @classmethod
+        def connect(cls, **options):
+            passwords.append(options["password"])
+            return super().connect(**options | {"password": connection.settings_dict["PASSWORD"]})
+
+    passwords = []
+    fresh = connection.copy()
+    shared = fresh.settings_dict
+    shared["OPTIONS"]["pool"]["connection_class"] = Connection
+    with closing(unpooled(fresh)):
+        shared["PASSWORD"] = "rotated"
+        fresh.ensure_connection()
+    assert passwords == ["rotated"]
+
+
 def check_other_database():
+    with pytest.raises(ImproperlyConfigured, match="producer name"):
+        CorgiBackend("stored", {"OPTIONS": OPTIONS | {"DATABASE": "tenant:eu"}})
+    CorgiBackend("direct", {"OPTIONS": {"DATABASE": "tenant:eu"}})
     call_command("migrate", database="other", verbosity=0)
     note.using(backend="other").enqueue("from another database")
     eventually_sync(lambda: not unsent("other"))
@@ -131,5 +157,6 @@ def check():
         call_command("loaddata", dump.name, verbosity=0)
     if connection.settings_dict["OPTIONS"].get("pool"):
         check_closed_pool()
+        check_pool_credentials()
     check_other_database()
     connection.close()

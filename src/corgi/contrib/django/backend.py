@@ -46,6 +46,7 @@ from corgi.contrib.jobs.workers import (
     wait_for,
 )
 from corgi.contrib.private import django as private
+from corgi.contrib.stored_outbox.journal import journal_name
 from corgi.contrib.stored_outbox.rows import columns_for
 
 _DEFAULTS: dict[str, Any] = {
@@ -83,19 +84,20 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         if unknown := sorted(self.options.keys() - _DEFAULTS.keys()):
             raise ImproperlyConfigured(f"TASKS[{alias!r}] has no option {unknown[0]!r}; use {', '.join(_DEFAULTS)}")
         self.settings = _DEFAULTS | self.options
+        database = self.settings["DATABASE"] or DEFAULT_DB_ALIAS
+        suffix = f"-{database}" if self.settings["STORED_OUTBOX"] and database != DEFAULT_DB_ALIAS else ""
         try:
             self.prefix = check_prefix(self.settings["PREFIX"])
+            producer = f"{self.prefix}-stored-outbox{suffix}"  # each table needs its own producer name
+            journal_name(producer)  # refuses an alias that does not fit a topic name
         except CorgiError as error:
             raise ImproperlyConfigured(f"TASKS[{alias!r}]: {error}") from error
         self._results = ResultStore(f"{self.prefix}-results", self.settings["RESULT_TTL"])
-        database = self.settings["DATABASE"] or DEFAULT_DB_ALIAS
         self.outbox: Outbox | None = None
         if self.settings["OUTBOX"]:
             self.outbox = Outbox(self.client, database, f"{self.prefix}-outbox")
         self.stored_outbox: StoredOutbox | None = None
         if self.settings["STORED_OUTBOX"]:
-            suffix = "" if database == DEFAULT_DB_ALIAS else f"-{database}"  # each table needs its own producer name
-            producer = f"{self.prefix}-stored-outbox{suffix}"
             self.stored_outbox = StoredOutbox(
                 self.client, database, producer, self._results, relays=self.settings["RELAY"]
             )

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Sequence
 from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
 
 from django.db import connections
@@ -50,8 +52,10 @@ def first_row(connection: Any, query: str) -> Sequence[Any]:
 def unpooled(connection: Any) -> Any:
     """Make a new connection bypass Django's pool. A relay would reopen a pool that was closed for a fork."""
     options = connection.settings_dict["OPTIONS"]
-    if options.get("pool"):
-        connection.settings_dict = connection.settings_dict | {"OPTIONS": options | {"pool": False}}
+    if pool := options.get("pool"):
+        connection.settings_dict = ChainMap({"OPTIONS": ChainMap({"pool": False}, options)}, connection.settings_dict)
+    if isinstance(pool, dict) and (custom := pool.get("connection_class")):  # it may supply credentials
+        connection.Database = SimpleNamespace(**vars(connection.Database) | {"connect": custom.connect})
     return connection
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from argparse import ArgumentParser
-from functools import partial
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -57,10 +57,16 @@ def _run_until_signal(worker: Worker) -> None:
         while previous:
             signal.signal(*previous.popitem())
 
+    def block() -> None:
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, list(previous))  # none once the command has ended
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    forking = threading.local()
     previous = {number: signal.signal(number, stop) for number in numbers}
     if hasattr(os, "register_at_fork"):  # a task's child gets the usual handlers back, and no signal before that
-        unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, numbers)
-        os.register_at_fork(before=partial(signal.pthread_sigmask, signal.SIG_BLOCK, numbers), after_in_child=restore)
+        os.register_at_fork(before=block, after_in_child=restore)
         os.register_at_fork(after_in_parent=unblock, after_in_child=unblock)
     try:
         worker.run()
