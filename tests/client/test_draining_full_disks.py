@@ -86,6 +86,19 @@ async def test_only_a_running_task_stores_states_and_next_steps_on_a_full_disk(v
     await until(lambda: has_space(virtual_cluster))
 
 
+@pytest.mark.parametrize(("topic", "options"), [("jobs", {}), ("others", {}), ("others", {"delay": "1h"})])
+async def test_fan_out_leaves_space_for_results(virtual_cluster, topic, options):
+    mq = await connect(virtual_cluster)
+    await mq.topics.create("jobs", **SETTLED)
+    await mq.topics.create("others", **SETTLED)
+    await fill(lambda _: mq.publish("jobs", JOB))
+    headers = follow_up_headers("jobs/0@0", topic)
+    assert await fill(lambda _: mq.publish(topic, JOB, headers=headers, **options)) > 5
+    run_worker(mq.publish(topic, JOB, headers=headers, timeout="1h", **options))
+    store = ResultStore("states", 60, follows=True)
+    assert await fill(lambda _: store.put(mq, "task", JOB)) > 5
+
+
 async def test_status_names_the_lag_that_keeps_a_disk_full(virtual_cluster):
     mq = await connect(virtual_cluster)
     await mq.topics.create("jobs", **SETTLED | {"min_compaction_lag_ms": 3_600_000})

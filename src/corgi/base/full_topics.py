@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.base.command import Buffer
-from corgi.base.job_headers import FOLLOWS, RETRY_OF
+from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE, RETRY_OF
 from corgi.base.records import iter_batch
 
 
@@ -12,4 +12,4 @@ def is_needed_to_shrink(batch: Buffer, *, compacted: bool, queues: bool) -> bool
     if compacted:
         return all(record.value is None for record in iter_batch(batch, checked=True))
     headers = (dict(record.headers) for record in iter_batch(batch, checked=True))
-    return queues and all(RETRY_OF in names or names.get(FOLLOWS) for names in headers)
+    return queues and all(RETRY_OF in one or one.get(FOLLOWS) not in (None, b"", FOLLOWS_ELSEWHERE) for one in headers)

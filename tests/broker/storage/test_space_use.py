@@ -7,9 +7,10 @@ import corgi
 from corgi.base import dead_letters
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.full_topics import is_needed_to_shrink
+from corgi.base.job_headers import FOLLOW_UP
 from corgi.base.records import encode_batch
 from corgi.broker.storage.space_use import SpaceUse, use_of
-from corgi.contrib.jobs.lifecycle import follow_up_headers
+from corgi.contrib.jobs.lifecycle import follow_up_headers, retry_headers
 from corgi.paxos.node_messages import Heartbeat, HeartbeatReply, before_level_8
 from corgi.wire.frame import encode_header
 
@@ -43,6 +44,21 @@ async def test_batch_is_new_unless_all_its_records_are_letters(virtual_cluster, 
     await mq.topics.create("events")
     meta = catalog(virtual_cluster)
     assert use_of(CommandKind.DATA, encode_append(meta.topics.get("events").topic, 0, batch), meta) is SpaceUse.MESSAGE
+
+
+async def test_follow_up_task_ranks_below_states_retries_and_letters(virtual_cluster):
+    mq = await corgi.connect(virtual_cluster.servers)
+    await mq.topics.create("jobs")
+    meta = catalog(virtual_cluster)
+
+    def use(*headers):
+        batch = encode_batch([(b"key", b"value", tuple(dict(one).items()), 1) for one in headers])
+        return use_of(CommandKind.DATA, encode_append(meta.topics.get("jobs").topic, 0, batch), meta)
+
+    task = follow_up_headers("jobs/0@0", "jobs")
+    assert use([FOLLOW_UP], task | retry_headers("jobs/0@0"), task | dict(LETTER[2])) is SpaceUse.RESULT
+    assert use([FOLLOW_UP], task) is SpaceUse.TIMER
+    assert use(task, {}) is SpaceUse.MESSAGE
 
 
 @pytest.mark.parametrize(("topic", "is_exempt"), [("jobs", True), ("others", False)])

@@ -34,8 +34,8 @@ class SpaceUse(IntEnum):
 
     FREEING = 0  # deletions, changes of settings and elections; the submitter declares it with ``frees_space``
     ORDINARY = 1  # everything without messages, such as leases, settlements and commits
-    RESULT = 2  # the messages that continue accepted ones: results, dead letters, retries and follow-ups
-    TIMER = 3  # delayed messages that have become due
+    RESULT = 2  # the messages that continue accepted ones: results, states, dead letters and retries
+    TIMER = 3  # delayed messages that have become due, and the tasks that tasks send, which can multiply
     MESSAGE = 4  # new messages, and copies that use space before they free any
 
 
@@ -49,7 +49,7 @@ def use_of(kind: int, body: Buffer, meta: Catalog) -> SpaceUse:
 
 
 def is_new(topic: TopicId, batch: Buffer, meta: Catalog) -> bool:
-    """Return whether a batch for a user topic has new messages, and not only ones that continue accepted work."""
+    """Return whether a batch for a user topic needs more space than results may use."""
     return not (_may_hold_results(topic, meta) or _continues_jobs(batch))
 
 
@@ -66,21 +66,23 @@ def _use_of_data(body: memoryview, meta: Catalog) -> SpaceUse:
     fires_timers = bool(timers) and not delayed and not data.records  # a client's request has a deduplication entry
     if data.guards and has_input:
         return SpaceUse.RESULT
-    has_new = any(not _is_transactional(batch) and is_new(topic, batch, meta) for topic, batch in messages)
-    if data.guards and fires_timers and has_new:
-        return SpaceUse.TIMER
-    return SpaceUse.MESSAGE if has_new or not all(map(_continues_jobs, delayed)) else SpaceUse.RESULT
+    new = [batch for topic, batch in messages if not _is_transactional(batch) and is_new(topic, batch, meta)]
+    if not new and all(map(_continues_jobs, delayed)):
+        return SpaceUse.RESULT
+    follows = all(_continues_jobs(batch, with_tasks=True) for batch in (*new, *delayed))
+    return SpaceUse.TIMER if follows or (data.guards and fires_timers) else SpaceUse.MESSAGE
 
 
 def _is_transactional(batch: Buffer) -> bool:
     return len(batch) >= HEADER_BYTES and bool(parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL)
 
 
-def _continues_jobs(batch: Buffer) -> bool:
-    """Return whether every record is a dead letter, a record for a retry topic, a retry or a follow-up."""
+def _continues_jobs(batch: Buffer, *, with_tasks: bool = False) -> bool:
+    """Return whether every record is a dead letter, a retry, a state or, ``with_tasks``, a task that a task sends."""
     try:
-        names = (dict(record.headers).keys() for record in iter_batch(batch, checked=True))
-        return all(FOLLOWS in headers or RETRY_OF in headers or headers >= _LETTER_HEADERS for headers in names)
+        headers = (dict(record.headers) for record in iter_batch(batch, checked=True))
+        marks = (one.get(FOLLOWS) for one in headers if not (RETRY_OF in one or one.keys() >= _LETTER_HEADERS))
+        return all(mark == b"" or (with_tasks and mark) for mark in marks)
     except CorgiError:  # plain topics store batches without decoding them
         return False
 

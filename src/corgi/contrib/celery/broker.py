@@ -235,10 +235,10 @@ class Broker:
             kind, queues = None, [] if is_reply and not is_task and routing_key not in self.durable else [routing_key]
 
         def destination(topic: str, create: Callable[[], Awaitable[None]], **given: Any) -> Any:
-            is_control = exchange.endswith(".pidbox")  # a worker cannot start without it
-            marked = [*headers, *([FOLLOW_UP] if is_control else lifecycle.follow_up_headers(job, topic).items())]
+            is_state = exchange.endswith(".pidbox") or (job and is_reply and not is_task)  # remote control, or a result
+            marks = [FOLLOW_UP] if is_state else lifecycle.follow_up_headers(job, topic).items()
             return topic, lambda timeout_s: jobs.creating(
-                partial(self._store, mq, topic, message, marked, timeout=timeout_s, **given), create
+                partial(self._store, mq, topic, message, [*headers, *marks], timeout=timeout_s, **given), create
             )
 
         found = [destination(self.cluster.queue(one), partial(self.create_queue, mq, one), **options) for one in queues]

@@ -21,7 +21,7 @@ from typing import Any
 
 from corgi import Corgi, CorgiError, Received
 from corgi._internal import RETRY_OF, finish_running, job_by_id, keep_running
-from corgi.base.job_headers import FOLLOWS
+from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
 from corgi.contrib.jobs.names import GROUP
 
 __all__ = ["TaskEndedError", "finish_running", "is_cancelled", "job_id", "keep_running", "retry_headers", "start"]
@@ -58,7 +58,7 @@ def follow_up_headers(running_job: str, topic: str) -> dict[str, bytes | None]:
     """Return the headers of a task that a job sends. Full disks accept it, and so does the job's own full queue."""
     if not running_job:
         return {}
-    return {FOLLOWS: running_job.encode() if running_job.startswith(f"{topic}/") else b""}
+    return {FOLLOWS: running_job.encode() if running_job.startswith(f"{topic}/") else FOLLOWS_ELSEWHERE}
 
 
 async def is_cancelled(mq: Corgi, running_job: str) -> bool:
