@@ -525,6 +525,21 @@ def test_age_of_a_delayed_job_counts_from_its_due_time():
     JobRun.check(Publish(1, delay_s=14.0), Wait(), Alter("queue_age_ms", 16_000), Wait(), StartWorker(2))
 
 
+def test_new_leader_withholds_an_old_job_before_its_first_check():
+    JobRun.check(
+        PublishMany(first=4, keys="bbbbbbbbbbbb"),
+        Poll(group=OTHER),
+        Publish(job=30, delay_s=14.0),
+        Alter("queue_age_ms", 16_000),
+        Settle(job=4, group=OTHER),
+        Together(Poll(limit=5, lease_s=16.0), Poll(limit=2)),
+        StartWorker(worker=36, group=OTHER),
+        During(Finish(job=5, verdict="raise", group=OTHER), Fault("hand over"), after_ms=3),
+        seed=810268602,
+        features=["three_nodes", "two_groups"],
+    )
+
+
 def test_stop_frees_the_key_of_a_cancelled_thread():
     JobRun.check(
         StartWorker(worker=1, kind="threads"),

@@ -78,6 +78,7 @@ class LedPartitions(Service):
         self.partitions: dict[tuple[TopicId, int], Partition] = {}
         self.when_ended: list[Ended] = []
         self.when_settled: list[Callable[[PaxosGroup, Collection[SettledKey]], None]] = []  # also on followers
+        self.when_created: list[Callable[[GroupConsumers], None]] = []
         self.when_reset: list[Callable[[GroupConsumers], None]] = []
         self.when_reopened: list[Callable[[GroupConsumers], None]] = []
         self.when_unlocked: list[Callable[[GroupConsumers, Settlement], None]] = []
@@ -283,6 +284,8 @@ class LedPartitions(Service):
             work.absent = {session: now + timeout_ms / 1000 for session, timeout_ms in settled.workers.items()}
             if work.absent:
                 part.timed[work] = None
+            for created in self.when_created:
+                created(work)
         if not part.ended:
             self._resting.watch(work, now)
         return work

@@ -99,6 +99,7 @@ class Limits(Service):
         self._overdue: dict[PartitionLog, Offset] = {}  # where retention wants each held partition to start
         self._check_at = 0.0
         led.when_ended.append(self._ended)
+        led.when_created.append(self._withhold_old)
         led.when_reset.append(self._forget)
         led.when_settled.append(self._check_new)
         led.when_reopened.append(self._count_again)
@@ -189,18 +190,18 @@ class Limits(Service):
 
     def _check(self, part: Partition) -> None:
         log, machine = part.log, self._host.groups[part.group].machine
-        length_max, age_ms = log.settings.queue_limits
-        young = Offset(0)
-        if age_ms != UNLIMITED:
-            now_ms = self._deletion_ms()
-            young = self._boundaries.since(self._host.groups[part.group], log, now_ms - age_ms, now_ms)
+        length_max, _ = log.settings.queue_limits
+        young = self._first_young(part)
         for name in list(machine.settled.by_partition.get((log.topic, log.partition), ())):
             if self._led.is_primary_group(part, name):
                 continue
             work = self._led.consumers_of(part, name)
             checks = self._checks.setdefault(work, _Checks())
             self.wake()
-            if checks.busy or work.absent or work.dispatch.blocked:
+            if work.absent or work.dispatch.blocked:  # nothing may be settled until the holders are known
+                work.dispatch.withheld.too_old = max(work.dispatch.withheld.too_old, young)
+                continue
+            if checks.busy:
                 continue
             if not checks.letters:
                 overdue = self._overdue.get(log, young) if _is_owed(log, name) else young
@@ -217,6 +218,22 @@ class Limits(Service):
         return self._host.clock.now() >= checks.at and not index.awaits(work.dispatch.settled.floor, index.tail.end)
 
     # -- age ----------------------------------------------------------------------------------------------------------
+
+    def _first_young(self, part: Partition) -> Offset:
+        _, age_ms = part.log.settings.queue_limits
+        if age_ms == UNLIMITED:
+            return Offset(0)
+        now_ms = self._deletion_ms()
+        return self._boundaries.since(self._host.groups[part.group], part.log, now_ms - age_ms, now_ms)
+
+    def _withhold_old(self, work: GroupConsumers) -> None:
+        """Keep a new leader from delivering, before its first check, what its predecessor had withheld."""
+        log, machine = work.part.log, self._host.groups[work.part.group].machine
+        is_checked = machine.settled.find(SettledKey(work.name, log.topic, log.partition)) is not None
+        if is_checked and not machine.backups.paused and (young := self._first_young(work.part)):
+            work.dispatch.withheld.too_old = young
+            self._checks[work] = _Checks()
+            self._check_soon(0)
 
     def _expire_before(self, work: GroupConsumers, end: Offset) -> None:
         dispatch = work.dispatch
