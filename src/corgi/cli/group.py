@@ -178,12 +178,9 @@ def reset(
     partition
         Reset only this partition. Repeatable.
     """
-
-    async def work() -> dict[int, int]:
-        async with connected(cluster) as mq:
-            return await mq.groups.reset(group, topic, start_of(to, "--to"), partitions=partition or None)
-
-    offsets = run(work())
+    offsets = call(
+        cluster, lambda mq: mq.groups.reset(group, topic, start_of(to, "--to"), partitions=partition or None)
+    )
     text = f"{group} resumes {topic} at " + ", ".join(f"{number}/{at}" for number, at in offsets.items())
     by_partition = {str(number): at for number, at in offsets.items()}
     report_done(output, {"group": group, "topic": topic, "offsets": by_partition}, text)

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
 
 from cyclopts import App
 
-from corgi.cli.connection import ClusterOption, call, connected, run
+from corgi.cli.connection import ClusterOption, call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import say
-
-if TYPE_CHECKING:
-    from corgi.base.filters import StoredRules
 
 app = App(
     name="filter",
@@ -71,12 +67,7 @@ def show(group: str, /, *, cluster: ClusterOption = None, output: OutputOption =
     group
         The consumer group.
     """
-
-    async def work() -> dict[str, StoredRules]:
-        async with connected(cluster) as mq:
-            return await mq.groups.filters(group)
-
-    filters = sorted(run(work()).items())
+    filters = sorted(call(cluster, lambda mq: mq.groups.filters(group)).items())
     if output == "json":
         print_json([{"topic": topic, "filter": rules} for topic, rules in filters])
     elif filters:

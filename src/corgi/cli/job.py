@@ -10,7 +10,7 @@ from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.cli import job_results
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
@@ -221,11 +221,7 @@ def run_now(
 
 
 def _cancel_submitted(job: str, cluster: str | None, output: str) -> int:
-    async def work() -> bool:
-        async with connected(cluster) as mq:
-            return await mq.job(job).cancel()
-
-    if not run(work()):
+    if not call(cluster, lambda mq: mq.job(job).cancel()):
         raise CorgiError("job-over", "the job has already ended", hint=f"see how with: corgi job status {job}")
     report_done(output, {"id": job}, f"cancelled {job}")
     return Exit.OK

@@ -12,7 +12,7 @@ from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import LARGE_BATCH_BYTES_MAX
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.input_files import STDIN, unreadable
 from corgi.cli.message_format import bytes_field, harmless
@@ -152,12 +152,7 @@ def result(
 
 def _look_up(job: str, wait: str | None, cluster: str | None) -> JobSnapshot:
     wait_s = _wait_s(wait)
-
-    async def work() -> JobSnapshot:
-        async with connected(cluster) as mq:
-            return await _follow(mq.job(job), wait_s)
-
-    return run(work())
+    return call(cluster, lambda mq: _follow(mq.job(job), wait_s))
 
 
 async def _follow(job: SubmittedJob[bytes], wait_s: float) -> JobSnapshot:

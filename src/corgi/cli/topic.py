@@ -314,12 +314,8 @@ def free_dedup_id(
         The partition with which it was published, if any.
     """
     freed = call(cluster, lambda mq: mq.topics.free_dedup_id(name, dedup_id, key=key, partition=partition))
-    if output == "json":
-        print_json({"freed": freed})
-    elif freed:
-        say(f"freed the deduplication ID {dedup_id!r}")
-    else:
-        say(f"the deduplication ID {dedup_id!r} is not in use; if its message has a key, pass --key")
+    unused = f"the deduplication ID {dedup_id!r} is not in use; if its message has a key, pass --key"
+    report_done(output, {"freed": freed}, f"freed the deduplication ID {dedup_id!r}" if freed else unused)
     return Exit.OK
 
 
