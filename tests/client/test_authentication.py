@@ -3,6 +3,7 @@
 import asyncio
 import json
 import secrets
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
@@ -25,7 +26,7 @@ from corgi.broker.users.copy import DirectoryCopy
 from corgi.cli.user import _recover
 from corgi.client.admin.users import _change
 from corgi.client.core.links import Address
-from corgi.client.transport import token_cache
+from corgi.client.corgi import connect_with_fallback, routing_of
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.runtime import listening, net
 from corgi.testing.embedded import Broker
@@ -398,14 +399,12 @@ async def test_a_change_has_only_a_few_token_edits(login: Login) -> None:
 
 
 @pytest.mark.parametrize("is_replaced", [True, False])
-async def test_client_reads_its_token_file_again_when_its_token_ends(broker, admin, tmp_path, monkeypatch, is_replaced):
-    monkeypatch.setattr(token_cache, "RETRY_S", 0.01)
+async def test_client_reads_its_token_file_again_when_its_token_ends(broker, admin, tmp_path, is_replaced):
     old, new = await admin.tokens.create(), await admin.tokens.create()
     (path := tmp_path / "token").write_text(old.secret)
     async with corgi.connect(broker.servers, token=corgi.TokenFile(path)) as mq:
         [link] = mq._shell.core.routing.links.values()
         path.write_text(new.secret if is_replaced else old.secret)
-        await eventually(lambda: asyncio.get_running_loop().time() > mq._shell.tokens._due_at)
         await admin.tokens.revoke(old.id)
         await eventually(lambda: link not in mq._shell.core.routing.links.values())
         if is_replaced:
@@ -416,14 +415,25 @@ async def test_client_reads_its_token_file_again_when_its_token_ends(broker, adm
 
 async def test_client_warns_once_of_a_single_node_that_refuses_it(admin, caplog):
     shell, address = admin._shell, Address("127.0.0.1", 0)
-    shell.core._peers.know([address], node=9)
+    shell.core.routing.addresses[9] = address
+    shell.core._peers.follow()
     for _ in range(2):
         shell.core.dial_failed(address, CorgiError("authentication-failed"))
         shell._watch()
     assert caplog.text.count("a node refuses this client") == 1
     assert [error.code for error in shell.core.refusals()] == ["authentication-failed"]
-    shell.core._peers.follow()
+    del shell.core.routing.addresses[9]
     assert shell.core.refusals() == []
+    shell.core._peers.follow()
+
+
+async def test_connection_to_discovered_nodes_reports_a_refused_login(broker, admin):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        gone = corgi.connect(
+            f"127.0.0.1:{unused.getsockname()[1]}", user="admin", password="wrong", connect_timeout=0.2
+        )
+        assert (await refusal(connect_with_fallback(gone, routing_of(admin)))).code == "authentication-failed"
 
 
 async def test_a_token_made_with_a_token_does_not_outlive_it(broker: Broker, admin: corgi.Corgi) -> None:

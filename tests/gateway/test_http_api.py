@@ -371,9 +371,12 @@ async def test_a_paused_group_receives_nothing_and_then_the_highest_priority(sit
     assert (await site.http.post(f"{topic}/queues/purge", params=group)).json() == {"purged": 1}
 
 
-async def test_batch_keeps_the_order_of_a_key_with_and_without_dedup_ids(site: Site) -> None:
+@pytest.mark.parametrize(
+    ("plain", "same"), [({"key": "a"}, {"key_base64": "YQ=="}), ({"partition": 0}, {"partition": 0})]
+)
+async def test_batch_keeps_its_order_with_and_without_dedup_ids(site: Site, plain: dict, same: dict) -> None:
     topic = await new_topic(site, 1)
-    keys = ({"key": "a"}, {"key_base64": "YQ==", "dedup_id": "1"}, {"key": "a"}, {"key": "a", "dedup_id": "3"})
+    keys = (plain, same | {"dedup_id": "1"}, plain, plain | {"dedup_id": "3"})
     response = await site.http.post(f"{topic}/batch", json={"messages": [{"value": "x", **key} for key in keys]})
     assert [one["offset"] for one in response.json()["results"]] == [0, 1, 2, 3]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Generator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from os import PathLike
@@ -458,8 +457,11 @@ async def connect_with_fallback(connecting: Connecting, known: Routing) -> Corgi
     except CorgiError as error:
         if error.code == "unreachable" and not set(addresses) <= set(connecting._endpoint.addresses):
             options = replace(connecting._options, cluster=known.cluster, patient=False)
-            with suppress(CorgiError):
+            try:
                 return await Connecting(options, replace(connecting._endpoint, addresses=addresses))
+            except CorgiError as refusal:
+                if refusal.code not in ("unreachable", "wrong-cluster"):
+                    raise
         raise
 
 

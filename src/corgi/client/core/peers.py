@@ -207,7 +207,8 @@ class Peers:
 
     def refusals(self) -> list[CorgiError]:
         """Return the errors of the nodes that refuse this client's credentials or TLS settings."""
-        errors = [peer.error for peer in self._peers.values() if peer.node and peer.node not in self._routing.links]
+        unlinked = self._routing.addresses.keys() - self._routing.links.keys()
+        errors = [peer.error for peer in self._peers.values() if peer.node in unlinked]
         return [error for error in errors if error and error.code in ("authentication-failed", "tls-failed")]
 
     def all_unreachable(self) -> bool:

@@ -93,6 +93,8 @@ class TokenCache:
         may_renew = was_accepted or self._has_logged_in
         if not may_renew or error.code not in ("authentication-failed", "invalid-configuration"):
             return error
+        if not self._has_logged_in:  # the one further login must have the newest token
+            self._due_at = -inf
         if error.message != self._logged_refusal:
             self._logged_refusal = error.message
             logger.warning("the login failed, and is retried: %s", error.message)

@@ -264,11 +264,12 @@ async def _publish_each(
 
 def _concurrent(messages: list[NewMessage], first: int, prefix: str | None) -> Iterator[int]:
     """Yield the next indexes that can be sent together. Messages with and without an ID would overtake each other."""
-    has_ids: dict[str, bool] = {}  # by key
+    has_ids: dict[str | int, bool] = {}  # by key, or by partition for messages without one
     for index, message in enumerate(messages[first : first + TASKS_AT_ONCE], first):
         key = message.key_base64 if message.key is None else b64encode(message.key.encode()).decode()
         has_id = message.dedup_id is not None or prefix is not None
-        if key is not None and has_ids.setdefault(key, has_id) != has_id:
+        lane = message.partition if key is None else key
+        if lane is not None and has_ids.setdefault(lane, has_id) != has_id:
             return
         yield index
 
