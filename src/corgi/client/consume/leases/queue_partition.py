@@ -468,11 +468,11 @@ class QueuePartition(HeldMessages):
                     self._report(partial, CorgiError("offset-out-of-range", "the message is no longer stored"))
                     self._report(offsets, error)
                 overtook_attach = self.work.number != number or self.work.node == NO_NODE  # which lists it as held
-                unsure = retries and (overtook_attach or not self._inherited.isdisjoint(retries))
-                if error is not None or partial or unsure:
+                unsure = error is not None or partial or (retries and overtook_attach)
+                self.work.spent.difference_update(() if unsure else offsets)
+                if unsure or not self._inherited.isdisjoint(retries):
                     self._shell.core.queue_workers.renew(self.work)
                 else:
-                    self.work.spent.difference_update(offsets)
                     self._acknowledged(number, term)
             self._flush_soon()
             self._events.left(self, offsets)
