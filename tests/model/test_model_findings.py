@@ -540,6 +540,30 @@ def test_new_leader_withholds_an_old_job_before_its_first_check():
     )
 
 
+def test_retry_of_an_inherited_job_uses_its_keys_rate_once():
+    JobRun.check(
+        Publish(job=15),
+        StartWorker(worker=16),
+        FollowUp(job=24, parent=15),
+        Finish(job=15),
+        Fault("snapshot"),
+        Configure("key_rate", HOURLY),
+        Finish(job=24, verdict="retry"),
+        seed=932984499,
+    )
+
+
+def test_racing_filter_replaces_one_that_has_examined_nothing():
+    filters = Together(SetFilter("y", group=OTHER), SetFilter("x", group=OTHER))
+    steps = Configure("key_rate", HOURLY), Publish(job=9), PublishMany(first=21), filters
+    JobRun.check(*steps, seed=753479288, features=["two_groups"])
+
+
+def test_worker_that_dies_during_a_change_of_leader_delays_its_groups_deletion():
+    steps = StartWorker(worker=45, kind="typed"), Fault("kill"), KillWorker(worker=45), DeleteGroup()
+    JobRun.check(*steps, seed=753479396, features=["expiry_letters", "results", "three_nodes"])
+
+
 def test_stop_frees_the_key_of_a_cancelled_thread():
     JobRun.check(
         StartWorker(worker=1, kind="threads"),

@@ -92,8 +92,11 @@ class SetFilter(GroupStep):
         return super().applies(state) and not state.has_open_transaction
 
     def apply(self, state):
-        state.groups[self.group].filter = self.kind
-        state.apply_filters(to_backlog=True)
+        group = state.groups[self.group]
+        group.filter = self.kind
+        group.awaits_next_filter = not group.awaits_next_filter and either()
+        if not group.awaits_next_filter:
+            state.apply_filters(to_backlog=True)
 
     async def perform(self, run, state):
         if self.kind:
@@ -141,7 +144,7 @@ class DeleteGroup(GroupStep):
         return self._has_members(state) or not (state.has("cleanup") or state.running(self.group))
 
     def apply(self, state):
-        if self._has_members(state):
+        if self._has_members(state) or (state.step_began < state.absent_until and either()):
             return Refusal("group-not-empty")
         state.groups[self.group] = Group(letters=state.groups[self.group].letters)
         _rewind(state, self.group)

@@ -50,6 +50,8 @@ def listed_states(state, view):
 
 
 def _compare_listing(state, group, items):
+    if state.groups[group].awaits_next_filter:
+        raise Mismatch("no other filter has followed", group)
     listed = {state.identify(Seen.of(item.message), group).number: item for item in items}
     expect("number of listed jobs", len(items), len(listed), group)
     for job, view in state.waiting(group):

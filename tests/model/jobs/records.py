@@ -107,7 +107,9 @@ class Group(msgspec.Struct):
     is_in_all_partitions: bool = False  # a poll or a call for one key creates it only in some
     paused: set[str] = set()
     filter: str = ""
+    awaits_next_filter: bool = False  # a racing call may replace the filter before it has examined anything
     letters: list[int] = []
+    rejected_at: dict[str | None, float] = {}  # by key, when its latest dead letter began to be stored
     key_concurrency: int = 1
     concurrency: int | None = None
     key_rate: float | None = None  # per second

@@ -30,6 +30,8 @@ EXPIRY_SLACK_S = 1.5
 RATE_SLACK_S = 0.5
 LOWER_PRIORITY_ONE_IN = 20
 OVERTAKES_MAX = 8
+DEAD_LETTER_S = 0.05  # a key waits until its dead letter is stored
+SESSION_TIMEOUT_S = 10.0
 
 
 class JobModel(State, kw_only=True):
@@ -50,6 +52,7 @@ class JobModel(State, kw_only=True):
     settings: dict[str, int] = field(default_factory=dict)
     altered_at: float = 0.0  # when the settings last changed
     uncounted_deaths: set[str] = field(default_factory=set)  # partitions
+    absent_until: float = 0.0  # a new leader waits this long for a worker that died during the change
 
     def __post_init__(self):
         for name in (MAIN, OTHER) if self.has("two_groups") else (MAIN,):
@@ -266,6 +269,7 @@ class JobModel(State, kw_only=True):
         if ending == "dead":
             self.groups[group].letters.append(job.number)
             self.groups[group].letters.sort()
+            self.groups[group].rejected_at[job.key] = self.now
         if group == MAIN:
             self.tell_caller(job.number, ending)
             keeps_previous_ending = ending == "skipped" or (job.deleted and ending != "succeeded")
@@ -403,6 +407,8 @@ class JobModel(State, kw_only=True):
         if list(self.consumers(group)) != [holder] or self.workers[holder].key or self.groups[group].key_rate:
             return
         for other, view in self.waiting(group):
+            if other.key and self.now < self.groups[group].rejected_at.get(other.key, -inf) + DEAD_LETTER_S:
+                continue
             if self.partitions == 1 and other.priority == job.priority and other is not job:
                 if self.is_owed(other, group) and not view.may_end:  # only the next listing shows whether it has ended
                     view.overtaken_by[job.number] = view.overtaken_by.get(job.number, 0) + 1
@@ -475,3 +481,5 @@ class JobModel(State, kw_only=True):
         if not self.uncounted_deaths <= moved:
             raise Mismatch("a worker's death uses no attempt")
         self.uncounted_deaths.clear()
+        if moved:
+            self.absent_until = self.now + SESSION_TIMEOUT_S
