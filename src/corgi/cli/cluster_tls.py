@@ -229,11 +229,8 @@ def add_ca(*, ca: CaOption = FOLDER, output: OutputOption = "table") -> int:
     JSON: {"added"}
     """
     open_cluster_folder(ca).add_ca()
-    if output == "json":
-        print_json({"added": 1})
-    else:
-        say("copy ca.crt to every node and client, and check with: corgi cluster tls --ca FOLDER")
-        say("once that succeeds, run: corgi cluster tls renew")
+    first_step = "copy ca.crt to every node and client, and check with: corgi cluster tls --ca FOLDER"
+    report_done(output, {"added": 1}, f"{first_step}\nonce that succeeds, run: corgi cluster tls renew")
     return Exit.OK
 
 
