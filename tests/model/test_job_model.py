@@ -25,7 +25,7 @@ def test_short_program_follows_the_manual(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(1, 56))
+@pytest.mark.parametrize("seed", [*range(1, 56), 753479478])  # the last reaches an age limit inside a chunk
 def test_program_follows_the_manual(seed):
     explore(seed, STEPS)
 

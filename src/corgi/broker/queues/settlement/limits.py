@@ -40,6 +40,7 @@ from corgi.state.settled import Settled, ranges_of
 from corgi.state.settlement_records import SettledKey, Settlement
 
 CHECK_S = 1.0
+READ_AHEAD_MS = 2_500  # a chunk's directory is requested this long before its first message is too old
 COUNTED_PER_S = 1_000_000  # after counting more messages than this, the next count waits longer: 5 % of a core
 COMMAND_MESSAGES_MAX = 5_000  # messages that one command settles
 COMMANDS_MAX = 10  # of one check
@@ -223,8 +224,9 @@ class Limits(Service):
         _, age_ms = part.log.settings.queue_limits
         if age_ms == UNLIMITED:
             return Offset(0)
-        now_ms = self._deletion_ms()
-        return self._boundaries.since(self._host.groups[part.group], part.log, now_ms - age_ms, now_ms)
+        group, now_ms = self._host.groups[part.group], self._deletion_ms()
+        self._boundaries.since(group, part.log, now_ms - max(age_ms - READ_AHEAD_MS, 0), now_ms)  # for later checks
+        return self._boundaries.since(group, part.log, now_ms - age_ms, now_ms)
 
     def _withhold_old(self, work: GroupConsumers) -> None:
         """Keep a new leader from delivering, before its first check, what its predecessor had withheld."""
