@@ -230,9 +230,10 @@ class Limits(Service):
 
     def _withhold_old(self, work: GroupConsumers) -> None:
         """Keep a new leader from delivering, before its first check, what its predecessor had withheld."""
-        log, machine = work.part.log, self._host.groups[work.part.group].machine
+        part = work.part
+        log, machine = part.log, self._host.groups[part.group].machine
         is_checked = machine.settled.find(SettledKey(work.name, log.topic, log.partition)) is not None
-        if is_checked and not machine.backups.paused and (young := self._first_young(work.part)):
+        if is_checked and not machine.backups.paused and (young := self._first_young(part)):
             work.dispatch.withheld.too_old = young
             self._checks[work] = _Checks()
             self._check_soon(0)
