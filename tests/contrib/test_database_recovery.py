@@ -160,11 +160,7 @@ async def test_only_a_promoted_topic_inherits_the_offset_of_another_cluster(engi
         await recreate(first.servers, "t", b"handled")
         await handle(first.servers, database, "t", last=b"handled")
         if is_standby:
-            async with corgi.connect(first.servers) as source, corgi.connect(second.servers) as target:
-                world = MirrorFixture([first, second], [source, target], native=True)
-                async with world.mirror("t"):
-                    await world.caught_up("t")
-                    await world.promote()
+            await promote(first, second, "t")
         else:
             await publish(second.servers, "t", b"other")
         await publish(second.servers, "t", b"new")
@@ -179,12 +175,41 @@ async def test_promoted_topic_inherits_nothing_from_a_deleted_one(engine):
         await handle(first.servers, database, "t", last=b"old")
         database.set_offset("t", "t", 0, 1)
         await recreate(first.servers, "t", b"1", b"2")
-        async with corgi.connect(first.servers) as source, corgi.connect(second.servers) as target:
-            world = MirrorFixture([first, second], [source, target], native=True)
-            async with world.mirror("t"):
-                await world.caught_up("t")
-                await world.promote()
+        await promote(first, second, "t")
         assert await handle(second.servers, database, "t", last=b"2") == [b"1", b"2"]
+
+
+async def promote(source, standby, topic):
+    async with corgi.connect(source.servers) as first, corgi.connect(standby.servers) as second:
+        world = MirrorFixture([source, standby], [first, second], native=True)
+        async with world.mirror(topic):
+            await world.caught_up(topic)
+            await world.promote()
+
+
+async def test_promoted_topic_refuses_an_offset_that_was_set_for_an_unrelated_cluster(engine):
+    database = Database(engine)
+    async with Broker(groups=1) as unrelated, Broker(groups=1) as source, Broker(groups=1) as standby:
+        await publish(unrelated.servers, "t", b"other")
+        await handle(unrelated.servers, database, "t", last=b"other")
+        database.set_offset("t", "t", 0, 1)
+        await publish(source.servers, "t", b"1", b"2")
+        await promote(source, standby, "t")
+        with pytest.raises(CorgiError, match="set_offset"):
+            await handle(standby.servers, database, "t", last=b"2")
+        database.set_offset("t", "t", 0, 0)
+        assert await handle(standby.servers, database, "t", last=b"2") == [b"1", b"2"]
+
+
+async def test_standby_of_an_unused_standby_continues_from_the_first_cluster(engine):
+    database = Database(engine)
+    async with Broker(groups=1) as first, Broker(groups=1) as second, Broker(groups=1) as third:
+        await publish(first.servers, "t", b"handled")
+        await handle(first.servers, database, "t", last=b"handled")
+        await publish(first.servers, "t", b"backlog")
+        await promote(first, second, "t")
+        await promote(second, third, "t")
+        assert await handle(third.servers, database, "t", last=b"backlog", start="latest") == [b"backlog"]
 
 
 async def test_offset_ahead_of_the_committed_one_is_accepted_only_in_its_history(servers, name, engine, monkeypatch):

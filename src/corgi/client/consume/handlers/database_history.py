@@ -48,12 +48,13 @@ class DatabaseHistory:
         if self._store is None or not (earlier := await self._store.earlier_offsets(self._identity)):
             return NOT_BEGUN
         cursors = await self._cursors()
-        if not (rows := await self._of_this_topic(earlier, is_restored=cursors.restored)):
+        rows, is_same_topic = await self._of_this_topic(earlier, is_restored=cursors.restored)
+        if not rows:
             return NOT_BEGUN
         committed = _committed(cursors)
         offsets = {row[0] for row in rows}
         latest = max(offsets)
-        is_trusted = not any(row[1] for row in rows)
+        is_trusted = is_same_topic and not any(row[1] for row in rows)
         if latest == committed or (len(offsets) == 1 and (latest < committed or is_trusted)):
             return latest
         raise self._outdated(latest, committed) if latest > committed else self._ambiguous(sorted(offsets))
@@ -68,21 +69,28 @@ class DatabaseHistory:
     async def _cursors(self) -> CursorsReply:
         return await ask_for(self._shell, Cursors(self._identity.group, (self._unit.key,)), CursorsReply)
 
-    async def _of_this_topic(self, earlier: Sequence[EarlierOffset], *, is_restored: bool) -> Sequence[EarlierOffset]:
-        """Leave out the rows of deleted topics, and all rows in a cluster that continues no other.
+    async def _of_this_topic(
+        self, earlier: Sequence[EarlierOffset], *, is_restored: bool
+    ) -> tuple[Sequence[EarlierOffset], bool]:
+        """Return the rows that this topic may continue, and whether they are known to be its own.
 
         A restore keeps a topic's ID. A standby knows only its source, which may have been a standby without consumers.
+        The rows of any other cluster may then be those of that source's source, or unrelated.
         """
         config = (await Topics(self._shell).describe(self._unit.topic)).config
         is_promoted = config.get(mirrors.STATE) == mirrors.PROMOTED
         if not (is_restored or is_promoted):
-            return ()
+            return (), False
         source, source_id, _ = handover.source_of(config) if is_promoted else ("", "", "")
-        ids = {source_id, str(self._identity.topic_id)} if is_restored else {source_id}
-        named = [row for row in earlier if len(row) == 3]
-        rows = [row for row in named if str(row[2].topic_id) in ids]
-        is_source_unused = is_promoted and all(row[2].cluster != source for row in named)
-        return earlier if not named or (is_source_unused and not rows) else rows
+
+        def is_same_topic(unit: LocalUnit) -> bool:
+            is_source = (unit.cluster, str(unit.topic_id)) == (source, source_id)
+            return is_source or (is_restored and unit.topic_id == self._identity.topic_id)
+
+        if rows := [row for row in earlier if len(row) == 2 or is_same_topic(row[2])]:
+            return rows, True
+        is_source_unused = is_promoted and all(row[2].cluster != source for row in earlier if len(row) == 3)
+        return earlier if is_source_unused else (), False
 
     def _ambiguous(self, offsets: Sequence[int]) -> CorgiError:
         unit = self._identity
