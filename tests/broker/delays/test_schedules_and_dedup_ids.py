@@ -126,3 +126,18 @@ def test_schedules_are_not_listed_as_absent_while_the_level_is_activated() -> No
     for node in world.nodes.values():
         node.groups[0].machine.level = 2
     assert world.request(ListSchedules()).error == BY_CODE["unsettled"].number
+
+
+def test_node_with_an_empty_disk_denies_no_schedule_before_it_hears_from_a_peer() -> None:
+    world = QueueCluster()
+    world.ask(hourly(), BATCH)
+    emptied = max(world.nodes.keys() - {world.leader()})
+    for other in world.nodes.keys() - {emptied}:
+        world.partition(emptied, other)
+    world.kill(emptied)
+    del world.levels[emptied]
+    world.incarnations[emptied] = b"a new empty disk"
+    world.start(emptied, wiped=True, recovering=True)
+    assert world.request(ListSchedules(), member=emptied).error == BY_CODE["unsettled"].number
+    world.reconnect(emptied)
+    assert len(world.call(ListSchedules(), member=emptied).schedules) == 1

@@ -187,8 +187,13 @@ def test_a_new_cluster_has_all_features_as_soon_as_it_has_a_majority(members: tu
 
 
 def test_a_missing_level_names_the_remedy_unless_it_is_being_activated() -> None:
+    cluster = Cluster()
+    with pytest.raises(CorgiError, match="not heard from a peer") as refused:
+        cluster.nodes[ONE].require_level(levels.FIRST, levels.NEWEST, "schedules")
+    assert refused.value.retryable
+    cluster.settle()
     with pytest.raises(CorgiError, match=r"for schedules.*corgi cluster level --raise") as refused:
-        Cluster().nodes[ONE].require_level(levels.FIRST, levels.NEWEST, "schedules")
+        cluster.nodes[ONE].require_level(levels.FIRST, levels.NEWEST, "schedules")
     assert not refused.value.retryable
     with pytest.raises(CorgiError, match="being activated") as refused:
         bootstrapped(ONE).nodes[ONE].require_level(levels.FIRST, levels.NEWEST, "schedules")

@@ -170,7 +170,7 @@ class GroupConfigs:
 
     def require_level_3(self, name: str, feature: str) -> None:
         """Raise "unsupported-version" unless the group may use ``feature``; "unsettled" if it soon may."""
-        levels.require(self._host.groups[self._home(name)].level, self._target_level(), levels.GROUP_SETTINGS, feature)
+        self._host.require_level(self._host.groups[self._home(name)].level, levels.GROUP_SETTINGS, feature)
 
     def _command(self, name: str, changes: Changes, records: Mapping[str, ShareRecord]) -> bytes | None:
         """Return the command that stores the changes, or None if they change nothing. Raises CorgiError."""

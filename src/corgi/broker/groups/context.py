@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable
 
 from corgi.base import levels
+from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, TopicId, make_origin
 from corgi.base.levels import Level
 from corgi.base.ports import (
@@ -54,6 +55,7 @@ class NodeContext:
         self.durable_to = 0  # position of the last synced record of a group; NODE records do not count
         self.spread = options.first_replicas != options.members  # groups are not, or were not always, on all nodes
         self.recorded_level = options.level  # the feature level in the data folder; the groups follow it
+        self.has_heard_level = len(options.members) == 1  # a peer has reported its level since this node started
         self.started = False
         self.stopping = False
         self.stopped = False
@@ -81,6 +83,8 @@ class NodeContext:
 
     def require_level(self, active: Level, needed: Level, feature: str) -> None:
         """Raise the errors of ``levels.require`` unless the ``active`` level of a group allows the feature."""
+        if active < needed and self.recorded_level < needed and not self.has_heard_level:  # its folder may be new
+            raise CorgiError("unsettled", f"this node has not heard from a peer whether the cluster supports {feature}")
         levels.require(active, self.recorded_level, needed, feature)
 
     def count(self, name: str, by: int = 1) -> None:

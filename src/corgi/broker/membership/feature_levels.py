@@ -78,6 +78,7 @@ class FeatureLevels:
     def peer_connected(self, peer: NodeId, version: int) -> None:
         self._knows[peer] = levels.of_peer(version)
         self._noted.pop(peer, None)  # it may have a different disk now
+        self._ctx.has_heard_level |= self._knows[peer] == levels.FIRST  # that release reports no level
         self._send(peer)
 
     def peer_lost(self, peer: NodeId) -> None:
@@ -95,6 +96,7 @@ class FeatureLevels:
         self._noted[sender] = Level(message.level)
         self._check_at = 0.0  # all members may have recorded it now
         self._want(Level(message.level), message.gone)
+        self._ctx.has_heard_level = True
 
     def advance(self, now: float) -> None:
         """Take the next step, about once a second, or with every heartbeat in a new cluster."""
