@@ -7,17 +7,16 @@ record their observations, which the history checks interpret.
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections.abc import Awaitable
-from typing import Literal, Protocol, TypeAlias
+from typing import Literal, TypeAlias
 
 from msgspec import structs
 
 from corgi.base.errors import CorgiError
 from corgi.chaos.queue_clients import QueueProducer, QueueReader, QueueWorker, QueueWorkerOnce
 from corgi.chaos.recorder import Recorder
-from corgi.chaos.work import REQUEST_TIMEOUT_S, Job, name_of
+from corgi.chaos.work import REQUEST_TIMEOUT_S, Client, Job, name_of
 from corgi.chaos.workers import AtLeastOnce, AtMostOnce, ExactlyOnce, ExactlyOnceAcross
 from corgi.client.corgi import Corgi, connect
 from corgi.client.publish.receipts import PendingReceipt
@@ -35,17 +34,15 @@ CallStatus: TypeAlias = Literal["ok", "refused", "failed", "unknown"]
 MAYBE_STORED = "may be stored"  # the phrase by which an error reports that an attempt was sent
 
 
-class Producer:
+class Producer(Client):
     """Publishes to each partition in turn on a fixed schedule. A slow publish does not delay the following ones."""
 
     ORDERED = True
 
     def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
-        self._job = job
-        self._recorder = recorder
-        self._stop = stop
+        super().__init__(job, recorder, stop)
         self._sequences = [0] * job.partitions
-        self._fill = random.Random(job.seed).randbytes(job.size).hex()[: job.size]
+        self._fill = self._chance.randbytes(job.size).hex()[: job.size]
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
@@ -99,13 +96,11 @@ class SpoolingProducer(Producer):
     ORDERED = False
 
 
-class Consumer:
+class Consumer(Client):
     """Reads the topic from the earliest offset throughout the run, and finally up to its end."""
 
     def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
-        self._job = job
-        self._recorder = recorder
-        self._stop = stop
+        super().__init__(job, recorder, stop)
         self._positions = dict.fromkeys(range(job.partitions), 0)
 
     async def run(self) -> None:
@@ -139,14 +134,8 @@ class Consumer:
                 self._positions[partition] = records[-1][0] + 1
 
 
-class RandomReader:
+class RandomReader(Client):
     """Repeatedly subscribes to a random partition at a random offset and reads a few records."""
-
-    def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
-        self._job = job
-        self._recorder = recorder
-        self._stop = stop
-        self._chance = random.Random(job.seed)
 
     async def run(self) -> None:
         job = self._job
@@ -196,14 +185,8 @@ class RandomReader:
             self._recorder.write(UnfinishedLine(f"{name}: its subscription ended: {error}"))
 
 
-class Administrator:
+class Administrator(Client):
     """Repeatedly creates and deletes one topic, while a second connection checks whether it exists."""
-
-    def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
-        self._job = job
-        self._recorder = recorder
-        self._stop = stop
-        self._chance = random.Random(job.seed)
 
     async def run(self) -> None:
         servers = self._job.servers
@@ -265,16 +248,6 @@ async def _ends(mq: Corgi, topic: str) -> dict[int, int]:
 
 def _ended(send: SendLine, status: Literal["ok", "failed", "unknown"], offset: int = -1) -> SendLine:
     return structs.replace(send, status=status, ended=time.monotonic(), offset=offset)
-
-
-class Client(Protocol):
-    """The interface of every role."""
-
-    def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None: ...
-
-    async def run(self) -> None:
-        """Run until ``stop`` is set and pending operations have ended."""
-        ...
 
 
 ROLES: dict[str, type[Client]] = {

@@ -7,7 +7,6 @@ members of any consumer group.
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
@@ -18,7 +17,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.murmur2 import partition_of
 from corgi.chaos.recorder import Recorder
-from corgi.chaos.work import REQUEST_TIMEOUT_S, Job
+from corgi.chaos.work import REQUEST_TIMEOUT_S, Client, Job
 from corgi.chaos.workers import SESSION, ExactlyOnce, Worker
 from corgi.client.corgi import Corgi, connect
 from corgi.client.publish.timers import Timer
@@ -39,14 +38,11 @@ ATTEMPTS = 50  # high enough that no message is dead-lettered
 POLL_S = 0.1
 
 
-class QueueProducer:
+class QueueProducer(Client):
     """Publishes to random queues until ``stop`` is set, then waits until no timer is pending."""
 
     def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
-        self._job = job
-        self._recorder = recorder
-        self._stop = stop
-        self._chance = random.Random(job.seed)
+        super().__init__(job, recorder, stop)
         self._tasks: set[asyncio.Task[None]] = set()
         self._timers: dict[str, SendLine] = {}  # sends of the timers that are stored and not cancelled
 

@@ -1,8 +1,13 @@
-"""The job description of a chaos client, and the identity of messages."""
+"""The base class of the chaos clients, their job description, and the identity of messages."""
 
 from __future__ import annotations
 
+import asyncio
+import random
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
+
+from corgi.chaos.recorder import Recorder
 
 REQUEST_TIMEOUT_S = 5.0
 
@@ -19,6 +24,20 @@ class Job:
     size: int = 200
     seed: int = 0
     patience_s: float = 30.0
+
+
+class Client(ABC):
+    """The base of every role."""
+
+    def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
+        self._job = job
+        self._recorder = recorder
+        self._stop = stop
+        self._chance = random.Random(job.seed)
+
+    @abstractmethod
+    async def run(self) -> None:
+        """Run until ``stop`` is set and pending operations have ended."""
 
 
 def name_of(value: bytes | None) -> str:

@@ -6,14 +6,13 @@ A worker records each attempt before it acknowledges the message, so a kill cann
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.chaos.recorder import Recorder
-from corgi.chaos.work import REQUEST_TIMEOUT_S, Job, name_of
+from corgi.chaos.work import REQUEST_TIMEOUT_S, Client, Job, name_of
 from corgi.client.consume.options import Semantics
 from corgi.client.corgi import connect
 from corgi.client.messages import Message
@@ -28,7 +27,7 @@ FAR = "chaos-far"  # colocated too, but results go to a different partition than
 SESSION = "5s"
 
 
-class Worker:
+class Worker(Client):
     """A member of one consumer group that runs until ``stop`` is set."""
 
     group = ""
@@ -36,10 +35,7 @@ class Worker:
     attempts = 5
 
     def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
-        self._job = job
-        self._recorder = recorder
-        self._stop = stop
-        self._chance = random.Random(job.seed)
+        super().__init__(job, recorder, stop)
         self._lives: dict[Any, tuple[Any, int]] = {}  # by unit: the current assignment, and its number
 
     async def run(self) -> None:
