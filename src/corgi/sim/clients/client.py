@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from corgi.base import errors
@@ -148,6 +149,27 @@ class Client:
             return
         self.session = session
         self.connected()
+
+
+class PacedClient(Client, ABC):
+    """A client that acts about every ``interval`` seconds while the run is producing."""
+
+    def __init__(self, context: RunContext, name: str, interval: float) -> None:
+        super().__init__(context, name)
+        self.interval = interval
+
+    def start(self) -> None:
+        super().start()
+        self.world.after(self.interval * self.chance.random(), self._tick)
+
+    @abstractmethod
+    def act(self) -> None:
+        """Send the next requests. Also called while the client is not connected."""
+
+    def _tick(self) -> None:
+        if self.context.producing:
+            self.world.after(self.interval * (0.5 + self.chance.random()), self._tick)
+            self.act()
 
 
 def failure(reply: WireMessage | None) -> int | None:

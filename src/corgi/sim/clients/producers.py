@@ -7,7 +7,7 @@ from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import PRODUCER_WINDOW
 from corgi.base.records import encode_batch
 from corgi.history.model import FAILED, OK, UNKNOWN, Partition, Send
-from corgi.sim.clients.client import REFUSED, TRANSIENT, Client, failure
+from corgi.sim.clients.client import REFUSED, TRANSIENT, PacedClient, failure
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.records import date, make, note_keys
 from corgi.wire.messages import InitProducer, InitProducerReply, Produce, ProduceReply, WireMessage
@@ -38,13 +38,12 @@ class Lane:
         return bool(self.unsettled) and self.made - self.unsettled[0][2] >= PRODUCER_WINDOW
 
 
-class IdempotentProducer(Client):
+class IdempotentProducer(PacedClient):
     """Keeps up to five batches per partition in flight, and resends them in order on any connection."""
 
     def __init__(self, context: RunContext, name: str, interval: float, lanes_max: int, burst: int) -> None:
         """Send a ``burst`` of requests every ``interval`` seconds, to at most ``lanes_max`` partitions."""
-        super().__init__(context, name)
-        self.interval = interval
+        super().__init__(context, name, interval)
         self.burst = burst
         self.lanes_max = lanes_max
         self.lanes: dict[Partition, Lane] = {}
@@ -52,10 +51,6 @@ class IdempotentProducer(Client):
         self._made = 0
         self._retry_s = RETRY_S
         self._resend_due = False  # one timer for all failures, or their number would defeat the backoff
-
-    def start(self) -> None:
-        super().start()
-        self.world.after(self.interval * self.chance.random(), self._tick)
 
     def idle(self) -> bool:
         return not any(lane.unsettled for lane in self.lanes.values())
@@ -66,10 +61,7 @@ class IdempotentProducer(Client):
 
     # ---- making batches
 
-    def _tick(self) -> None:
-        if not self.context.producing:
-            return
-        self.world.after(self.interval * (0.5 + self.chance.random()), self._tick)
+    def act(self) -> None:
         self._choose_lanes()
         if self.identity is not None and self.lanes:
             for number in range(self.burst):
@@ -201,27 +193,19 @@ class IdempotentProducer(Client):
             self.ask(InitProducer(), b"", self._introduced)
 
 
-class PlainProducer(Client):
+class PlainProducer(PacedClient):
     """Sends each batch once with a random acknowledgement level. If ``topic`` is set, it writes only to that topic."""
 
     def __init__(self, context: RunContext, name: str, interval: float, topic: str = "") -> None:
-        super().__init__(context, name)
+        super().__init__(context, name, interval)
         self.topic = topic
-        self.interval = interval
         self._made = 0
         self._open = 0
-
-    def start(self) -> None:
-        super().start()
-        self.world.after(self.interval * self.chance.random(), self._tick)
 
     def idle(self) -> bool:
         return self._open == 0
 
-    def _tick(self) -> None:
-        if not self.context.producing:
-            return
-        self.world.after(self.interval * (0.5 + self.chance.random()), self._tick)
+    def act(self) -> None:
         places = [place for place in self.context.partitions() if self.topic in ("", place[0].topic)]
         if not places or self.session is None:
             return

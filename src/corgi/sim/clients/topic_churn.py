@@ -11,7 +11,7 @@ from corgi.base import errors
 from corgi.base.ids import Offset, TopicId
 from corgi.base.records import encode_batch
 from corgi.history.model import FAILED, NEVER, OK, OPEN, REFUSED, UNKNOWN, Call, Partition, Read, Send
-from corgi.sim.clients.client import Client, failure, values_of
+from corgi.sim.clients.client import PacedClient, failure, values_of
 from corgi.sim.clients.context import RunContext
 from corgi.sim.world import WALL_AT_ZERO_MS
 from corgi.wire.messages import (
@@ -33,33 +33,25 @@ TIMEOUT_MS = 1_000
 FETCH_BYTES = 64 * 1024
 
 
-class TopicUser(Client):
+class TopicUser(PacedClient):
     """One of the racing clients. It sends one request at a time to its current node."""
 
     def __init__(self, context: RunContext, name: str, interval: float) -> None:
-        super().__init__(context, name)
-        self.interval = interval
+        super().__init__(context, name, interval)
         self._busy = False
         self._made = 0
         self._ids: dict[str, TopicId] = {}
         self._positions: dict[Partition, int] = {}
 
-    def start(self) -> None:
-        super().start()
-        self.world.after(self.interval * self.chance.random(), self._tick)
-
     def idle(self) -> bool:
         return not self._busy
 
-    def _tick(self) -> None:
-        if not self.context.producing:
-            return
-        self.world.after(self.interval * (0.5 + self.chance.random()), self._tick)
+    def act(self) -> None:
         if self._busy or self.session is None:
             return
         name = self.chance.choice(NAMES)
-        act = self.chance.choice((self._create, self._delete, self._alter, self._write, self._write, self._read))
-        act(name)
+        operation = self.chance.choice((self._create, self._delete, self._alter, self._write, self._write, self._read))
+        operation(name)
         if self.chance.random() < 0.1:
             self.change_node()
 
