@@ -69,12 +69,7 @@ class DelayedMessages:
             return
         left_s = (due_ms - WALL_AT_ZERO_MS) / 1000 - self._world.now
         await asyncio.sleep(max(0.0, left_s + (self._chance.random() - 0.5) * 2 * CLOSE_S))
-        try:
-            await timer.cancel()
-            self.cancelled.add(value)
-        except CorgiError as error:
-            if error.code != "timer-over":
-                self.doubtful.add(value)
+        await self._cancel(timer, value)
 
     async def send_burst(self, publisher: Publisher, key: str, partition: int, values: list[bytes]) -> None:
         """Publish messages with the same key and due time, each after the previous one was confirmed."""
@@ -134,12 +129,15 @@ class DelayedMessages:
             for timer in (await Timers(machine.shell).list(self._topic, most=10_000)).next:
                 value = values.get(bytes.fromhex(timer.id.rpartition("/")[2]), b"")
                 self._nameless_cancelled |= not value
-                try:
-                    await timer.cancel()
-                    self.cancelled.add(value)
-                except CorgiError as error:
-                    if error.code != "timer-over":
-                        self.doubtful.add(value)
+                await self._cancel(timer, value)
+
+    async def _cancel(self, timer: Timer, value: bytes) -> None:
+        try:
+            await timer.cancel()
+            self.cancelled.add(value)
+        except CorgiError as error:
+            if error.code != "timer-over":
+                self.doubtful.add(value)
 
     def sends(self, processes: list[Process]) -> Iterator[Send]:
         """Yield the final outcome of each message."""
