@@ -75,7 +75,6 @@ def test_hello_names_version_cluster_and_node() -> None:
     assert pair.client.greeting == m.HelloReply(
         m.NATIVE_VERSION, CLUSTER.hex(), NodeId(3), FRAME_BYTES_MAX, "corgi test"
     )
-    assert pair.server.peer_software == "a test"
 
 
 def test_requests_answers_and_pushes_arrive_as_they_were_sent() -> None:

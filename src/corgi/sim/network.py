@@ -131,7 +131,6 @@ class SimNetwork:
         self._connections: dict[tuple[NodeId, NodeId], Connection] = {}
         self._closing: dict[tuple[NodeId, NodeId], float] = {}  # (node, peer) -> when the last close is reported
         self._beats_buffered: dict[tuple[NodeId, NodeId], list[Heartbeat | Gossip]] = {}
-        self.dropped = self.doubled = self.overtaken = 0
         self.delivered_bytes = 0  # the payloads that have arrived, except probes
         self.waiting_max = 0  # the most bytes that were ever in transit from one node to another
 
@@ -150,7 +149,6 @@ class SimNetwork:
             self.waiting_max = max(self.waiting_max, target.waiting)
         if (source, peer) in self.blocked:
             if self.options.datagrams:
-                self.dropped += 1
                 _leave(target, payload)
             else:
                 target.buffered.append((message, payload))
@@ -193,7 +191,6 @@ class SimNetwork:
                 buffered.append(message)
             return
         if self.options.drop and self.chance.random() < self.options.drop:
-            self.dropped += 1
             return
         self._carry_beat(process, target, message)
 
@@ -311,19 +308,16 @@ class SimNetwork:
             drop = max(drop, options.drop, self.loss.get(source, 0.0))
             duplicate = max(duplicate, options.duplicate)
         if drop and chance.random() < drop:
-            self.dropped += 1
             _leave(end, payload)
             return
         if trouble.overtake and chance.random() < trouble.overtake:
             ordered = False
             arrival += chance.random() * trouble.overtake_max
-            self.overtaken += 1
         if ordered:
             arrival = end.arrival = max(arrival, end.arrival)
         else:
             arrival = max(arrival, end.opened)
         if duplicate and chance.random() < duplicate:
-            self.doubled += 1
             self.world.at(arrival + self._delay(source), self._deliver, end, message, payload)
         self.world.at(arrival, self._arrive, end, message, payload)
 

@@ -68,7 +68,7 @@ class ServerSession:
     ``version`` is 0 until the handshake is complete. Responses and pushes collect in ``outbox``.
     """
 
-    __slots__ = ("_cluster", "_failed", "_node", "_software", "incarnation", "outbox", "peer_software", "version")
+    __slots__ = ("_cluster", "_failed", "_node", "_software", "incarnation", "outbox", "version")
 
     def __init__(self, cluster: bytes, node: NodeId, software: str = "", outbox: Outbox | None = None) -> None:
         self._cluster = cluster.hex()
@@ -77,7 +77,6 @@ class ServerSession:
         self._failed = False
         self.incarnation: str | None = ""  # see ``HelloReply``
         self.outbox = Outbox() if outbox is None else outbox
-        self.peer_software = ""
         self.version = 0
 
     def request(self, frame: Frame) -> Request | None:
@@ -134,6 +133,5 @@ class ServerSession:
         if hello.cluster and hello.cluster != self._cluster:
             raise CorgiError("wrong-cluster", f"this node belongs to cluster {self._cluster}")
         self.version = version
-        self.peer_software = hello.software
         reply = HelloReply(version, self._cluster, self._node, FRAME_BYTES_MAX, self._software, self.incarnation)
         self.outbox.put(encode_frame(HelloReply.TYPE, reply, frame.correlation, 0))

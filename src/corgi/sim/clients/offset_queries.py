@@ -17,7 +17,6 @@ from corgi.wire.messages import DeleteRecords, DeleteRecordsReply, ListOffsets, 
 TRIMMED = "trimmed"  # the topic whose records are deleted
 PARTITIONS_MAX = 8  # in one request
 TIMEOUT_MS = 1_000
-RETRY_S = 0.1
 TRIM_SHARE = 0.3  # of the queries are followed by a deletion
 
 PartitionRef = tuple[Partition, TopicId]
