@@ -39,15 +39,13 @@ class Outcome(NamedTuple):
     undecided: bool = False
 
 
-def verify_registers(
-    calls: Iterable[Call], configurations_max: int = CONFIGURATIONS_MAX
-) -> Iterator[tuple[str, Outcome]]:
+def verify_registers(calls: Iterable[Call]) -> Iterator[tuple[str, Outcome]]:
     """Yield the name and outcome of each register. Every register starts as None."""
     by_name: dict[str, list[Call]] = defaultdict(list)
     for call in calls:
         by_name[call.register].append(call)
     for name, of_one in sorted(by_name.items()):
-        yield name, verify_register(of_one, configurations_max)
+        yield name, verify_register(of_one)
 
 
 def verify_register(calls: Iterable[Call], configurations_max: int = CONFIGURATIONS_MAX) -> Outcome:

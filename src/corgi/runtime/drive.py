@@ -244,9 +244,9 @@ class Driver:
         """Whether the node has recovered from its log, and has neither failed nor closed."""
         return self._started and self.failure is None and self.listener is not None
 
-    async def wait_for_incarnation(self, timeout_s: float = FOUNDING_S) -> None:
+    async def wait_for_incarnation(self) -> None:
         """Wait until the node has an incarnation, or can only wait for its peers. A timeout is not an error."""
-        await self._wait_while(lambda: not self.peers.gate.is_decided, timeout_s)
+        await self._wait_while(lambda: not self.peers.gate.is_decided, FOUNDING_S)
 
     async def wait_until_founded(self, timeout_s: float = FOUNDING_S) -> None:
         """In a new cluster, wait until all features are active. That needs a majority; a timeout is not an error."""

@@ -243,11 +243,9 @@ class Scopes:
 
     # -- work on a topic -----------------------------------------------------------------------------------------------
 
-    def work_failed(
-        self, name: str, where: PartitionId, error: Exception, restart: Callable[[], None] | None = None
-    ) -> None:
+    def work_failed(self, name: str, where: PartitionId, error: Exception) -> None:
         """Set a kind of work on one partition aside. The caller discards its state."""
-        Scope(self, work_subject(name, where), restart=restart).fail(error)
+        Scope(self, work_subject(name, where)).fail(error)
 
     def is_set_aside(self, name: str, where: PartitionId) -> bool:
         """Return whether a kind of work on one partition is in its backoff."""

@@ -175,9 +175,9 @@ class DiskSpace:
         view = self._detector.peers.get(node)
         return self.full if node == self._ctx.options.node else view is not None and view.full
 
-    def for_copies(self, length: int = 0) -> bool:
+    def for_copies(self) -> bool:
         """Return whether already chosen values may be written, without freeing a segment."""
-        return self._leaves(FLIGHT_SHARE, length)
+        return self._leaves(FLIGHT_SHARE)
 
     def for_emptying(self, length: int, *, is_urgent: bool) -> bool:
         """Return whether there is space for all the live values of a segment. If urgent, ordinary commands may wait."""
