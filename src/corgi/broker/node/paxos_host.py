@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
@@ -23,6 +21,7 @@ from corgi.broker.replication.rounds import Rounds
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.elapsed import ElapsedTime
 from corgi.paxos.window import Window
+from corgi.state.commands import encode_epoch
 
 
 class PaxosHost:
@@ -110,7 +109,7 @@ class PaxosHost:
     def epoch_value(self, group: GroupId, ballot: Ballot) -> bytes:
         found = self._ctx.groups[group]
         proposals = found.proposals
-        body = msgspec.msgpack.encode((self._ctx.options.node, ballot))
+        body = encode_epoch(self._ctx.options.node, ballot)
         command = encode_command(
             CommandKind.EPOCH, self._ctx.origin, proposals.internal_id(), proposals.resolved_mark(), body
         )
