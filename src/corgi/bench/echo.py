@@ -93,17 +93,22 @@ async def _one_by_one(mq: Corgi, topic: str, options: EchoOptions, consumer: asy
         await pending
 
 
-@contextlib.asynccontextmanager
-async def consumer_of(
+def consumer_of(
     target: Target, topic: str, records: int, skipped: int, *, answers: bool = False
-) -> AsyncIterator[asyncio.subprocess.Process]:
+) -> contextlib.AbstractAsyncContextManager[asyncio.subprocess.Process]:
     """Start a consumer process and wait until it is attached to every partition.
 
     The first ``skipped`` of ``records`` are not timed. With ``answers``, it writes one byte per message.
     """
     arguments = [target.native, topic, str(records), str(skipped), "1" if answers else "0"]
+    return attached_process(CONSUMER, arguments)
+
+
+@contextlib.asynccontextmanager
+async def attached_process(module: str, arguments: list[str]) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run a consumer's module in a process, which is killed when the block ends."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", CONSUMER, *arguments, stdout=asyncio.subprocess.PIPE
+        sys.executable, "-m", module, *arguments, stdout=asyncio.subprocess.PIPE
     )
     try:
         await line_of(process)  # wait until it is attached

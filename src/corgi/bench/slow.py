@@ -7,15 +7,13 @@ of the pairs' ratios.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import statistics
-import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from corgi.bench.echo import EchoOptions, echo_on, line_of
+from corgi.bench.echo import EchoOptions, attached_process, echo_on
 from corgi.bench.target import Target, check_count, fresh_topic
 from corgi.client.corgi import connect
 
@@ -76,22 +74,8 @@ async def _run(target: Target, options: SlowOptions, *, slow: bool) -> dict[str,
         topic = fresh_topic()
         await mq.topics.create(topic, partitions=1)
         try:
-            async with _slow_consumer(target, topic, options) if slow else contextlib.nullcontext():
+            arguments = [target.native, topic, str(options.factor / options.rate)]
+            async with attached_process(SLOW, arguments) if slow else contextlib.nullcontext():
                 return await echo_on(mq, target, topic, options.echo)
         finally:
             await mq.topics.delete(topic)
-
-
-@contextlib.asynccontextmanager
-async def _slow_consumer(target: Target, topic: str, options: SlowOptions) -> AsyncIterator[None]:
-    arguments = [target.native, topic, str(options.factor / options.rate)]
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", SLOW, *arguments, stdout=asyncio.subprocess.PIPE
-    )
-    try:
-        await line_of(process)  # wait until it is attached
-        yield
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
