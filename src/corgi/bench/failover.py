@@ -83,11 +83,7 @@ async def failover(target: Target, options: FailoverOptions) -> dict[str, Any]:
     The node is restarted at the end. Raises "invalid-argument" unless the benchmark started the cluster.
     """
     options.check()
-    local = target.local
-    if local is None:
-        raise CorgiError(
-            "invalid-argument", "this benchmark kills a node, so it needs its own cluster", hint="omit --cluster"
-        )
+    local = target.require_local("this benchmark kills a node, so it needs its own cluster")
     async with connect(target.native) as mq:
         topic = fresh_topic()
         await mq.topics.create(topic, partitions=options.partitions)

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.bench.target import Target, check_count, fresh_topic
 from corgi.bench.values import SIZE_MIN, make_values
@@ -42,9 +41,7 @@ class MemoryOptions:
 async def memory(target: Target, options: MemoryOptions) -> dict[str, Any]:
     """Run once. Return {"idle_mb", "filled_mb", "loaded_mb", "bytes_per_million_records"} for the largest node."""
     options.check()
-    local = target.local
-    if local is None:
-        raise CorgiError("invalid-argument", "memory can only be measured on local processes", hint="omit --cluster")
+    local = target.require_local("memory can only be measured on local processes")
     await asyncio.sleep(SETTLE_S)
     idle = resident_bytes(local)
     async with connect(target.native) as mq:

@@ -57,9 +57,7 @@ class IsolationOptions:
 async def queue_isolation(target: Target, options: IsolationOptions) -> dict[str, Any]:
     """Run once. Return one object per part, each with the peak memory of the largest node so far."""
     options.check()
-    local = target.local
-    if local is None:
-        raise CorgiError("invalid-argument", "this benchmark kills nodes and reads their memory", hint="omit --cluster")
+    local = target.require_local("this benchmark kills nodes and reads their memory")
     found: dict[str, Any] = {}
     for part in options.parts or PARTS:
         async with asyncio.timeout(LIMIT_S), connect(target.native) as mq:

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from corgi.base.errors import CorgiError
 from corgi.base.limits import SEGMENT_BYTES
 from corgi.bench.memory import resident_bytes
 from corgi.bench.target import Target, check_count, fresh_topic
@@ -46,9 +45,7 @@ class ReclaimOptions:
 async def reclaim(target: Target, options: ReclaimOptions) -> dict[str, Any]:
     """Run once. Sizes are those of the fullest node's data folder, without the preallocated segments."""
     options.check()
-    local = target.local
-    if local is None:
-        raise CorgiError("invalid-argument", "disk space is read from local data folders", hint="omit --cluster")
+    local = target.require_local("disk space is read from local data folders")
     async with connect(target.native, request_timeout="60s") as mq:
         topic = fresh_topic()
         await mq.topics.create(

@@ -38,6 +38,12 @@ class Target:
     native: str
     local: LocalCluster | None
 
+    def require_local(self, reason: str) -> LocalCluster:
+        """Return the cluster that the benchmark started. Raises "invalid-argument" with the reason if there is none."""
+        if self.local is None:
+            raise CorgiError("invalid-argument", reason, hint="omit --cluster")
+        return self.local
+
     def describe(self) -> dict[str, Any]:
         """Return the test conditions to report with a result."""
         if self.local is None:
