@@ -13,7 +13,7 @@ from cyclopts import App, Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table, report_done
+from corgi.cli.output import OutputOption, print_json, print_table, print_value, report_done
 from corgi.cli.terminal import format_duration, plural, printable, say
 
 if TYPE_CHECKING:
@@ -134,10 +134,7 @@ def client(name: str, /, *, ca: CaOption = FOLDER, valid: ValidOption = "365d", 
         The user, as created by corgi user add.
     """
     folder = open_cluster_folder(ca).issue_client(name, validity(valid))
-    if output == "json":
-        print_json({"profile": str(folder)})
-    else:
-        print(folder)
+    print_value(output, {"profile": str(folder)}, folder)
     return Exit.OK
 
 
@@ -166,10 +163,7 @@ def gateway(
 
     names = [check_host(host, what="--host") for host in hosts]
     folder = open_cluster_folder(ca).issue_gateway(names, validity(valid))
-    if output == "json":
-        print_json({"folder": str(folder)})
-    else:
-        print(folder)
+    print_value(output, {"folder": str(folder)}, folder)
     return Exit.OK
 
 

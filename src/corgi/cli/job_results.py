@@ -16,7 +16,7 @@ from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.input_files import STDIN, unreadable
 from corgi.cli.message_format import bytes_field, harmless
-from corgi.cli.output import OutputOption, print_json
+from corgi.cli.output import OutputOption, print_json, print_value
 from corgi.cli.terminal import one_line, say
 
 if TYPE_CHECKING:
@@ -90,10 +90,7 @@ def submit(
             if wait is not None:
                 say(f"waiting for {job.id}")
                 return _print_result(await _follow(job, wait_s), output)
-            if output == "json":
-                print_json({"id": job.id, "duplicate": job.duplicate})
-            else:
-                print(job.id)
+            print_value(output, {"id": job.id, "duplicate": job.duplicate}, job.id)
             return Exit.OK
 
     return run(work())

@@ -13,7 +13,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli.cluster_tls import FOLDER, CaOption, open_cluster_folder
 from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table, report_done
+from corgi.cli.output import OutputOption, print_json, print_table, print_value, report_done
 from corgi.cli.terminal import printable, say
 from corgi.server.layout import CONFIG_FILE, CONFIG_FOLDER, UNIT_FILE
 
@@ -290,10 +290,7 @@ def _invite(
 
 
 def _print_token(token: str, output: str) -> int:
-    if output == "json":
-        print_json({"token": token, "word": token})  # "word" is the field's name in release 0.2.0
-    else:
-        print(token)
+    print_value(output, {"token": token, "word": token}, token)  # "word" is the field's name in release 0.2.0
     return Exit.OK
 
 

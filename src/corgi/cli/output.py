@@ -40,6 +40,14 @@ def report_done(output: str, document: object, text: str) -> None:
         say(text)
 
 
+def print_value(output: str, document: object, value: object) -> None:
+    """Print a command's single result on stdout: as a JSON document, or as one line."""
+    if output == "json":
+        print_json(document)
+    else:
+        print(value)
+
+
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str = "") -> None:
     """Print a table. Columns whose name starts with ">" are right-aligned."""
     from rich.text import Text

@@ -10,7 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.group_names import connected_for_group
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import printable, say
 
 if TYPE_CHECKING:
@@ -164,11 +164,8 @@ def _set_paused(topic: str, key: str | None, group: str, cluster: ClusterOption,
             await (mq.queues.pause if paused else mq.queues.resume)(topic, group=group, key=key)
 
     run(work())
-    if output == "json":
-        print_json({"paused": paused})
-    else:
-        what = topic if key is None else f"{printable(key)} in {topic}"
-        say(f"{'paused' if paused else 'resumed'} {what} for consumer group {group}")
+    what = topic if key is None else f"{printable(key)} in {topic}"
+    report_done(output, {"paused": paused}, f"{'paused' if paused else 'resumed'} {what} for consumer group {group}")
     return Exit.OK
 
 

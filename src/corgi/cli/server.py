@@ -12,7 +12,7 @@ from cyclopts import Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.config_flags import NO_FLAGS, ConfigFlags
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json
+from corgi.cli.output import OutputOption, print_json, print_value
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -180,8 +180,6 @@ def _checked(nodes: list[ServerConfig], output: str, *, joins: bool) -> int:
     settings = nodes[0]
     if why := asyncio.run(alone(settings)):
         say(f"warning: none of the other nodes can be reached now: {why}")
-    if output == "json":
-        print_json({"ok": True, "node": None if joins else settings.node})
-    else:
-        print(f"the configuration of {'the new node' if joins else f'node {settings.node}'} is valid")
+    text = f"the configuration of {'the new node' if joins else f'node {settings.node}'} is valid"
+    print_value(output, {"ok": True, "node": None if joins else settings.node}, text)
     return Exit.OK
