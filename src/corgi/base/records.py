@@ -191,6 +191,16 @@ def decode_batch(batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX) -> list[R
     ]
 
 
+def decode_internal_batch(batch: Buffer, topic: str) -> list[Record]:
+    """Decode a batch of an internal topic. Raises CorgiError "corrupt-batch" if it is compressed or damaged."""
+    if parse_header(batch).attributes & ATTRIBUTE_CODEC:
+        raise CorgiError("corrupt-batch", f"batches of {topic} must not be compressed")
+    try:
+        return decode_batch(batch)
+    except CorgiError:
+        raise CorgiError("corrupt-batch", f"a batch of {topic} does not decode") from None
+
+
 def read_batch(batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX, checked: bool = False) -> list[DecodedRecord]:
     """Like ``decode_batch``, but return the codec's record objects. ``checked`` skips checksum verification."""
     plain = _uncompressed(batch, bytes_max, checked)

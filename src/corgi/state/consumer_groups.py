@@ -10,11 +10,10 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import NamedTuple
 
-from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.records import decode_batch, encode_batch
+from corgi.base.records import decode_internal_batch, encode_batch
 
 GROUP_BYTES_MAX = 512 * 1024  # per record
 GROUP_NAME_MAX = 249
@@ -59,12 +58,7 @@ class ConsumerGroups:
 
     def stage(self, batch: Buffer, base_offset: Offset) -> Changes:
         """Return the changes that a batch would make. Raises CorgiError, the same on every replica."""
-        if parse_header(batch).attributes & ATTRIBUTE_CODEC:
-            raise CorgiError("corrupt-batch", "batches of __groups must not be compressed")
-        try:
-            records = decode_batch(batch)
-        except CorgiError:
-            raise CorgiError("corrupt-batch", "a batch of __groups does not decode") from None
+        records = decode_internal_batch(batch, "__groups")
         changes: Changes = {}
         for offset, record in enumerate(records, base_offset):
             try:

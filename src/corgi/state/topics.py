@@ -22,13 +22,12 @@ import msgspec
 from msgspec.structs import replace
 
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT, AUDIT_NAME, FIRST_USER_TOPIC, SYSTEM_TOPIC_NAMES, GroupId, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
-from corgi.base.records import decode_batch, encode_batch
+from corgi.base.records import decode_internal_batch, encode_batch
 from corgi.base.topic_names import check_topic_name
 from corgi.base.topic_settings import ParsedSettings
 from corgi.state.commands import Unsigned32
@@ -214,12 +213,7 @@ class Topics:
 
         Raises CorgiError, the same on every replica.
         """
-        if parse_header(batch).attributes & ATTRIBUTE_CODEC:
-            raise CorgiError("corrupt-batch", "batches of __meta must not be compressed")
-        try:
-            records = decode_batch(batch)
-        except CorgiError:
-            raise CorgiError("corrupt-batch", "a batch of __meta does not decode") from None
+        records = decode_internal_batch(batch, "__meta")
         changes: Changes = {}
         for offset, record in enumerate(records, base_offset):
             try:

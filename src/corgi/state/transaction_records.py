@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.limits import BATCH_BYTES_MAX, KIB, MIB
-from corgi.base.records import decode_batch, encode_batch
+from corgi.base.records import decode_internal_batch, encode_batch
 
 TRANSACTION = b"t"  # first byte of the key of a transactional id
 PREPARED = b"p"  # first byte of the key of a prepared message
@@ -59,12 +58,7 @@ class TransactionRecords:
 
     def stage(self, batch: Buffer, base_offset: Offset, log_time_ms: int) -> Changes:
         """Return the changes that a batch would make. Raises CorgiError, the same on every replica."""
-        if parse_header(batch).attributes & ATTRIBUTE_CODEC:
-            raise CorgiError("corrupt-batch", "batches of __transactions must not be compressed")
-        try:
-            records = decode_batch(batch)
-        except CorgiError:
-            raise CorgiError("corrupt-batch", "a batch of __transactions does not decode") from None
+        records = decode_internal_batch(batch, "__transactions")
         changes: Changes = {}
         grown = added = 0
         for offset, record in enumerate(records, base_offset):
