@@ -303,14 +303,14 @@ def test_a_heartbeat_with_a_higher_ballot_deposes_the_leader(host: Host, lives: 
 @pytest.mark.parametrize(("learned", "role"), [(VALUE, "leader"), (OTHER_VALUE, "follower")])
 def test_a_leader_steps_down_if_its_slot_has_another_value(host: Host, learned: bytes, role: str) -> None:
     host.lead()
-    slot = host.replica.propose(VALUE)
+    slot = host.replica.proposer.propose(VALUE)
     host.replica.on_learned(THIRD, Learned(GROUP, slot, (len(learned),), slot), memoryview(learned))
     assert (host.replica.role, host.values[slot]) == (role, learned)
 
 
 def test_a_repeated_vote_or_that_of_a_stranger_chooses_nothing(host: Host) -> None:
     ballot = host.lead()
-    slot = host.replica.propose(OTHER_VALUE)
+    slot = host.replica.proposer.propose(OTHER_VALUE)
     for sender in (SECOND, SECOND, NodeId(9)):
         host.replica.on_accepted(sender, Accepted(GROUP, ballot, slot))
     assert slot not in host.values
@@ -321,7 +321,7 @@ def test_a_repeated_vote_or_that_of_a_stranger_chooses_nothing(host: Host) -> No
 @pytest.mark.parametrize("cause", ["timeout", "lost link"])
 def test_a_leader_proposes_again_after_a_failed_handover(host: Host, cause: str) -> None:
     ballot = host.lead()
-    slot = host.replica.propose(VALUE)
+    slot = host.replica.proposer.propose(VALUE)
     host.replica.handover(THIRD)
     host.wait(HANDOVER_TIMEOUT_S / 2)
     assert not host.replica.proposing
@@ -344,7 +344,7 @@ def test_only_an_established_leader_changes_the_replica_set(host: Host) -> None:
 
 def test_a_change_of_the_replica_set_is_dropped_if_slots_stay_in_flight(host: Host) -> None:
     ballot = host.lead()
-    slot = host.replica.propose(VALUE)
+    slot = host.replica.proposer.propose(VALUE)
     assert host.replica.change_set(OTHER_VALUE)
     assert not host.replica.proposing
     host.wait(CHANGE_TIMEOUT_S * 2)

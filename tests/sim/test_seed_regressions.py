@@ -126,12 +126,12 @@ def test_leader_steps_down_on_learning_another_value(replica: Replica, host: Hos
     replica.durable(host.records.pop())
     replica.on_promise(LEADER, Promise(G, ballot, Slot(0), ()), memoryview(b""))
     assert replica.tenure is not None
-    replica.propose(REJECTED)
+    replica.proposer.propose(REJECTED)
     assert replica.tenure.next_slot == 3
     host.sent.clear()
     learned = Learned(G, Slot(1), (len(EPOCH), len(CHOSEN)), Slot(2))
     replica.on_learned(OTHER, learned, memoryview(EPOCH + CHOSEN))
-    replica.send_commit()
+    replica.proposer.send_commit()
     assert replica.prefix == 2
     assert replica.tenure is None
     assert not [message for message in host.sent if isinstance(message, Commit)]

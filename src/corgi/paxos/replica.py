@@ -15,7 +15,7 @@ Takeover on write:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from corgi.base.command import Buffer, check_value, same_bytes
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
@@ -317,16 +317,8 @@ class Replica:
 
     # -- phase 2 --------------------------------------------------------------------------------------------------
 
-    def propose(self, value: Buffer, on_own_disk: Callable[[], None] | None = None) -> Slot:
-        """Propose ``value`` in the next slot. The caller has checked ``proposing``."""
-        return self.proposer.propose(value, on_own_disk)
-
     def on_accepted(self, sender: NodeId, message: Accepted) -> None:
         self.proposer.on_accepted(sender, message)
-
-    def send_commit(self) -> None:
-        """Broadcast the commit index at the end of a loop iteration, unless an Accept has carried it."""
-        self.proposer.send_commit()
 
     def on_accept(self, sender: NodeId, message: Accept, value: Buffer) -> None:
         if message.ballot < self.acceptor.promised:
