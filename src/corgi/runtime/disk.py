@@ -78,8 +78,6 @@ class DiskStatistics:
     release_p99_s: float
     segment: int
     segments_made: int
-    filled_bytes: int  # bytes zero-filled ahead of the writer
-    pending_records: int
     pending_bytes: int
     reads: int
     read_bytes: int
@@ -402,8 +400,6 @@ class DiskLog:
             release_p99_s=_percentile(releases, 0.99),
             segment=journal.segment if journal else 0,
             segments_made=self._preparer.made,
-            filled_bytes=self._preparer.filled_bytes,
-            pending_records=journal.pending if journal else 0,
             pending_bytes=journal.pending_bytes if journal else 0,
             reads=self._reads.reads,
             read_bytes=self._reads.bytes,

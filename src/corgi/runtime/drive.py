@@ -37,7 +37,7 @@ from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.clock import MonotonicClock, system_random
 from corgi.runtime.derived_files import DerivedFolder
 from corgi.runtime.directory_file import DirectoryFile
-from corgi.runtime.disk import DiskLog, DiskOptions, DiskStatistics
+from corgi.runtime.disk import DiskLog, DiskOptions
 from corgi.runtime.disk_forecast import DiskForecast
 from corgi.runtime.fault import fault_of, log_fatal, survive_bugs
 from corgi.runtime.folder import PROVIDER_KEYS, Folder, fenced_error
@@ -46,7 +46,7 @@ from corgi.runtime.kafka_frontend import KafkaFrontend
 from corgi.runtime.net import Listener, ListenerStatistics
 from corgi.runtime.node_timer import NodeTimer
 from corgi.runtime.object_store import BlockingStore, ThreadedObjectStores
-from corgi.runtime.peers import LinkStatistics, Peers
+from corgi.runtime.peers import Peers
 from corgi.runtime.snapshots import SnapshotFiles
 from corgi.runtime.spool import SpoolFolder
 from corgi.runtime.store import NodeSnapshots, NodeWal, restore
@@ -76,8 +76,6 @@ class DriverStatistics:
     lag_s: float
     lag_max_s: float
     late_timers: int
-    disk: DiskStatistics
-    links: tuple[LinkStatistics, ...]
     clients: ListenerStatistics
     kafka: tuple[tuple[str, KafkaStatistics], ...] = ()  # by listener
 
@@ -290,8 +288,6 @@ class Driver:
             lag_s=self._timer.lag_s,
             lag_max_s=self._timer.lag_max_s,
             late_timers=self._timer.late,
-            disk=self.disk.statistics(),
-            links=self.peers.statistics(),
             clients=self.listener.statistics(),
             kafka=self.kafka.statistics(),
         )

@@ -98,7 +98,6 @@ class Preparer:
         self._waiting: Callable[[], None] | None = None
         self._closed = False
         self.made = 0
-        self.filled_bytes = 0
 
     def begin(self, segment: int, offset: int, ahead: list[int]) -> None:
         """Start with the writer at ``offset`` of ``segment``. ``ahead`` lists segments prepared by an earlier run."""
@@ -268,9 +267,8 @@ class Preparer:
             return
         error = future.exception()
         if error is None:
-            number, start, end = chunk
+            number, _, end = chunk
             self._filled[number] = end
-            self.filled_bytes += end - start
         elif not (isinstance(error, OSError) and error.errno in NO_FILES):
             self._on_failed(error if isinstance(error, OSError) else OSError(str(error)))
             return
