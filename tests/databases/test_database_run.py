@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
+import signal
 import sys
 import threading
 from collections.abc import AsyncIterator, Iterable
@@ -29,6 +31,29 @@ COUNT = 6
 BAD = 2
 PARTITIONS = 2
 DUPLICATE = "INSERT INTO accounts VALUES (0, 0)"
+FREEZING_WORKER = """
+import asyncio, os, signal, sys
+import corgi, sqlalchemy
+from corgi.contrib.sqlalchemy import Database
+
+async def main(servers, name, url, set_timeout):
+    def book_and_freeze(connection, messages):
+        for message in messages:
+            connection.exec_driver_sql(f"INSERT INTO booked VALUES ({int(message.value)})")
+        if not frozen:
+            frozen.append(True)
+            connection.exec_driver_sql(set_timeout)
+            os.kill(os.getpid(), signal.SIGSTOP)
+            loop.call_soon_threadsafe(stop.set)
+
+    frozen, stop, loop = [], asyncio.Event(), asyncio.get_running_loop()
+    database = Database(sqlalchemy.create_engine(url), concurrency=1)
+    database.create_table()
+    async with corgi.connect(servers) as mq:
+        await database.run(mq, book_and_freeze, name, group=name, start="earliest", session_timeout="2s", stop=stop)
+
+asyncio.run(main(*sys.argv[1:]))
+"""
 
 
 def book(connection, messages):
@@ -422,6 +447,26 @@ async def test_frozen_owner_blocks_only_its_partition(shop, driver, caplog):
                 frozen.rollback()
     await shop.check()
     assert settings == set(shop.execute(setting))
+
+
+@pytest.mark.parametrize("driver", [case(PSYCOPG), case(MYSQL)])
+async def test_idle_timeout_frees_the_partition_of_a_frozen_worker(shop, servers, driver):
+    """The worker sets the timeout only when it freezes, so that a slow machine cannot exceed it earlier."""
+    timeout = "idle_transaction_timeout = 3" if driver == MYSQL else "idle_in_transaction_session_timeout = '3s'"
+    await shop.publish(range(COUNT))
+    arguments = (servers, shop.name, str(shop.url), f"SET {timeout}")
+    worker = await asyncio.create_subprocess_exec(sys.executable, "-c", FREEZING_WORKER, *arguments)
+    try:
+        await eventually(lambda: os.waitid(os.P_PID, worker.pid, os.WSTOPPED | os.WNOHANG))
+        async with shop.running(book):
+            await shop.caught_up()
+            worker.send_signal(signal.SIGCONT)
+            assert await asyncio.wait_for(worker.wait(), PATIENCE_S) == 0
+    finally:
+        with suppress(ProcessLookupError):
+            worker.kill()
+        await worker.wait()
+    await shop.check()
 
 
 # Lost commits
