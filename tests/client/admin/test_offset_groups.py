@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 import corgi
+from corgi.base import levels
 from corgi.client.arguments import OwnHeaders
 from corgi.state import dedup
 
@@ -106,6 +107,23 @@ async def test_retry_leaves_only_the_letters_of_offset_readers(mq, name):
     assert await letters.retry() == (2, 1)
 
 
+async def test_only_replay_redelivers_a_letter_from_before_level_8(mq, name, monkeypatch):
+    await create(mq, name)
+    await mq.publish(name, b"shipped", key="a")
+    with monkeypatch.context() as patch:
+        patch.setattr(levels, "CONTINUED_JOBS", levels.NEWEST + 1)
+        await by_offset(mq, name, "mail", rejects=True)
+    letters = mq.dead_letters(name, **MAIL)
+    assert await letters.retry(lambda letter: letter.value == b"paid") == (1, 0)
+    assert await by_offset(mq, name, "mail") == []
+    assert await letters.replay() == (1, 0)  # the retry has resolved the other letter
+    assert [one.value for one in await by_offset(mq, name, "mail")] == [b"shipped"]
+    assert await letters.replay() == (0, 0)
+    await mq.groups.reset("mail.replay", f"{name}.dead.mail", "earliest")
+    assert await letters.replay(lambda letter: letter.value == b"paid") == (1, 0)
+    assert [one.value for one in await by_offset(mq, name, "mail")] == [b"paid"]
+
+
 async def test_full_dedup_table_sends_no_copy_to_other_groups(mq, name, monkeypatch):
     await create(mq, name, cleanup="settled", cleanup_groups=["mail"])
     await as_worker(mq, name, "ledger")
@@ -137,6 +155,18 @@ async def test_copy_reaches_no_other_group(mq, name, consume, declared):
     await as_worker(mq, name, "mail", rejects=True)
     assert await mq.dead_letters(name, **MAIL).retry() == (1, 0)
     assert await consume(mq, name, "ledger") == []
+    assert len(await as_worker(mq, name, "mail")) == 1
+
+
+@pytest.mark.virtual_cluster(nodes=3, clock_skew=True)
+async def test_copy_with_append_time_reaches_other_offset_readers(mq, name):
+    """The clocks differ, because readers do skip a copy that was stored in the millisecond in which it was made."""
+    await create(mq, name, cleanup="settled", cleanup_groups=["mail"], timestamp_type="LogAppendTime")
+    handled = await by_offset(mq, name, "ledger")
+    await as_worker(mq, name, "mail", rejects=True)
+    assert await mq.dead_letters(name, **MAIL).retry() == (1, 0)
+    handled += await by_offset(mq, name, "ledger")
+    assert [(one.value, one.header("corgi-retry-for")) for one in handled] == [(b"paid", None), (b"paid", b"mail")]
     assert len(await as_worker(mq, name, "mail")) == 1
 
 

@@ -6,7 +6,7 @@ import sys
 from contextlib import AsyncExitStack
 
 import pytest
-from aiokafka import AIOKafkaProducer
+from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 import corgi
 from backup.backup_support import RestoredCluster
@@ -473,3 +473,20 @@ async def test_kafka_producer_can_pass_headers_on(options):
             for _ in range(2):
                 await producer.send_and_wait(TOPIC, bytes(1000), headers=list(request.headers))
         assert [dict(one.headers) for one in await stored(mq, TOPIC)][1:] == [{"tenant": b"shop"}] * 2
+
+
+@pytest.mark.long
+async def test_kafka_consumer_receives_the_copy_for_another_group():
+    async with Broker(groups=1, kafka=True) as broker, corgi.connect(broker.servers) as mq:
+        await mq.topics.create(TOPIC, partitions=1, queues=True, keyless=True, **SETTLED)
+        await mq.publish(TOPIC, b"x")
+        options = {"bootstrap_servers": broker.kafka_servers, "auto_offset_reset": "earliest"}
+        async with asyncio.timeout(PATIENCE_S), AIOKafkaConsumer(TOPIC, group_id="audit", **options) as consumer:
+            records = [await consumer.getone()]
+            await reject_all(mq)
+            assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 0)
+            await mq.publish(TOPIC, b"last")
+            records += [await consumer.getone(), await consumer.getone()]
+        received = [(one.value, dict(one.headers).get("corgi-retry-for")) for one in records]
+        assert received == [(b"x", None), (b"x", GROUP.encode()), (b"last", None)]
+        assert sorted(one.value for one in await acknowledge_all(mq)) == [b"last", b"x"]
