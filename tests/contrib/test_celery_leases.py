@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 
 PREFETCH = "--prefetch-multiplier=8"
 QUEUE = "celery.celery"
+TIME_LIMIT_S = 10  # the node must stop, and the tasks must end, within it
 EXPIRING_SESSION_S = 3  # if it also expires too early, the worker only fetches its waiting tasks again
 
 
@@ -163,3 +164,21 @@ def test_a_large_body_is_kept_until_its_task_succeeds(shop: Shop) -> None:
             shop.app.send_task("size", [large.decode(), "one too many"]).get(PATIENCE_S)
         eventually_sync(lambda: shop.stats().dead)
     assert shop.stats("celery-bodies").ready == 3
+
+
+@pytest.mark.campaign
+def test_only_a_hard_time_limit_fails_a_finished_task_in_an_outage(shop: Shop, tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    with worker(shop.app, "prefork", 2, f"--logfile={log}"):
+        soft = shop.send("note", "soft", soft_time_limit=TIME_LIMIT_S)
+        hard = shop.send("note", "hard", time_limit=TIME_LIMIT_S + 1)
+        eventually_sync(lambda: shop.starts() == ["hard", "soft"])
+        with shop.node.down():
+            shop.release()
+            eventually_sync(lambda: "MainProcess] waiting for the result backend" in log.read_text(), log.read_text)
+        eventually_sync(
+            lambda: f"Hard time limit ({TIME_LIMIT_S + 1}s) exceeded for note[{hard.id}]" in log.read_text()
+        )
+        assert soft.get(PATIENCE_S) == "soft"
+        assert hard.state in ("FAILURE", "SUCCESS")  # the pool process may store its result before it is killed
+    assert shop.starts() == ["hard", "soft"]
