@@ -10,7 +10,7 @@ from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_work
 
 import corgi
 from corgi.base.limits import KIB
-from corgi.contrib.jobs.lifecycle import follow_up_headers
+from corgi.contrib.jobs.lifecycle import follow_up_headers, retry_headers
 from corgi.contrib.jobs.results import ResultStore
 from corgi.contrib.jobs.workers import current_task
 
@@ -97,6 +97,27 @@ async def test_fan_out_leaves_space_for_results(virtual_cluster, topic, options)
     run_worker(mq.publish(topic, JOB, headers=headers, timeout="1h", **options))
     store = ResultStore("states", 60, follows=True)
     assert await fill(lambda _: store.put(mq, "task", JOB)) > 5
+
+
+@pytest.mark.long
+async def test_waiting_next_step_delays_its_clients_retries(virtual_cluster):
+    mq, other = await connect(virtual_cluster), await connect(virtual_cluster)
+    await mq.topics.create("jobs", **SETTLED)
+    await mq.topics.create("filler", partitions=1)
+    await fill(lambda _: mq.publish("filler", JOB))
+    follows, retries = follow_up_headers("jobs/0@0", "jobs"), retry_headers("jobs/0@0")
+    steps = await fill(lambda _: mq.publish("jobs", JOB, headers=follows))
+    await mq.publish("jobs", b"earlier retry", headers=retries)
+    step = asyncio.create_task(mq.publish("jobs", JOB + b"step", headers=follows, timeout="1h"))
+    await asyncio.sleep(1)
+    retry = asyncio.create_task(mq.publish("jobs", b"retry", headers=retries, timeout="1h"))
+    await other.publish("jobs", b"other client's retry", headers=retries)
+    await asyncio.sleep(60)
+    assert (step.done(), retry.done()) == (False, False)
+    await mq.topics.delete("filler")
+    await asyncio.gather(step, retry)
+    values = [message.value.removeprefix(JOB) async for message in mq.replay("jobs")]
+    assert values == [b""] * steps + [b"earlier retry", b"other client's retry", b"step", b"retry"]
 
 
 async def test_status_names_the_lag_that_keeps_a_disk_full(virtual_cluster):
