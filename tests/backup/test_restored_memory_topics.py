@@ -37,6 +37,35 @@ async def test_backup_warns_and_a_lost_job_gets_no_other_ending(tmp_path):
             assert (await mq.job(lost.id).status()).state == "result_expired"
 
 
+async def test_backup_omits_schedules_and_pauses(tmp_path):
+    backup, topics = tmp_path / "backup", {"durable": {}, "fast": {"durability": "memory"}}
+
+    async def steer(topic):
+        await mq.schedules.put("yearly", topic, b"tick", cron="0 0 1 1 *")
+        await mq.queues.pause(topic, group="workers")
+
+    async def steering(topic):
+        return len(await mq.schedules.list(topic)), (await mq.queues.controls(topic, group="workers")).paused
+
+    async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
+        config = cluster.node(1).config
+        async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
+            for topic, settings in topics.items():
+                await mq.topics.create(topic, kind="jobs", partitions=1, **settings)
+                await steer(topic)
+        await command("backup", backup, "--cluster", cluster.native)
+        cluster.down(1)
+        cluster.wipe(1)
+        config.write_text(config.read_text().replace(cluster.cluster_id, "ab" * 16))
+        await command("backup", "restore", backup, "--config", config)
+        await cluster.up(1)
+        async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
+            assert [await steering(topic) for topic in topics] == [(1, True), (0, False)]
+            for topic in topics:
+                await steer(topic)
+            assert [await steering(topic) for topic in topics] == [(1, True), (1, True)]
+
+
 async def ignore(_message):
     pass
 

@@ -15,7 +15,7 @@ from corgi import CorgiError
 from corgi.client.core.routing import Routing
 from corgi.contrib.sqlalchemy import Database
 from corgi.testing.embedded import Broker
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -114,6 +114,45 @@ async def restore(cluster, backup, cluster_id):
     config.write_text(re.sub(r'cluster_id = "\w+"', f'cluster_id = "{cluster_id * 16}"', config.read_text()))
     await command("backup", "restore", str(backup), "--config", str(config))
     await cluster.up(1)
+
+
+@pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
+async def test_restore_loses_a_later_dead_letter_of_a_passed_message(tmp_path, engine):
+    database, backup = Database(engine), tmp_path / "backup"
+
+    async def letters():
+        async with corgi.connect(servers, request_timeout=PATIENCE_S) as mq:
+            return [letter.value async for letter in mq.dead_letters("t", group="t").unresolved()]
+
+    def fail(_connection, _messages):
+        raise ValueError("bad")
+
+    async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
+        servers, config = cluster.native, cluster.node(1).config
+        await publish(servers, "t", b"kept")
+        await handle(servers, database, "t", last=b"kept")
+        await publish(servers, "t", b"bad")
+        await command("backup", str(backup), "--cluster", servers)
+        async with corgi.connect(servers, request_timeout=PATIENCE_S) as mq:
+            stop = asyncio.Event()
+            run = asyncio.create_task(database.run(mq, fail, "t", group="t", attempts=1, stop=stop))
+            await eventually(letters)
+            stop.set()
+            await run
+        cluster.down(1)
+        cluster.wipe(1)
+        config.write_text(config.read_text().replace(cluster.cluster_id, "ab" * 16))
+        await command("backup", "restore", str(backup), "--config", str(config))
+        await cluster.up(1)
+        await publish(servers, "t", b"new")
+
+        with pytest.raises(CorgiError, match="set_offset"):
+            await handle(servers, database, "t", last=b"new")
+        database.set_offset("t", "t", 0, 2)  # the partition's end after the restore
+        assert await handle(servers, database, "t", last=b"new") == [b"new"]
+        assert await letters() == []
+        database.set_offset("t", "t", 0, 1)  # the committed offset in the backup
+        assert await handle(servers, database, "t", last=b"new") == [b"bad", b"new"]
 
 
 async def recreate(servers, topic, *values):
