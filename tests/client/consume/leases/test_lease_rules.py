@@ -63,6 +63,36 @@ async def test_suspects_in_the_inbox_survive_the_crashes_of_a_poison_message(mq,
     assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"0"]
 
 
+async def test_poison_backlog_uses_up_the_attempts_of_a_healthy_job(mq, name):
+    """The job 0 is healthy but slow. Each of the others crashes its worker, until the handler is repaired."""
+    finished, dead = [], []
+
+    async def handle(message):
+        if message.value != b"0":
+            poisoned.set()
+        await asyncio.sleep(10)
+        finished.append(message.value)
+
+    await mq.topics.create(name, queues=True, keyless=True, partitions=1)
+    await mq.publish_many(name, [b"%d" % n for n in range(100)])
+    letters = mq.dead_letters(name, group="g")
+    while b"0" not in dead:
+        dying, poisoned = await corgi.connect(mq.servers), asyncio.Event()
+        run = asyncio.create_task(dying.run(handle, name, group="g", attempts=3, concurrency=2))
+        await poisoned.wait()
+        await crash(dying)
+        run.cancel()
+        await asyncio.gather(run, return_exceptions=True)
+        await asyncio.sleep(60)
+        assert finished == []
+        dead = [letter.value async for letter in letters.unresolved()]
+    assert await letters.retry(lambda letter: letter.value == b"0") == (1, 0)
+    await mq.run(lambda message: finished.append(message.value), name, group="g", attempts=3, until_idle=True)
+    dead = [letter.value async for letter in letters.unresolved()]
+    assert b"0" in finished
+    assert sorted(map(int, finished + dead)) == list(range(100))
+
+
 @pytest.mark.parametrize(("deliver_exhausted", "dead"), [(False, 1), (True, 0)])
 async def test_a_crash_in_the_last_attempt_needs_no_other_consumer(mq, name, deliver_exhausted, dead):
     await fill(mq, name, 3)
