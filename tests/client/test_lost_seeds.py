@@ -1,9 +1,9 @@
 """Clients that are opened after the node at the configured address has left the cluster."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
 
 import pytest
+from address_support import temporary_address
 
 import corgi
 from corgi._internal import LeaseTerms
@@ -13,32 +13,6 @@ from corgi.gateway.pool import IDLE_S, ClientPool
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
-
-
-@asynccontextmanager
-async def temporary_address(servers):
-    """Yield an address that reaches the cluster until the block ends."""
-    host, _, port = servers.split(",")[0].rpartition(":")
-    writers = []
-
-    async def copy(reader, writer):
-        writers.append(writer)
-        with suppress(OSError):
-            while data := await reader.read(65_536):
-                writer.write(data)
-        writer.close()
-
-    async def forward(reader, writer):
-        node_reader, node_writer = await asyncio.open_connection(host, port)
-        await asyncio.gather(copy(reader, node_writer), copy(node_reader, writer))
-
-    server = await asyncio.start_server(forward, "127.0.0.1", 0)
-    try:
-        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    finally:
-        server.close()
-        for writer in writers:
-            writer.close()
 
 
 async def test_blocked_worker_keeps_its_job(servers, name):

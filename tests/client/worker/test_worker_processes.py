@@ -1,5 +1,6 @@
 """`corgi worker` with real processes. The tests wait for events, and never for a time."""
 
+import asyncio
 import json
 import os
 import re
@@ -12,6 +13,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
+from address_support import temporary_address
 
 import corgi
 from waiting import PATIENCE_S, eventually_sync
@@ -71,6 +73,9 @@ async def holds_the_gil(mq):
 
 async def blocks(mq):
     threading.Event().wait()
+
+async def echoes(mq):
+    await mq.run(lambda job: print(job.value.decode(), flush=True) or job.value, TOPIC, group="workers", results=True)
 
 async def fails_once(mq):
     async def handle(job):
@@ -218,6 +223,26 @@ def test_replacement_reads_the_profile_again(start, client, name, servers, tmp_p
     assert worker.wait_for("start-failed")["code"] == "invalid-configuration"
     worker.process.send_signal(signal.SIGHUP)
     assert worker.wait_for("stopped")["exit_code"] == 0
+
+
+@pytest.mark.campaign
+async def test_replacement_needs_a_configured_address_that_exists(start, real_mq, name, servers):
+    await real_mq.topics.create(name, kind="jobs", results="1h")
+    async with temporary_address(servers) as removed:
+        worker = start("app:echoes", cluster=removed)
+        process = (await asyncio.to_thread(worker.wait_for, "connected"))["pid"]
+    await (await real_mq.submit(name, b"first")).result(timeout=PATIENCE_S)
+    waits = len(worker.events("waiting-for-cluster"))
+    os.kill(process, signal.SIGKILL)
+    job = await real_mq.submit(name, b"second")
+    await asyncio.to_thread(worker.wait_for, "waiting-for-cluster", waits + 1)
+    worker.process.terminate()
+    assert await asyncio.to_thread(worker.output) == b"first\n"
+
+    worker = start("app:echoes", cluster=f"{removed},{servers}")
+    await job.result(timeout=PATIENCE_S)
+    worker.process.terminate()
+    assert await asyncio.to_thread(worker.output) == b"second\n"
 
 
 def test_failed_function_lets_its_jobs_finish_and_is_restarted(start, client, name):
