@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import select
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -36,6 +38,19 @@ async def test_prefetch_is_one_limit_across_partitions(mq, name, partitions, pre
             assert await first.receive(timeout=0) == []
             assert {int(message.value) for message in held + others} == set(range(100))
             assert {message.attempt for message in others} == {1}
+
+
+@pytest.mark.parametrize("received", [0, 1])
+async def test_closed_receiver_is_freed_with_its_unsettled_messages(mq, name, received):
+    await fill(mq, name, 3)
+    async with mq.receiver(name, group="g") as receiver:
+        await (await take(receiver, 1))[0].ack()
+        await take(receiver, received)
+    pump = weakref.ref(receiver._pump)
+    del receiver
+    await asyncio.sleep(60)
+    gc.collect()
+    assert pump() is None
 
 
 async def test_a_small_prefetch_drains_every_topic(mq, name):

@@ -86,7 +86,7 @@ class Settlement:
                 future.set_exception(self._error.copy())
 
 
-class Received(Message[V], Generic[V]):
+class Received(Message[V], Generic[V], gc=True):  # it is in a cycle with its receiver
     """A message from a `Receiver`. Settle it once, from any thread. The methods return without waiting.
 
     `with message:` and `async with message:` acknowledge the message when the block ends. If the block raises an
