@@ -24,7 +24,7 @@ from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.core.routing import Routing, TopicRoute
-from corgi.client.corgi import connect_with_fallback, routing_of
+from corgi.client.corgi import connect_with_fallback, connect_with_memory, routing_of
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.publish.first_values import publish_first
 from corgi.client.publish.job_options import job_headers
@@ -68,6 +68,7 @@ __all__ = [
     "checked_stats",
     "claim_renewal",
     "connect_with_fallback",
+    "connect_with_memory",
     "consumer_groups",
     "count_messages",
     "fates_of",

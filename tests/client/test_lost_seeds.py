@@ -4,9 +4,12 @@ import asyncio
 
 import pytest
 from address_support import temporary_address
+from celery import Celery
 
 import corgi
 from corgi._internal import LeaseTerms
+from corgi.contrib.celery.worker import discover_nodes
+from corgi.contrib.jobs.connection import Connection
 from corgi.gateway.callers import ANONYMOUS
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.pool import IDLE_S, ClientPool
@@ -46,3 +49,26 @@ async def test_gateway_opens_clients_at_the_discovered_nodes(servers, name):
         close()
     finally:
         await pool.close()
+
+
+async def find_nodes(address):
+    """Return the nodes that a new client of an adapter finds."""
+    connection = Connection(address, {"connect_timeout": 1})
+    try:
+        return await connection.persist(lambda mq: mq.topics.nodes(), "list the nodes")
+    finally:
+        await connection.close()
+
+
+async def test_adapter_opens_clients_at_the_discovered_nodes(servers):
+    async with temporary_address(servers) as address:
+        nodes = await find_nodes(address)
+    assert await asyncio.wait_for(find_nodes(address), PATIENCE_S) == nodes
+
+
+async def test_celery_worker_discovers_nodes_for_its_pool(servers, monkeypatch):
+    monkeypatch.setattr("corgi.contrib.celery.settings.CONNECT_TIMEOUT_S", PATIENCE_S)
+    async with temporary_address(servers) as address:
+        with Celery(broker=f"corgi://{address}", set_as_current=False) as app:
+            await asyncio.to_thread(discover_nodes, app)
+    assert await asyncio.wait_for(find_nodes(address), PATIENCE_S)

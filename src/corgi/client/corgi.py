@@ -30,6 +30,7 @@ from corgi.client.arguments import (
 from corgi.client.codecs import Codec, Format, codec_for
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.timed import Leases
+from corgi.client.core.links import Address
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES, ClientOptions
 from corgi.client.core.routing import Routing
 from corgi.client.messages import Message
@@ -372,6 +373,7 @@ class Corgi(ConsumerApi, TransactionApi):
 
 
 CLIENT_NAME_MAX = 100
+_discovered: dict[frozenset[Address], Routing] = {}  # by initial addresses; a forked child inherits it
 
 
 class Connecting:
@@ -463,6 +465,14 @@ async def connect_with_fallback(connecting: Connecting, known: Routing) -> Corgi
                 if refusal.code not in ("unreachable", "wrong-cluster"):
                     raise
         raise
+
+
+async def connect_with_memory(connecting: Connecting) -> Corgi:
+    """Connect, with a fallback to the nodes that this process has last discovered through the same addresses."""
+    key = frozenset(connecting._endpoint.addresses)
+    mq = await connect_with_fallback(connecting, _discovered.get(key) or Routing())
+    _discovered[key] = routing_of(mq)
+    return mq
 
 
 def connect(

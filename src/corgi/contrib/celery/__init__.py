@@ -32,6 +32,7 @@ def _prepare_worker(sender: Any, **_: object) -> None:
     sender.app.steps["consumer"].add(prefetched.Leases)
     sender.app.steps["consumer"].add(endings.EndedTasks)
     worker.keep_reconnecting(sender.app)
+    worker.discover_nodes(sender.app)
     CorgiBackend.in_worker = True
 
 

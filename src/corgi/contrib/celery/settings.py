@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import unquote
@@ -122,6 +123,12 @@ class Cluster:
                 compression=self.options.compression,
             )
         return self._client
+
+    def discover(self) -> None:
+        """Connect briefly, so that this process and its future children know the other nodes. Raises CorgiError."""
+        options = {"token": self.token if callable(self.token) else None, "connect_timeout": CONNECT_TIMEOUT_S}
+        with closing(jobs.ProcessClient(self._url, options)) as client:
+            client.wait_for(client.connected)
 
     def queue(self, name: str) -> str:
         """Return the topic of a durable queue."""

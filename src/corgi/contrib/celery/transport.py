@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import time
+from contextlib import suppress
 from typing import Any
 
 from celery.exceptions import BackendError
@@ -69,6 +70,10 @@ class Transport(base.Transport):  # type: ignore[misc]
             except CorgiError as error:
                 raise translated(error) from None
         return self._broker
+
+    def discover(self) -> None:
+        with suppress(CorgiError):  # the worker reports it when it connects
+            _cluster_of(self.client).discover()
 
     @property
     def waker(self) -> Waker:

@@ -58,6 +58,12 @@ def keep_reconnecting(app: Any) -> None:
         layers.insert(-1, {name: None for name in names if name in layers[-1]})
 
 
+def discover_nodes(app: Any) -> None:
+    """Find the nodes before the pool forks. A child connects on first use, when the configured ones may be gone."""
+    if issubclass((connection := app.connection_for_read()).get_transport_cls(), Transport):
+        connection.transport.discover()
+
+
 def _task_received(sender: Any, request: Any, **_: Any) -> None:
     message = request.message
     if not isinstance(message, Message) or message.arrival.lease is None:

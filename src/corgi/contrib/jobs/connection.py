@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, connect
+from corgi._internal import connect_with_memory
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
@@ -91,7 +92,7 @@ class Connection:
                 await mq.close()
 
     async def _dial(self) -> Corgi:
-        mq = await self._connect
+        mq = await connect_with_memory(self._connect)
         self._check(mq)
         return mq
 
