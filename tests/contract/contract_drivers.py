@@ -3,6 +3,7 @@
 An application's module has ``send(queue, name)``, the exception class ``ERRORS`` that its framework raises in an
 outage, and optionally ``outcome(sent)``. Its worker runs ``contract_task`` in ``SLOTS`` slots. ``send`` also
 takes the options ``key``, ``priority`` and ``expires_s``, unless the driver is exempt from the scenarios that use them.
+Through the gateway, it also takes the ``token`` of a caller.
 """
 
 from __future__ import annotations
@@ -51,6 +52,10 @@ class Driver:
     def outlives_cluster(self) -> bool:
         return self.adapter or self.restarts
 
+    @property
+    def uses_gateway(self) -> bool:
+        return self.prefix in ("http", "websocket", "sqs")
+
 
 _CELERY = f"celery -A contract_celery worker -c {SLOTS} -Q {{queue}} -n {{queue}}-{{worker}} --without-mingle -P"
 _TASKIQ = "taskiq worker contract_taskiq:broker --workers 1"
@@ -92,6 +97,14 @@ DRIVERS = (
 )  # fmt: skip
 _NO_TASKS = {"full_queue": "only an adapter knows which job sends a message"}
 DRIVERS = tuple(one if one.adapter else replace(one, exempt={**one.exempt, **_NO_TASKS}) for one in DRIVERS)
+
+
+def drivers_named(names: str) -> list[Driver]:
+    """Return the drivers that a value of CONTRACT selects. An empty one selects the quick drivers."""
+    if names in ("", "all"):
+        return [driver for driver in DRIVERS if driver.quick or names]
+    by_name = {driver.name: driver for driver in DRIVERS}
+    return [by_name[name] for name in names.split(",")]
 
 
 def _with_defaults(name: str) -> Driver:

@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import pytest
 from apps.contract_terms import ATTEMPTS, PACKET_BYTES
 from contract_drivers import Driver
 
@@ -41,24 +42,38 @@ class Fleet:
     """Everything that a scenario acts on. The workers keep running from one scenario to the next.
 
     ``release`` is the folder of another release's package, which the workers, the publisher and the gateway then use.
+    With ``one_address``, they are given only the address of the first leader. ``small_disk`` is a file system for the
+    nodes, which then have small log segments.
     """
 
-    def __init__(self, folder: Path, drivers: Sequence[Driver], stack: ExitStack, release: Path | None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        drivers: Sequence[Driver],
+        stack: ExitStack,
+        release: Path | None,
+        *,
+        one_address: bool = False,
+        small_disk: Path | None = None,
+    ) -> None:
         self.folder = folder
         self.failures: dict[str, str] = {}
         self._playing: list[Team] = []
+        options = {"program": ("corgi.chaos.node_process",)} if small_disk else {}
         # With one Paxos group, one node leads every queue, so that all frameworks share each fault.
-        self.cluster = ProcessCluster(folder / "cluster", groups=1, kafka_port=0)
+        self.cluster = ProcessCluster((small_disk or folder) / "cluster", groups=1, kafka_port=0, **options)
         stack.callback(lambda: self.cluster.stop(grace_s=0))
         self.cluster.start()
         stack.callback(jobs.close_clients)
+        self.configured = [self.cluster.node(self.leader())] if one_address else list(self.cluster.nodes)
+        self._servers = ",".join(node.native for node in self.configured)
         path = os.pathsep.join([str(one) for one in (release, APPS, os.environ.get("PYTHONPATH")) if one])
-        self.environment = os.environ | {"PYTHONPATH": path, "CONTRACT_URL": f"corgi://{self.cluster.native}"}
-        self.environment["CONTRACT_KAFKA"] = self.cluster.kafka
+        self.environment = os.environ | {"PYTHONPATH": path, "CONTRACT_URL": f"corgi://{self._servers}"}
+        self.environment["CONTRACT_KAFKA"] = ",".join(node.kafka for node in self.configured)
         self._gateway_environment = self.environment if release else None  # None lets the fork server start it
         self._stack = stack
         self._gateway: subprocess.Popen[bytes] | None = None
-        if any(driver.prefix in ("http", "websocket", "sqs") for driver in drivers):
+        if any(driver.uses_gateway for driver in drivers):
             self._start_gateway("127.0.0.1:0")
         channels = [
             [stack.enter_context(end) for end in socket.socketpair(type=socket.SOCK_SEQPACKET)] for _ in drivers
@@ -78,9 +93,11 @@ class Fleet:
 
     @classmethod
     @contextmanager
-    def running(cls, folder: Path, drivers: Sequence[Driver], release: Path | None = None) -> Iterator[Fleet]:
+    def running(
+        cls, folder: Path, drivers: Sequence[Driver], release: Path | None = None, **options: Any
+    ) -> Iterator[Fleet]:
         with ExitStack() as stack:
-            yield cls(folder, drivers, stack, release)
+            yield cls(folder, drivers, stack, release, **options)
 
     def play(self, scenario: Callable[[Fleet], None]) -> dict[str, str]:
         """Run a scenario, and return a report for each framework that has failed it."""
@@ -94,6 +111,17 @@ class Fleet:
             if team.driver.name in self.failures:
                 team.abandon()
         return self.failures
+
+    def check(self, *scenarios: Callable[[Fleet], None]) -> None:
+        """Run scenarios, print each framework's verdict, and fail the test if any has failed."""
+        reports = []
+        for scenario in scenarios:
+            name, failures = scenario.__name__, self.play(scenario)
+            verdicts = [f"{team.driver.name}={_verdict(team.driver, name, failures)}" for team in self.teams]
+            print(f"\n{name:16}", *verdicts, end=" ")  # noqa: T201 - the matrix that make contract shows
+            reports += [f"=== {driver} in {name}\n{report}" for driver, report in failures.items()]
+        if reports:
+            pytest.fail("\n\n".join(reports), pytrace=False)
 
     def each(self, step: Callable[[Team], object]) -> None:
         """Run a step for all frameworks at once. One that fails skips the rest of the scenario."""
@@ -152,7 +180,7 @@ class Fleet:
             self._start_gateway(self.environment["CONTRACT_GATEWAY"].removeprefix("http://"))
 
     def _start_gateway(self, address: str) -> None:
-        words = ("corgi", "gateway", "--listen", address, "--cluster", self.cluster.native)
+        words = ("corgi", "gateway", "--listen", address, "--cluster", self._servers)
         self._gateway = self._spawn(*words, env=self._gateway_environment, stdout=subprocess.PIPE)
         self.environment["CONTRACT_GATEWAY"] = self._gateway.stdout.readline().decode().strip().rstrip("/")
 
@@ -161,6 +189,12 @@ class Fleet:
             process = self._stack.enter_context(subprocess.Popen([sys.executable, "-m", *words], stderr=log, **options))
         self._stack.callback(process.kill)
         return process
+
+
+def _verdict(driver: Driver, scenario: str, failures: dict[str, str]) -> str:
+    if scenario in driver.exempt:
+        return f"exempt ({driver.exempt[scenario]})"
+    return "FAILED" if driver.name in failures else "ok"
 
 
 class _Successor(ProcessCluster):

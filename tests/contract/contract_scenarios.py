@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 import time
 from collections.abc import Collection, Mapping
 
-from apps.contract_terms import ATTEMPTS, SESSION_S, SLOTS
+from apps.contract_terms import ATTEMPTS, PREFETCH_MAX, SESSION_S, SLOTS
 from contract_fleet import Fleet, Team, pause
+
+import corgi
+from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
 
 RUNNING = ("first-held", "second-held")
 WAITING = tuple(f"waiting{number}" for number in range(6))
 LATER = tuple(f"later{number}" for number in range(4))
+BACKLOG = tuple(f"backlog{number}" for number in range(PREFETCH_MAX + SLOTS))  # too many for one worker to hold
+FILLER_BYTES = 50_000
 OUTAGE_S = 35  # longer than a session, and than the SDK's default publish timeout
 REFUSAL_S = 15  # how soon a publish fails without a cluster, on a busy machine
+PUBLISH_TIMEOUT_S = 60  # of a driver that outwaits stalls
 MEASURED_S = 6  # after which every node knows a topic's size
 assert len(RUNNING) == SLOTS
 
@@ -304,6 +311,62 @@ SCENARIOS = (
 )  # fmt: skip
 
 
+# Scenarios that need a fleet of their own
+
+
+def address_gone(fleet: Fleet) -> None:
+    """The only configured node stops permanently. Running workers, the publisher and the gateway use the others.
+
+    No task has finished by then, so a client that opens only for the first result must find the other nodes too.
+    """
+
+    def check(team: Team) -> None:
+        team.send("task-blocking")
+        team.until("the blocking task started", lambda: team.starts()["task-blocking"])
+        pause(SESSION_S * 1.5)
+        assert team.stats().running == SLOTS, "a lease was lost"
+        team.release("task-blocking")
+        team.send(*WAITING)
+        if team.driver.uses_gateway:
+            team.send(LATER[0], token=token)
+        verify_failover(team)
+
+    fleet.ask(lambda mq: mq.users.add("newcomer", admin=True))
+    token = fleet.ask(lambda mq: mq.tokens.create("newcomer")).secret
+    fleet.each(lambda team: (team.send(RUNNING[0]), team.until("a task started", team.starts)))
+    (node,) = fleet.configured
+    fleet.stop_node(node.node)
+    fleet.each(check)
+
+
+def full_disks(fleet: Fleet) -> None:
+    """Full disks refuse new tasks. Workers drain the backlog, also one that starts only now, and store the results.
+
+    An adapter's task sends its next step. The last results are stored after other tasks' steps have used up their
+    part of the reserve.
+    """
+
+    def drain(team: Team) -> None:
+        refuse(team, PUBLISH_TIMEOUT_S * team.driver.outwaits_stalls + REFUSAL_S)
+        late = team.start_worker()
+        team.until("the new worker started a task", lambda: team.starts(late))
+        team.release(RUNNING[0], "parent-held")
+        finish(team, [RUNNING[0], *BACKLOG, *["child"] * team.driver.adapter])
+
+    def check(team: Team) -> None:
+        # A full leader hands over to a node that still has space.
+        repeated = RUNNING if team.driver.drops_acks and fleet.tenure() != tenure else ()
+        verify(team, dict.fromkeys(repeated, (1, 2)) | {"refused": (0,), "child": (int(team.driver.adapter),)})
+
+    tenure = fleet.tenure()
+    fleet.each(lambda team: occupy(team, (*BACKLOG, *["parent-held"] * team.driver.adapter)))
+    fill_disks(fleet, "filler")
+    fleet.each(drain)
+    fill_disks(fleet, "fan-out", {FOLLOWS: FOLLOWS_ELSEWHERE})  # as a large fan-out would
+    fleet.each(check)
+    assert fleet.ask(lambda mq: refuses_filler(mq, "probe")), "the disks have not stayed full"
+
+
 # Steps
 
 
@@ -321,12 +384,32 @@ def finish(team: Team, names: Collection[str]) -> None:
     team.until(f"{', '.join(names)} finished", lambda: team.finishes().keys() >= set(names))
 
 
-def refuse(team: Team) -> None:
-    """Check that a publish without a cluster fails soon, with the framework's own error."""
+def refuse(team: Team, within_s: float = REFUSAL_S) -> None:
+    """Check that a publish that the cluster cannot store fails soon, with the framework's own error."""
     began = time.monotonic()
     reply = team.try_to_send("refused")
     assert reply.get("own"), f"expected the framework's error, got {reply.get('error')}"
-    assert (seconds := time.monotonic() - began) < REFUSAL_S, f"the publish failed only after {seconds:.0f} s"
+    assert (seconds := time.monotonic() - began) < within_s, f"the publish failed only after {seconds:.0f} s"
+
+
+def fill_disks(fleet: Fleet, topic: str, headers: Mapping[str, bytes] | None = None) -> None:
+    """Publish messages with these headers until the nodes keep refusing them for lack of space.
+
+    Each call needs its own topic, because a refused message can delay the client's later ones for that partition.
+    """
+    while not fleet.ask(lambda mq: refuses_filler(mq, topic, headers)):
+        pass
+
+
+async def refuses_filler(mq: corgi.Corgi, topic: str, headers: Mapping[str, bytes] | None = None) -> bool:
+    await mq.topics.create(topic, partitions=1, exist_ok=True)
+    try:
+        await mq.publish(topic, os.urandom(FILLER_BYTES), headers=headers, timeout="3s")
+    except corgi.CorgiError as error:
+        if error.code != "disk-full":
+            raise
+        return True
+    return False
 
 
 def send_eventually(team: Team, name: str) -> None:

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Iterator
 
 import pytest
-from contract_drivers import DRIVERS, Driver
+from contract_drivers import DRIVERS, drivers_named
 from contract_fleet import Fleet
 from contract_scenarios import SCENARIOS, leader_killed, purged, sigterm
 
@@ -20,10 +20,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.extended]
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
-    by_name = {driver.name: driver for driver in DRIVERS}
-    drivers = DRIVERS if SELECTED in ("", "all") else [by_name[name] for name in SELECTED.split(",")]
-    drivers = [driver for driver in drivers if driver.quick or SELECTED]
-    with Fleet.running(tmp_path_factory.mktemp("contract"), drivers) as running:
+    with Fleet.running(tmp_path_factory.mktemp("contract"), drivers_named(SELECTED)) as running:
         yield running
 
 
@@ -34,21 +31,8 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     ids=lambda scenarios: "-".join(scenario.__name__ for scenario in scenarios),
 )
 def test_workers_keep_the_contract(fleet: Fleet, scenarios: list[Callable[[Fleet], None]]) -> None:
-    reports = []
-    for scenario in scenarios:
-        failures = fleet.play(scenario)
-        verdicts = [f"{team.driver.name}={_verdict(team.driver, scenario.__name__, failures)}" for team in fleet.teams]
-        print(f"\n{scenario.__name__:16}", *verdicts, end=" ")  # noqa: T201 - the matrix that make contract shows
-        reports += [f"=== {name} in {scenario.__name__}\n{report}" for name, report in failures.items()]
-    if reports:
-        pytest.fail("\n\n".join(reports), pytrace=False)
+    fleet.check(*scenarios)
 
 
 def test_exemptions_name_scenarios() -> None:
     assert {name for driver in DRIVERS for name in driver.exempt} <= {scenario.__name__ for scenario in SCENARIOS}
-
-
-def _verdict(driver: Driver, scenario: str, failures: dict[str, str]) -> str:
-    if scenario in driver.exempt:
-        return f"exempt ({driver.exempt[scenario]})"
-    return "FAILED" if driver.name in failures else "ok"

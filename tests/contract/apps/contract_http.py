@@ -19,16 +19,19 @@ RETRY_S = 0.5
 _open = build_opener(ProxyHandler({})).open
 
 
-def post(queue: str, action: str, body: object = None, prefix: str = "http") -> dict:
+def post(queue: str, action: str, body: object = None, prefix: str = "http", token: str = "") -> dict:
     url = f"{os.environ['CONTRACT_GATEWAY']}/v1/topics/{prefix}.{queue}/{action}"
-    with _open(Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})) as response:
+    headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+    with _open(Request(url, json.dumps(body).encode(), headers)) as response:
         return json.load(response)
 
 
-def send(queue: str, name: str, expires_s: int | None = None, prefix: str = "http", **options: object) -> None:
+def send(
+    queue: str, name: str, expires_s: int | None = None, prefix: str = "http", token: str = "", **options: object
+) -> None:
     if expires_s is not None:
         options["expires"] = f"{expires_s}s"
-    post(queue, f"messages?{urlencode(options)}", name, prefix)
+    post(queue, f"messages?{urlencode(options)}", name, prefix, token)
 
 
 def handle(message: dict) -> None:

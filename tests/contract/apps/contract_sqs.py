@@ -4,6 +4,7 @@ import os
 import threading
 import time
 from contextlib import suppress
+from functools import partial
 
 import boto3
 from botocore.config import Config
@@ -16,15 +17,17 @@ VISIBILITY_S = SESSION_S // 2
 RETRY_S = 0.5
 
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
-sqs = boto3.client(
-    "sqs", "us-east-1", endpoint_url=os.environ["CONTRACT_GATEWAY"], aws_access_key_id="corgi",
-    aws_secret_access_key="corgi", config=Config(retries={"total_max_attempts": 1}, proxies={}),
+client = partial(
+    boto3.client, "sqs", "us-east-1", endpoint_url=os.environ["CONTRACT_GATEWAY"], aws_secret_access_key="corgi",
+    config=Config(retries={"total_max_attempts": 1}, proxies={}),
 )  # fmt: skip
+sqs = client(aws_access_key_id="corgi")
 
 
-def send(queue: str, name: str, key: str | None = None) -> None:
+def send(queue: str, name: str, key: str | None = None, token: str = "") -> None:
     group = {} if key is None else {"MessageGroupId": key}
-    sqs.send_message(QueueUrl=f"sqs-{queue}", MessageBody=name, **group)
+    caller = client(aws_access_key_id="corgi", aws_session_token=token) if token else sqs
+    caller.send_message(QueueUrl=f"sqs-{queue}", MessageBody=name, **group)
 
 
 def handle(message: dict) -> None:

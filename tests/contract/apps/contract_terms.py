@@ -7,6 +7,7 @@ QUICK = not os.environ.get("CONTRACT")
 LONG_S = 300
 
 SLOTS = 2  # tasks that a worker runs at once
+PREFETCH_MAX = 16  # no worker holds more tasks
 ATTEMPTS = 2
 SESSION_S = 10  # the default session timeout, which the applications do not change
 HOUR_S = 3_600  # a delay that no scenario waits for
