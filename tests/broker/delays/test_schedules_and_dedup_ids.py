@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 
-from corgi.base.errors import BY_CODE
+from corgi.base.errors import BY_CODE, BY_NUMBER
 from corgi.base.queue_controls import ControlChange
 from corgi.base.records import encode_batch
 from corgi.state.fingerprint import fingerprint
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.messages import CreateTopic, Produce
+from corgi.wire.node_messages import SetGroups
 from corgi.wire.queue_messages import ControlQueues
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules
 from memory_snapshots import node_with_snapshots
@@ -128,7 +129,7 @@ def test_schedules_are_not_listed_as_absent_while_the_level_is_activated() -> No
     assert world.request(ListSchedules()).error == BY_CODE["unsettled"].number
 
 
-def test_node_with_an_empty_disk_denies_no_schedule_before_it_hears_from_a_peer() -> None:
+def test_node_with_an_empty_disk_denies_no_feature_before_it_hears_from_a_peer() -> None:
     world = QueueCluster()
     world.ask(hourly(), BATCH)
     emptied = max(world.nodes.keys() - {world.leader()})
@@ -138,6 +139,8 @@ def test_node_with_an_empty_disk_denies_no_schedule_before_it_hears_from_a_peer(
     del world.levels[emptied]
     world.incarnations[emptied] = b"a new empty disk"
     world.start(emptied, wiped=True, recovering=True)
-    assert world.request(ListSchedules(), member=emptied).error == BY_CODE["unsettled"].number
+    requests = ListSchedules(), CreateTopic("other", 1, {"queues": "true"}), SetGroups(3)
+    errors = [world.call(request, member=emptied, wait_s=20, step=0.1).error for request in requests]
+    assert all(BY_NUMBER[error].retryable for error in errors), errors
     world.reconnect(emptied)
     assert len(world.call(ListSchedules(), member=emptied).schedules) == 1

@@ -55,7 +55,7 @@ class NodeContext:
         self.durable_to = 0  # position of the last synced record of a group; NODE records do not count
         self.spread = options.first_replicas != options.members  # groups are not, or were not always, on all nodes
         self.recorded_level = options.level  # the feature level in the data folder; the groups follow it
-        self.has_heard_level = len(options.members) == 1  # a peer has reported its level since this node started
+        self.has_heard_level = False  # a peer has reported its level since this node started
         self.started = False
         self.stopping = False
         self.stopped = False
@@ -81,9 +81,14 @@ class NodeContext:
         if when < self.tick_at:
             self.tick_at = when
 
+    def possible_level(self) -> Level:
+        """Return the highest level that the cluster may have, or be raised to. A new folder records a lower one."""
+        is_alone = self.groups[META_GROUP].replica.replicas == (self.options.node,)
+        return self.recorded_level if self.has_heard_level or is_alone else levels.NEWEST
+
     def require_level(self, active: Level, needed: Level, feature: str) -> None:
         """Raise the errors of ``levels.require`` unless the ``active`` level of a group allows the feature."""
-        if active < needed and self.recorded_level < needed and not self.has_heard_level:  # its folder may be new
+        if active < needed and self.recorded_level < needed <= self.possible_level():
             raise CorgiError("unsettled", f"this node has not heard from a peer whether the cluster supports {feature}")
         levels.require(active, self.recorded_level, needed, feature)
 

@@ -102,7 +102,7 @@ class Certified(Protocol):
 class MembershipRequests(Service):
     """``incarnations`` has the disk ids of peers that have connected.
 
-    ``rising_to`` returns the recorded feature level.
+    ``rising_to`` returns the feature level to which the cluster is being raised.
     """
 
     __slots__ = ("_barriers", "_host", "_incarnations", "_movers", "_names", "_own", "_rising_to", "_sleeps")

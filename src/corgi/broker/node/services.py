@@ -196,7 +196,7 @@ class Services:
         self.producer_names = ProducerNameLog(node, self.queries)
         producers = NewProducers(node, self.queries)
         self.administration = Administration(
-            node, self.queries, self.sleeps, node.options.memory_groups, lambda: node.membership.levels.noted
+            node, self.queries, self.sleeps, node.options.memory_groups, node.possible_level
         )
         self.compaction = Compaction(node, node.values.read)
         self.compaction.is_full = self.topic_sizes.is_full
@@ -226,7 +226,7 @@ class Services:
             node, self.router, self.queries, producers, self.producer_names, lambda: node.disk_space.restricted
         )
         self.terms = Terms(node, self.queries)
-        configs = GroupConfigs(node, self.queries, self.sleeps, lambda: node.membership.levels.noted)
+        configs = GroupConfigs(node, self.queries, self.sleeps, node.possible_level)
         self.group_configs = configs
         self.share_groups = ShareGroups(node, self.terms, configs)
         self.coordinator = Coordinator(node, self.queries, self.terms, self.share_groups)
@@ -302,7 +302,7 @@ class Services:
         )
         self.node_requests = NodeRequests(node.status, node.membership.levels.raise_now)
         membership = MembershipRequests(
-            node, self.barriers, self.sleeps, self.movers, node.incarnations, lambda: node.membership.levels.noted
+            node, self.barriers, self.sleeps, self.movers, node.incarnations, node.possible_level
         )
         self.administration.check_memory = self.memory.check
         self.administration.groups_for = membership.groups_for
@@ -418,7 +418,7 @@ class Services:
             self.hot_queues,
             self.shares,
             self.share_groups,
-            DelayRequests(node, self.router, self.queries, lambda: node.membership.levels.noted, self.end_notices),
+            DelayRequests(node, self.router, self.queries, node.possible_level, self.end_notices),
             self.release,
             self.splitter,
             EarlyRelease(node, self.router, self.delivering),
