@@ -144,7 +144,7 @@ class DeleteGroup(GroupStep):
         return self._has_members(state) or not (state.has("cleanup") or state.running(self.group))
 
     def apply(self, state):
-        if self._has_members(state) or (state.step_began < state.absent_until and either()):
+        if self._has_members(state) or (state.step_began < state.groups[self.group].absent_until and either()):
             return Refusal("group-not-empty")
         state.groups[self.group] = Group(letters=state.groups[self.group].letters)
         _rewind(state, self.group)

@@ -92,11 +92,12 @@ class KillWorker(_WorkerStep):
     duration_s = 7.0
 
     async def perform(self, run, state):
+        group = state.workers[self.worker].group
         before = await _leaders(run)
         run.consumers.pop(self.worker).kill()
         await asyncio.sleep(LEASE_AFTER_DEATH_S + 0.5)
         moved = {partition for partition, _ in await _leaders(run) - before}
-        run.report(f"{len(moved)} partitions have new leaders", lambda state: state.check_deaths(moved))
+        run.report(f"{len(moved)} partitions have new leaders", lambda state: state.check_deaths(group, moved))
 
 
 class SetPrefetch(_WorkerStep):

@@ -105,6 +105,7 @@ class Delivery(NamedTuple):
 class Group(msgspec.Struct):
     exists: bool = False
     is_in_all_partitions: bool = False  # a poll or a call for one key creates it only in some
+    absent_until: float = 0.0  # a new leader waits this long for a worker that died during the change
     paused: set[str] = set()
     filter: str = ""
     awaits_next_filter: bool = False  # a racing call may replace the filter before it has examined anything

@@ -52,7 +52,6 @@ class JobModel(State, kw_only=True):
     settings: dict[str, int] = field(default_factory=dict)
     altered_at: float = 0.0  # when the settings last changed
     uncounted_deaths: set[str] = field(default_factory=set)  # partitions
-    absent_until: float = 0.0  # a new leader waits this long for a worker that died during the change
 
     def __post_init__(self):
         for name in (MAIN, OTHER) if self.has("two_groups") else (MAIN,):
@@ -476,10 +475,10 @@ class JobModel(State, kw_only=True):
             return False
         return True
 
-    def check_deaths(self, moved):
+    def check_deaths(self, group, moved):
         """Check that deaths were counted, except in the partitions whose leaders have ``moved``."""
         if not self.uncounted_deaths <= moved:
             raise Mismatch("a worker's death uses no attempt")
         self.uncounted_deaths.clear()
         if moved:
-            self.absent_until = self.now + SESSION_TIMEOUT_S
+            self.groups[group].absent_until = self.now + SESSION_TIMEOUT_S
