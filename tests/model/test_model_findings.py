@@ -16,9 +16,11 @@ from model.jobs.administration import (
 )
 from model.jobs.consuming import Finish, KillWorker, Poll, SetPrefetch, Settle, StartWorker, StopWorker
 from model.jobs.publishing import (
+    Decide,
     FollowUp,
     FreeDedupId,
     KillSubmitter,
+    Prepare,
     Publish,
     PublishMany,
     PublishNowait,
@@ -562,6 +564,19 @@ def test_racing_filter_replaces_one_that_has_examined_nothing():
 def test_worker_that_dies_during_a_change_of_leader_delays_its_groups_deletion():
     steps = StartWorker(worker=45, kind="typed"), Fault("kill"), KillWorker(worker=45), DeleteGroup()
     JobRun.check(*steps, seed=753479396, features=["expiry_letters", "results", "three_nodes"])
+
+
+def test_message_that_was_prepared_before_the_age_limit_is_delivered():
+    JobRun.check(
+        Publish(job=6, expires=True, delay_s=14.0),
+        Prepare(job=7),
+        Fault(kind="kill"),
+        During(PublishMany(first=16, keys="caba", plan="ack"), Fault(kind="full disk", node=2)),
+        Alter(setting="queue_age_ms", value=16_000),
+        StartWorker(worker=23),
+        Decide(job=7),
+        seed=49671072,
+    )
 
 
 def test_stop_frees_the_key_of_a_cancelled_thread():

@@ -66,7 +66,8 @@ class Job(msgspec.Struct):
     timer_name: str = ""
     due: float = inf
     expires: float = inf
-    stored_at: float = 0.0
+    stored_at: float = 0.0  # its timestamp
+    waits_since: float = 0.0  # later than that if it was prepared
     uncommitted: bool = False
     deleted: bool = False
     retried_for: str = ""  # the consumer group whose filter this copy passes

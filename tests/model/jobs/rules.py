@@ -131,6 +131,7 @@ class JobModel(State, kw_only=True):
             self.timers.append(job)
             return
         job.stored_at = job.stored_at or self.step_began
+        job.waits_since = max(job.stored_at, self.step_began)
         job.views = {name: View(available_at=self.step_began) for name in self.groups}
         self.log.append(job)
         self.apply_filters()
@@ -192,7 +193,10 @@ class JobModel(State, kw_only=True):
         return expiry <= self.now and not (caller and caller.gives_up_at == expiry)
 
     def expiry_of(self, job):
-        return min(job.expires, job.stored_at + self.settings.get("queue_age_ms", inf) / 1000)
+        return min(job.expires, job.stored_at + self._age_limit_s())
+
+    def _age_limit_s(self):
+        return self.settings.get("queue_age_ms", inf) / 1000
 
     def excess(self, group, *, counting_running=False):
         """Return the views of the oldest jobs of the queues that are too long."""
@@ -355,7 +359,8 @@ class JobModel(State, kw_only=True):
         expect("attempt", attempt, view.attempts + 1, group, job.number)
         asked_at = self.step_began if holder == POLLER else self.workers[holder].since
         delivered_after = max(asked_at, view.available_at, view.not_before)
-        if min(job.expires, max(self.expiry_of(job), self.altered_at)) + EXPIRY_SLACK_S < delivered_after:
+        too_old_at = max(job.waits_since + self._age_limit_s(), self.altered_at)
+        if min(job.expires, too_old_at) + EXPIRY_SLACK_S < delivered_after:
             raise Mismatch("an expired job is delivered", group, job.number)
         reader = self.reader_of(job, group)
         if reader not in (0, holder) and self.workers[reader].since < delivered_after:
