@@ -110,7 +110,7 @@ def groups(node: WholeNode, size: int) -> Steps:
     yield "... and a hundred join", lambda: beat(8, 100)
     yield "describe the group", lambda: node.call(g.DescribeGroup("own"))
     reset = tuple([(units_id, number, 0) for number in range(units)])
-    yield "reset the group", lambda: node.call(g.ResetGroup("own", reset, PATIENCE_MS))  # type: ignore[arg-type]
+    yield "reset the group", lambda: node.call(g.ResetGroup("own", reset, PATIENCE_MS, "token"))  # type: ignore[arg-type]
     yield "Kafka's group", lambda: _kafka_group(kafka, size)
     asked = (offset_fetch.Topic("large", tuple(range(size))),)
     yield "... reads checkpoints", lambda: kafka.call(9, 7, offset_fetch.Request("kafka", asked))

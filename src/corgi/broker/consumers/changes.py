@@ -12,7 +12,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, islice
+from operator import call
 from typing import Any, NamedTuple
 
 from corgi.base import levels
@@ -48,6 +49,7 @@ from corgi.state.settled_sets import SESSION_PROBE
 from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
 
 COMMANDS_COST = 3  # step cost of the two commands per unit
+ROUND_UNITS_MAX = 128  # reset together, so that applying their commands does not block the event loop
 RESETS_MAX = 256  # remembered after their end, so that a repeated one does not interrupt the members
 
 _Items = Sequence[tuple[int, bytes]]  # the guards or the records of a command
@@ -195,12 +197,14 @@ class GroupChanges:
         with self._coordinator.holding(group):
             try:
                 moves = _reset_moves(group, places, units)
-                resetting = chain(
-                    in_steps(moves, partial(self._move, term, commands, timeout_s, token)),
-                    in_steps(sets, partial(self._reset_set, commands, timeout_s, token)),
+                writes = chain(
+                    (partial(self._move, term, commands, timeout_s, token, move) for move in moves),
+                    (partial(self._reset_set, commands, timeout_s, token, one) for one in sets),
                 )
-                await stepwise(self._host, resetting)
-                await _all_applied(commands)
+                while part := list(islice(writes, ROUND_UNITS_MAX)):
+                    await stepwise(self._host, in_steps(part, call))
+                    await _all_applied(commands)
+                    commands.clear()
                 self._resets.append((name, token))
             finally:
                 group.unbar(barred)
