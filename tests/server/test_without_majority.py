@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 
 from corgi.base.errors import CorgiError
+from corgi.base.limits import CLIENT_PENDING_BYTES, MIB
 from corgi.client.corgi import Corgi, connect
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually
@@ -59,3 +61,25 @@ def test_a_node_that_does_not_hold_the_group_spools_and_another_one_can_drain_it
         cluster.start_nodes(cluster.nodes)
         assert asyncio.run(afterwards()) == [b"0", b"1", b"2", b"3", b"4"]
         assert not list(tmp_path.glob("*/spool/*"))
+
+
+@pytest.mark.parametrize("bulk_topic", ["available", "consistent"])
+def test_unanswered_publishes_do_not_keep_a_leader_from_spooling(tmp_path: Path, bulk_topic: str) -> None:
+    async def outage() -> None:
+        async with connect(cluster.native, publish_timeout=PATIENCE_S) as mq:
+            for name in ("available", "consistent"):
+                await mq.topics.create(name, partitions=1, availability=name, max_batch_bytes=len(bulk) + MIB)
+                await mq.publish(name, b"before")
+            leader = (await mq.topics.describe("available")).partitions[0].leader
+            cluster.kill(*{1, 2, 3} - {leader})
+            waiting = mq.publish_nowait(bulk_topic, bulk)
+            assert (await mq.publish("available", b"during")).spooled_on == leader
+            await asyncio.to_thread(cluster.start_nodes, [node for node in cluster.nodes if node.node != leader])
+            await waiting
+            await eventually(lambda: drained(mq, 3))
+            values = [message.value for name in ("consistent", "available") async for message in mq.replay(name)]
+            assert [value for value in values if value != b"before"] == [bulk, b"during"]
+
+    bulk = os.urandom(CLIENT_PENDING_BYTES + 1)
+    with ProcessCluster(tmp_path, groups=1) as cluster:
+        asyncio.run(outage())

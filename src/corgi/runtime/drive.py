@@ -26,6 +26,7 @@ from corgi.base.limits import PUBLISH_TICK_MS
 from corgi.base.ports import ClientSession, Clock, LogRecord, Random, Wal
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.node.node import Node
+from corgi.broker.node.probes import lacks_majority
 from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
 from corgi.paxos.founding import Founding
@@ -217,6 +218,7 @@ class Driver:
             client_limit=self.client_limit,
         )
         self.peers.tls = listener.tls = self.tls
+        listener.lacks_majority = lambda: lacks_majority(self.node)
         listener.ticks = Ticks(self._turn, self._tick_s)
         self.tls.start()
         self.port = await listener.bind(self._host, self._wanted_port)

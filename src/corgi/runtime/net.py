@@ -45,6 +45,8 @@ from corgi.wire.trace_messages import ReadEvents
 from corgi.wire.user_messages import Login
 
 HELLO_S = 10.0  # time allowed for the handshake, and then for a required login
+# Without a majority, publishes stay unanswered. A client's whole buffer must fit, or its Spool requests are never read.
+OUTAGE_FACTOR = 8
 # A closing connection neither waits for these requests nor answers them. They write nothing, or wait by design.
 _ABANDONED = frozenset(
     request.TYPE for request in (Fetch, Poll, LookUpKey, ReadEvents, Subscribe, GroupHeartbeat, Ping, Login)
@@ -99,6 +101,7 @@ class ClientPort:
         "_listener",
         "_pending",
         "_pending_bytes",
+        "_pending_factor",
         "_since",
         "_ticks",
         "_unread",
@@ -116,6 +119,7 @@ class ClientPort:
         self._pending: dict[int, tuple[int, int]] = {}  # payload size and type of each request, by correlation id
         self._ending: CorgiError | None = None  # the error that closes the connection once nothing is pending
         self._pending_bytes = 0
+        self._pending_factor = 1  # multiplies the limits of pending requests
         self.session = ServerSession(listener.cluster, listener.node, listener.software, connection.outbox)
         self.session.incarnation = listener.incarnation
         self._known = False  # the broker has received a request from it
@@ -149,7 +153,7 @@ class ClientPort:
             return
         if pending is not None:
             self._pending_bytes -= pending[0]
-            if self._pending_bytes <= CLIENT_PENDING_BYTES // 2:
+            if self._pending_bytes <= CLIENT_PENDING_BYTES * self._pending_factor // 2:
                 self._connection.release(Hold.PENDING)
         if not self.closed:
             self.session.reply(correlation, response, payload)
@@ -231,7 +235,7 @@ class ClientPort:
             size = len(payload)
             self._pending[correlation] = (size, frame.type)
             self._pending_bytes += size
-            if self._pending_bytes > CLIENT_PENDING_BYTES or len(self._pending) >= CLIENT_PENDING_REQUESTS:
+            if self._has_too_many_pending():
                 self._connection.hold(Hold.PENDING)
         if frame.type == Metadata.TYPE and isinstance(message, Metadata) and message.watch:
             self._watches = True
@@ -265,6 +269,10 @@ class ClientPort:
 
         A paused client gets no answer to its pings. Without a sign of life, it would send its batches again.
         """
+        if self._connection.has_backpressure or self._pending_factor > 1:
+            self._pending_factor = OUTAGE_FACTOR if self._listener.lacks_majority() else 1
+            if self._pending_factor > 1 and not self._has_too_many_pending():
+                self._connection.release(Hold.PENDING)
         if self._watches and self._connection.has_backpressure:
             self.push(_SIGN_OF_LIFE, ())
         if self._guard is not None and self._guard.stranger and not self.closed:
@@ -286,6 +294,13 @@ class ClientPort:
             self._listener.after(within_s, lambda: self._close(reason))
         else:
             self._close(reason)
+
+    def _has_too_many_pending(self) -> bool:
+        factor = self._pending_factor
+        return (
+            self._pending_bytes > CLIENT_PENDING_BYTES * factor
+            or len(self._pending) >= CLIENT_PENDING_REQUESTS * factor
+        )
 
     def _cut_off(self, why: str) -> None:
         """Abort the connection without sending an error, which the client would not read."""
@@ -386,6 +401,7 @@ class Listener(Listening):
         self.incarnation: str | None = ""  # see ``HelloReply``
         self.cut_off = 0
         self.users: Users | None = None  # set before the port accepts connections
+        self.lacks_majority: Callable[[], bool] = lambda: False  # in any Paxos group of the node
         self._scratch = scratch
 
     def statistics(self) -> ListenerStatistics:

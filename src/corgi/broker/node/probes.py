@@ -106,6 +106,11 @@ def groups_served(node: Node) -> dict[GroupId, bool]:
     return {group.id: group.replica.leading and _has_majority(node, [group]) for group in _groups_in_use(node)}
 
 
+def lacks_majority(node: Node) -> bool:
+    """Return whether any group in use cannot reach a majority from this node."""
+    return not all(_has_majority(node, [group]) for group in _groups_in_use(node))
+
+
 def _groups_in_use(node: Node) -> list[Group]:
     """Return the groups in which this node votes. Memory groups count only if there is a memory topic."""
     is_memory = node.options.is_memory
