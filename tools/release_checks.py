@@ -47,7 +47,8 @@ def _other_python(version: str) -> Check:
 
 MODEL = 'make model ARGS="--minutes 30"'
 SIMULATOR = '.venv/bin/corgi sim --seed "$SEED" --seeds 500 --jobs 2 --keep-going --journal "$RESULTS/seeds.jsonl"'
-CAMPAIGN = 'make clients ARGS=keycloak && make campaign ARGS="-m campaign $KEEP_PASSED"'
+CAMPAIGN_PROGRAMS = "make clients ARGS=keycloak && .venv/bin/pip install pycurl"
+CAMPAIGN = f'{CAMPAIGN_PROGRAMS} && make campaign ARGS="-m campaign $KEEP_PASSED"'
 CONTRACT = 'make contract ARGS="--journal=build/contract $KEEP_PASSED"'
 CONTAINERS = "apt-get install --yes --no-install-recommends systemd-container && make containers"
 KUBERNETES = "sh tools/install-kubernetes.sh .programs/kubernetes && make kubernetes"
@@ -58,9 +59,9 @@ CHECKS = (
     Check("simulator", 30, (SIMULATOR,)),
     Check("campaign", 50, (CAMPAIGN,)),
     Check("contract", 15, (CONTRACT,)),
-    Check("lowest", 12, ("make lowest",)),
+    Check("lowest", 5, ("make lowest",)),
     *map(_other_python, ("3.12", "3.13", "3.14", "3.15")),
-    Check("kubernetes", 18, (KUBERNETES,)),
+    Check("kubernetes", 25, (KUBERNETES,)),
     Check("containers", 10, (CONTAINERS,)),
 )
 
