@@ -579,6 +579,23 @@ def test_message_that_was_prepared_before_the_age_limit_is_delivered():
     )
 
 
+def test_deleted_job_without_a_key_counts_for_the_groups_limit_after_a_restart():
+    JobRun.check(
+        StartWorker(worker=16, kind="reserver"),
+        Publish(job=18, key=None),
+        Publish(job=19),
+        PublishMany(first=20, keys="cc"),
+        Publish(job=23, key="b"),
+        Cancel(job=18),
+        Configure(limit="concurrency", value=3),
+        Finish(job=20),
+        Fault(kind="power"),
+        Finish(job=18),
+        seed=16541949,
+        features=["cleanup", "keyless"],
+    )
+
+
 def test_stop_frees_the_key_of_a_cancelled_thread():
     JobRun.check(
         StartWorker(worker=1, kind="threads"),

@@ -25,6 +25,7 @@ from corgi.base.settlements import NO_ATTEMPTS_LEFT, Verdict
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import logged_in
 from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.key_index.names import KEYLESS
 from corgi.broker.queues.cancellation_marks import is_marked
 from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers, Tenure
 from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, REQUEST_WEIGHT, LedPartitions
@@ -116,7 +117,9 @@ class WorkerSessions(Service):
         worker = self._welcome(work, message, queue, attachment)
         worker.note_continuing(message.continuing)
         if message.named:
-            names = {at: None if key is None else index.name_of(key, priority) for at, key, priority in message.named}
+            names = {
+                at: KEYLESS if key is None else index.name_of(key, priority) for at, key, priority in message.named
+            }
             work.dispatch.handover.named(worker, names)
             self._host.count("queue_keys_reported", len(names))
         self._workers.setdefault(client, {})[message.number] = worker

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from corgi.base.ids import Offset
-from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.dispatch.backlog import Backlog
 from corgi.broker.queues.dispatch.leases import LeaseReport, Leases
 from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, PARKED, Taker, single_name
@@ -100,10 +99,10 @@ class Handover:
         return self._backlog.is_gone(offset) or self._backlog.is_removed(offset)
 
     def _occupy_deleted(self, taker: Taker, offset: Offset, name: int | None) -> None:
-        """Lease a message of this queue that the index has forgotten. As a single, it still counts for its key."""
-        if name is None or is_keyless(name):
+        """Lease a message of this queue that the index has forgotten. It still counts for the limits."""
+        if name is None:
             return
-        if self._backlog.keys_unordered or offset in self._unordered:
+        if self._backlog.is_unordered(name) or offset in self._unordered:
             single = self._queues.load_or_create(single_name(offset))
             single.parent = name
             name = single.name
