@@ -36,6 +36,7 @@ def main():
         for seed in range(options.seed, options.seed + options.seeds):
             if time.monotonic() > ends_at or (failures and options.first):
                 break
+            gc.collect()  # the threshold makes full collections too rare to free the earlier clusters
             model = _model_of(seed, options)
             run = model.explore(seed, avoids, **choices)
             totals.update(programs=1, steps=len(run.taken), inconclusive=int(not run.is_conclusive))
