@@ -73,7 +73,7 @@ class Wait(Step):
 
 
 class Fault(Step):
-    """An event that must leave no trace. The model has no rule for it."""
+    """An event that must leave no trace. The model's only rule is that another cluster can use offsets again."""
 
     weights = (0, 1, 2, 3)
     duration_s = 8.0
@@ -93,6 +93,8 @@ class Fault(Step):
         with run.disturbed():
             async with run.disconnected() if self.kind in MOVES else nullcontext():
                 await run.site.strike(self.kind, self.node)
+        if self.kind in MOVES:
+            run.report("the clients use another cluster", lambda state: state.move_to_another_cluster())
 
 
 class During(Step):

@@ -230,7 +230,7 @@ class RecreateTopic(Step):
             table.clear()
         state.batch_jobs.clear()
         state.settings.clear()
-        state.reuses_name = True
+        state.reuses_offsets = True
         state.groups = {name: Group() for name in state.groups}
 
     async def perform(self, run, state):

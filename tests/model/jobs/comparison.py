@@ -160,7 +160,7 @@ def _compare_status(state, number, status):
     if allowed == ["deleted"]:  # the new topic can be recognised only by a stored message at the job's offset
         allowed.append("result_expired")
     may_be_deleted = job and (job.deleted or state.has("cleanup"))
-    if state.reuses_name and caller.has_only_id and may_be_deleted and allowed[0] in _ONLY_IN_HISTORY:
+    if state.reuses_offsets and caller.has_only_id and may_be_deleted and allowed[0] in _ONLY_IN_HISTORY:
         allowed.append("result_expired")
     if job is None and caller.endings[:1] == ["cancelled"]:  # it may become "deleted", but a timer's history remains
         allowed = [*allowed, "cancelled"]

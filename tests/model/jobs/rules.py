@@ -45,7 +45,7 @@ class JobModel(State, kw_only=True):
     groups: dict[str, Group] = field(default_factory=dict)
     workers: dict[int, Worker] = field(default_factory=dict)
     callers: dict[int, Caller] = field(default_factory=dict)
-    reuses_name: bool = False  # an earlier topic had the same one
+    reuses_offsets: bool = False  # those of an earlier topic with its name, or of the cluster that it continues
     batches: dict[int, Batch] = field(default_factory=dict)
     batch_jobs: dict[int, tuple[int, ...]] = field(default_factory=dict)  # also of batches that have no callback left
     outputs: list[int] = field(default_factory=list)
@@ -479,6 +479,9 @@ class JobModel(State, kw_only=True):
             self.uncounted_deaths.add(job.partition)
             return False
         return True
+
+    def move_to_another_cluster(self):
+        self.reuses_offsets = True
 
     def check_deaths(self, group, moved):
         """Check that deaths were counted, except in the partitions whose leaders have ``moved``."""
