@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId, TopicId
+from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
 from corgi.broker.access.entries import Entry
 from corgi.broker.consumers import queries as consumers
@@ -169,6 +170,8 @@ class NodeParts(ServiceHost, Protocol):
     def heartbeat_soon(self, apart_s: float = 0.0) -> None: ...
 
     def status(self) -> StatusReply: ...
+
+    def possible_level(self) -> Level: ...
 
 
 def _votes(node: NodeParts, member: NodeId) -> bool:
