@@ -59,6 +59,7 @@ class Run(ABC):
         self.failure = None
         self.is_conclusive = True
         self.is_disturbed = False
+        self._leader_epochs = {}
         self._events = 0
         self._needs_thorough_check = False
         self._is_over = False
@@ -141,7 +142,7 @@ class Run(ABC):
         self._say(f"    {text}")
         self._events += 1
         try:
-            if self.is_disturbed:
+            if self._has_new_leader() or self.is_disturbed:
                 self.states.observe(self.model.change_leader)
             self.states.observe(event)
         except (Mismatch, TooManyStates) as error:
@@ -160,6 +161,7 @@ class Run(ABC):
         yield
         self.states.observe(self.model.change_leader)
         self.is_disturbed = False
+        self._leader_epochs = self.site.leader_epochs()
         self._needs_thorough_check = True
 
     async def result_of(self, step, state):
@@ -222,6 +224,11 @@ class Run(ABC):
         if leaks and self.is_conclusive and not self.failure:
             await leaks.verify()
         await self.mq.close()
+
+    def _has_new_leader(self):
+        """Return whether a leader has changed since the last call. Nodes also change leaders to balance their load."""
+        before, self._leader_epochs = self._leader_epochs, self.site.leader_epochs()
+        return any(epoch > before.get(group, epoch) for group, epoch in self._leader_epochs.items())
 
     async def _take_all(self, steps):
         await self.set_up()

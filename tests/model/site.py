@@ -27,6 +27,10 @@ class Site(ABC):
         """Return a ``LeakCheck`` that starts now, or None if the nodes cannot be inspected."""
         return
 
+    def leader_epochs(self):
+        """Return the leader epoch of each Paxos group that has had a leader, if the nodes can be inspected."""
+        return {}
+
     @abstractmethod
     def run(self, main):
         """Start the cluster, await ``main()``, and stop the cluster."""

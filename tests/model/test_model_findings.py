@@ -596,6 +596,21 @@ def test_deleted_job_without_a_key_counts_for_the_groups_limit_after_a_restart()
     )
 
 
+def test_leader_that_takes_its_group_back_does_not_know_the_used_rates():
+    JobRun.check(
+        Configure("key_rate", HOURLY),
+        Publish(job=18, delay_s=14.0),
+        Publish(job=22, key="c"),
+        StartWorker(worker=23, kind="typed"),
+        Fault(kind="snapshot"),
+        SubmitBatch(first=26),
+        PublishMany(first=31, keys="abcdefghijkl", plan="retry"),
+        Publish(job=45, key=None, plan="keep postponing"),
+        seed=17482713,
+        features=["cleanup", "keyless", "results", "three_nodes", "two_groups"],
+    )
+
+
 def test_stop_frees_the_key_of_a_cancelled_thread():
     JobRun.check(
         StartWorker(worker=1, kind="threads"),

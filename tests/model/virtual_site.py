@@ -66,6 +66,10 @@ class VirtualSite(Site):
     def leak_check(self, client):
         return LeakCheck(self.cluster, client)
 
+    def leader_epochs(self):
+        epochs = sorted((group.id, group.machine.epoch) for one in self._processes() for group in one.node.groups)
+        return {group: epoch for group, epoch in epochs if epoch > 0}
+
     def kill(self, client):
         client._shell.kill()
 

@@ -496,6 +496,7 @@ class Decide(Step):
     def apply(self, state):
         job = state.prepared.pop(self.job)
         if self.commit:
+            job.committed_at = state.step_began
             state.add(job)
 
     async def perform(self, run, state):

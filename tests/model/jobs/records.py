@@ -67,7 +67,7 @@ class Job(msgspec.Struct):
     due: float = inf
     expires: float = inf
     stored_at: float = 0.0  # its timestamp
-    waits_since: float = 0.0  # later than that if it was prepared
+    committed_at: float = 0.0  # if it was prepared
     uncommitted: bool = False
     deleted: bool = False
     retried_for: str = ""  # the consumer group whose filter this copy passes

@@ -131,7 +131,6 @@ class JobModel(State, kw_only=True):
             self.timers.append(job)
             return
         job.stored_at = job.stored_at or self.step_began
-        job.waits_since = max(job.stored_at, self.step_began)
         job.views = {name: View(available_at=self.step_began) for name in self.groups}
         self.log.append(job)
         self.apply_filters()
@@ -359,7 +358,7 @@ class JobModel(State, kw_only=True):
         expect("attempt", attempt, view.attempts + 1, group, job.number)
         asked_at = self.step_began if holder == POLLER else self.workers[holder].since
         delivered_after = max(asked_at, view.available_at, view.not_before)
-        too_old_at = max(job.waits_since + self._age_limit_s(), self.altered_at)
+        too_old_at = max(max(job.stored_at, job.committed_at) + self._age_limit_s(), self.altered_at)
         if min(job.expires, too_old_at) + EXPIRY_SLACK_S < delivered_after:
             raise Mismatch("an expired job is delivered", group, job.number)
         reader = self.reader_of(job, group)
