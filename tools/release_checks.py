@@ -57,7 +57,7 @@ CHECKS = (
     Check("ci", 45, (".ci/run",)),
     Check("model", 31, (MODEL, MODEL)),
     Check("simulator", 30, (SIMULATOR,)),
-    Check("campaign", 50, (CAMPAIGN,)),
+    Check("campaign", 30, (CAMPAIGN,)),
     Check("contract", 15, (CONTRACT,)),
     Check("lowest", 5, ("make lowest",)),
     *map(_other_python, ("3.12", "3.13", "3.14", "3.15")),
