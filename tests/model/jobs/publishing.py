@@ -16,6 +16,7 @@ from model.states import Refusal, either
 from model.steps import LONG_S, SHORT_S, Step, pick
 
 DELAY_S = SHORT_S - 2  # so that a delayed job can run before it expires
+MEASURED_S = 2.5  # until the nodes know the size of a topic
 ABANDONED_S = 10.0  # how long a dead submitter may hold up other jobs
 # Verdicts that handlers give at once, from the last to the first.
 PLANS = {
@@ -167,11 +168,11 @@ class PublishToLimitedTopic(Step):
             return Refusal("overloaded")
         for job, name, ending in backlog:  # they were overdue, and must have ended
             state.settle(job, name, ending)
-        state.add(Job(self.job, self.job, "a"))
+        state.add(Job(self.job, self.job, "a", stored_by=state.step_began + MEASURED_S))
         return None
 
     async def perform(self, run, state):
-        await asyncio.sleep(2.5)  # until the nodes have measured the topic
+        await asyncio.sleep(MEASURED_S)
         mq = await run.site.connect()
         try:
             await mq.publish(TOPIC, str(self.job), key="a", headers={"task": "x"}, timeout=1)
@@ -496,7 +497,6 @@ class Decide(Step):
     def apply(self, state):
         job = state.prepared.pop(self.job)
         if self.commit:
-            job.committed_at = state.step_began
             state.add(job)
 
     async def perform(self, run, state):

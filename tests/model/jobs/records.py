@@ -66,8 +66,8 @@ class Job(msgspec.Struct):
     timer_name: str = ""
     due: float = inf
     expires: float = inf
-    stored_at: float = 0.0  # its timestamp
-    committed_at: float = 0.0  # if it was prepared
+    stored_at: float = 0.0  # the earliest time from which its age may count
+    stored_by: float = 0.0  # the latest
     uncommitted: bool = False
     deleted: bool = False
     retried_for: str = ""  # the consumer group whose filter this copy passes

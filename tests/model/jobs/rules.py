@@ -131,6 +131,7 @@ class JobModel(State, kw_only=True):
             self.timers.append(job)
             return
         job.stored_at = job.stored_at or self.step_began
+        job.stored_by = job.stored_by or self.step_began
         job.views = {name: View(available_at=self.step_began) for name in self.groups}
         self.log.append(job)
         self.apply_filters()
@@ -139,7 +140,7 @@ class JobModel(State, kw_only=True):
         for job in sorted(timers, key=lambda timer: timer.due):
             self.timers.remove(job)
             if job.due <= self.now:  # its timestamp is its due time, unless it is fired early
-                job.stored_at = job.due
+                job.stored_at = job.stored_by = job.due
             job.due = inf
             self.add(job)
 
@@ -162,7 +163,9 @@ class JobModel(State, kw_only=True):
         self.fire([job for job in self.timers if job.due <= self.now])
         for schedule in self.schedules.values():
             if schedule.due <= self.now:
-                self.add(Job(schedule.value, schedule.value, schedule.key, stored_at=schedule.due))
+                self.add(
+                    Job(schedule.value, schedule.value, schedule.key, stored_at=schedule.due, stored_by=schedule.due)
+                )
                 schedule.due = inf
         for group in self.groups:
             for job, view in self.running(group):
@@ -358,7 +361,7 @@ class JobModel(State, kw_only=True):
         expect("attempt", attempt, view.attempts + 1, group, job.number)
         asked_at = self.step_began if holder == POLLER else self.workers[holder].since
         delivered_after = max(asked_at, view.available_at, view.not_before)
-        too_old_at = max(max(job.stored_at, job.committed_at) + self._age_limit_s(), self.altered_at)
+        too_old_at = max(job.stored_by + self._age_limit_s(), self.altered_at)
         if min(job.expires, too_old_at) + EXPIRY_SLACK_S < delivered_after:
             raise Mismatch("an expired job is delivered", group, job.number)
         reader = self.reader_of(job, group)

@@ -256,7 +256,9 @@ class RetryLetter(_LetterStep):
     def _publish_copy(self, state, job):
         taken = {one.number for one in state.log}  # an aborted transaction shortens the log
         number = next(one for one in count(FIRST_COPY + len(state.log)) if one not in taken)
-        copy = Job(number, job.value, job.key, job.kind, job.priority, stored_at=state.step_began)
+        copy = Job(
+            number, job.value, job.key, job.kind, job.priority, stored_at=state.step_began, stored_by=state.step_began
+        )
         if state.is_request(job):
             copy.expires = job.expires
         if copy.expires <= state.now:
