@@ -3,10 +3,11 @@
 import pytest
 
 from model import known_failures, shrinking
-from model.steps import During, Fault
+from model.steps import During, Fault, Together
 from model.streams.rules import OUTPUTS
 from model.streams.run import StreamRun
 from model.streams.steps import (
+    AddPartition,
     DeleteGroup,
     Finish,
     JoinShareMember,
@@ -109,4 +110,15 @@ def test_reset_whose_reply_is_lost():
         During(step=Reset(), fault=Fault(kind="disconnect", node=2), after_ms=3),
         seed=12006940,
         features=["colocated", "quick_handlers", "transactions"],
+    )
+
+
+def test_worker_waits_for_the_route_of_an_added_partition():
+    StreamRun.check(
+        AddPartition(count=2),
+        Publish(number=1),
+        Publish(number=2, partitions=(1,)),
+        SetFilter(kind="x"),
+        Together(StartWorker(worker=4, kind="batches", order="none"), AddPartition(count=3), after_ms=5),
+        seed=992569050,
     )

@@ -37,6 +37,7 @@ from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import Assigned, Unit
 
 logger = logging.getLogger("corgi.client")
+ROUTE_RETRY_S = 0.05  # between requests for a topic's added partitions
 LEAVE_S = 5.0  # for the final commits and the leave request
 
 
@@ -387,6 +388,11 @@ class GroupMember:
     def _begin(self, unit: AssignedUnit, found: StartOffset) -> None:
         if not self._is_followed(unit):
             self._unfollowed[unit] = found
+            return
+        route = self._shell.core.routing.topics.get(unit.topic)
+        if route is not None and route.topic == unit.topic_id and unit.partition >= route.partitions:
+            self._shell.core.need_topic(unit.topic)  # the coordinator has learned of the added partition first
+            self._begin_later(unit, asyncio.sleep(ROUTE_RETRY_S, found))
             return
         unit.committed = (found.offset, found.ranges) if found.committed else None
         unit.not_before_ms = found.not_before_ms
