@@ -16,7 +16,6 @@ pytestmark = pytest.mark.long
 async def test_backup_warns_and_a_lost_job_gets_no_other_ending(tmp_path):
     backup = tmp_path / "backup"
     async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
-        config = cluster.node(1).config
         async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
             await mq.topics.create("durable")
             await mq.topics.create("fast", kind="jobs", partitions=1, durability="memory", results="1d")
@@ -25,11 +24,7 @@ async def test_backup_warns_and_a_lost_job_gets_no_other_ending(tmp_path):
             lost = await mq.submit("fast", b"lost")
         assert "fast" in warnings
         assert "durable" not in warnings
-        cluster.down(1)
-        cluster.wipe(1)
-        config.write_text(config.read_text().replace(cluster.cluster_id, "ab" * 16))
-        await command("backup", "restore", backup, "--config", config)
-        await cluster.up(1)
+        await restore(cluster, backup)
         async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
             await mq.publish("fast", b"other")
             await mq.run(ignore, "fast", group="workers", until_idle=True)
@@ -48,22 +43,26 @@ async def test_backup_omits_schedules_and_pauses(tmp_path):
         return len(await mq.schedules.list(topic)), (await mq.queues.controls(topic, group="workers")).paused
 
     async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
-        config = cluster.node(1).config
         async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
             for topic, settings in topics.items():
                 await mq.topics.create(topic, kind="jobs", partitions=1, **settings)
                 await steer(topic)
         await command("backup", backup, "--cluster", cluster.native)
-        cluster.down(1)
-        cluster.wipe(1)
-        config.write_text(config.read_text().replace(cluster.cluster_id, "ab" * 16))
-        await command("backup", "restore", backup, "--config", config)
-        await cluster.up(1)
+        await restore(cluster, backup)
         async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
             assert [await steering(topic) for topic in topics] == [(1, True), (0, False)]
             for topic in topics:
                 await steer(topic)
             assert [await steering(topic) for topic in topics] == [(1, True), (1, True)]
+
+
+async def restore(cluster, backup):
+    config = cluster.node(1).config
+    cluster.down(1)
+    cluster.wipe(1)
+    config.write_text(config.read_text().replace(cluster.cluster_id, "ab" * 16))
+    await command("backup", "restore", backup, "--config", config)
+    await cluster.up(1)
 
 
 async def ignore(_message):
