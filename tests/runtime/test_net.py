@@ -234,6 +234,24 @@ async def test_pipelining_client_gets_back_pressure(port: Port) -> None:
     await modest.close()
 
 
+@pytest.mark.long
+async def test_node_without_a_majority_reads_more_up_to_a_higher_limit(port: Port) -> None:
+    limit = net.OUTAGE_FACTOR * CLIENT_PENDING_BYTES // MIB
+    port.listener.lacks_majority = lambda: True
+    greedy = await Probe.connect(port.port)
+    value = b"x" * MIB
+    for _ in range(limit + 8):
+        greedy.request(m.Produce(2, 0, ((TopicId(16), 0, MIB),)), (value,))
+    await eventually(lambda: len(port.events.requests) > limit)
+    session = port.events.requests[0][0]
+    assert session._connection.has_backpressure
+    assert len(port.events.requests) <= limit + 2
+    for _, correlation, *_ in list(port.events.requests):
+        session.reply(correlation, m.ProduceReply(((0, Offset(0), 0),)))
+    await eventually(lambda: len(port.events.requests) == limit + 8)
+    await greedy.close()
+
+
 async def test_requests_are_counted_too(port: Port) -> None:
     probe = await Probe.connect(port.port)
     for _ in range(CLIENT_PENDING_REQUESTS + 3 * FRAMES_PER_TURN):
