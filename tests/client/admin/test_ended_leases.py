@@ -122,6 +122,26 @@ async def test_session_of_a_worker_that_died_with_its_leader_ends(mq, name, virt
     worker.cancel()
     await asyncio.gather(worker, client.close(), return_exceptions=True)
     virtual_cluster.nodes.start_all()
-    await asyncio.sleep(100)
+    await asyncio.sleep(15)
     await mq.groups.delete("g")
     assert await mq.groups.list() == []
+
+
+@pytest.mark.parametrize("key", ["a", None])
+@pytest.mark.parametrize("attempts", [1, 3])
+async def test_only_worker_finishes_its_job_after_its_session_ended_at_a_new_leader(
+    mq, name, virtual_cluster, key, attempts
+):
+    await mq.topics.create(name, queues=True, keyless=True)
+    await mq.publish(name, b"first", key=key)
+    async with mq.receiver(name, attempts=attempts, **G) as messages:
+        first = await anext(messages)
+        await asyncio.sleep(1)
+        for node in virtual_cluster.nodes.up():
+            virtual_cluster.nodes.kill(node)
+        virtual_cluster.nodes.start_all()
+        virtual_cluster.stall(40)
+        first.ack()
+        await mq.publish(name, b"second", key=key)
+        assert (await anext(messages)).value == b"second"
+    assert (await mq.queues.stats(name, **G)).dead == 0
