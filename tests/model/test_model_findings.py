@@ -42,7 +42,7 @@ from model.jobs.steering import (
     RetryLetter,
     RunAllNow,
 )
-from model.jobs.timing import CancelTimer, FireTimer, PutSchedule
+from model.jobs.timing import CancelTimer, FireSchedule, FireTimer, PutSchedule
 from model.steps import LONG_S, SHORT_S, During, Fault, Together, Wait
 
 pytestmark = pytest.mark.long
@@ -633,4 +633,28 @@ def test_retried_copy_passes_a_later_filter():
         SetFilter(kind="x"),
         seed=3,
         features=["cleanup"],
+    )
+
+
+def test_dead_workers_session_ends_in_an_idle_partition_with_a_new_leader():
+    JobRun.check(
+        Fault(kind="isolate"),
+        Publish(job=17, key="b", submit=True),
+        StartWorker(worker=24, group="audit"),
+        StartWorker(worker=25, kind="results"),
+        KillWorker(worker=25),
+        DeleteGroup(),
+        seed=766584376,
+        features=["results", "three_nodes", "two_groups"],
+        partitions=3,
+    )
+
+
+def test_first_of_two_equal_jobs_expires_before_it_is_listed():
+    JobRun.check(
+        Alter("queue_messages_max", 1),
+        PutSchedule(value=4),
+        Together(FireSchedule(job=10), FireSchedule(job=11)),
+        seed=766584396,
+        features=["results"],
     )

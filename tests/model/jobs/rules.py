@@ -115,6 +115,10 @@ class JobModel(State, kw_only=True):
         if not jobs:
             raise Mismatch("a job appears that is unpublished, repeated or settled", group, seen)
         job = jobs[0]
+        for later in jobs[1:]:
+            if not (job.views[group].may_end and either()):  # the earlier copy has ended unseen
+                break
+            job = later
         job.id = seen.id
         if seen.value is not None:
             expect("message", seen, (job.id, job.value, job.key, job.priority))
