@@ -16,6 +16,7 @@ from model.jobs.administration import (
 )
 from model.jobs.consuming import Finish, KillWorker, Poll, SetPrefetch, Settle, StartWorker, StopWorker
 from model.jobs.publishing import (
+    CancelBatchJobs,
     Decide,
     FollowUp,
     FreeDedupId,
@@ -657,4 +658,18 @@ def test_first_of_two_equal_jobs_expires_before_it_is_listed():
         Together(FireSchedule(job=10), FireSchedule(job=11)),
         seed=766584396,
         features=["results"],
+    )
+
+
+def test_filter_during_a_restart_spares_a_running_job():
+    JobRun.check(
+        SubmitBatch(first=1),
+        CancelBatchJobs(batch=-1),
+        StartWorker(worker=8, kind="reader", key="b"),
+        Reopen(job=1),
+        StartWorker(worker=10),
+        During(SetFilter(kind="x"), Fault(kind="kill", node=2)),
+        seed=712203849,
+        features=["results"],
+        partitions=3,
     )

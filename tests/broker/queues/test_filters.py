@@ -142,6 +142,26 @@ async def test_setting_and_removing_a_filter_while_a_worker_runs(mq):
     assert await kinds_in_trace(mq, 1) == ["filtered"]
 
 
+async def test_new_leader_spares_a_running_job_from_a_first_filter(mq, virtual_cluster):
+    async def set_filter():
+        async with corgi.connect(virtual_cluster.servers) as other:
+            await other.groups.set_filter("mail", "orders", PAID)
+
+    await publish(mq, ["new", "old", "paid"])
+    async with mq.receiver("orders", group="mail", prefetch=1) as receiver:
+        running = await anext(receiver)
+        for node in virtual_cluster.nodes.up():
+            virtual_cluster.nodes.kill(node)
+        virtual_cluster.nodes.start_all()
+        setting = virtual_cluster.spawn(set_filter())
+        virtual_cluster.stall(4)
+        await setting
+        await asyncio.sleep(2)
+        running.retry()
+        again = await anext(receiver)
+    assert (again.value, again.attempt) == (b"new0", 2)
+
+
 async def test_a_message_that_waits_for_a_retry_outlasts_a_new_filter(mq):
     await publish(mq, ["new", "new"])
     async with mq.receiver("orders", group="mail", prefetch=1) as receiver:

@@ -294,6 +294,11 @@ class Worker:
             self.client.push(taken, picked.buffers)
 
 
+def awaits_reports(work: GroupConsumers) -> bool:
+    """Return whether this leader has yet to learn which jobs the workers of an earlier one hold."""
+    return bool(work.absent) or any(isinstance(report.taker, Worker) for report in work.dispatch.handover.reports)
+
+
 def continuing_jobs(consumers: GroupConsumers) -> dict[Offset, Worker]:
     """Return the jobs that run although they are acknowledged, with their workers."""
     workers = cast("Iterable[Worker]", consumers.workers.values())

@@ -4,7 +4,7 @@ Each pass decodes the next messages once, and writes one command with an ``Exami
 that are far apart in the log are read separately, so that one with a backlog does not hold back the others.
 
 Invariant: only a message that was read and does not match is settled. One that is in flight, or waits for a retry, was
-delivered before the filter existed, and is left to its consumer.
+delivered before the filter existed, and is left to its consumer. A new leader first waits for the workers' reports.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from corgi.broker.queues.filtering.matching import Marks, Matcher
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
+from corgi.broker.queues.workers import awaits_reports
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.state.index import Entry
 from corgi.state.outcomes import Outcome
@@ -104,6 +105,8 @@ class Examiner:
         part = self._part
         machine = self._host.groups[part.group].machine
         if self._led.is_primary_group(part, name):
+            return False
+        if self._led.settled(part, name).workers and awaits_reports(self._led.consumers_of(part, name)):
             return False
         if self._is_in_use(name):
             return True

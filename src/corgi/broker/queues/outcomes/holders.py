@@ -18,7 +18,7 @@ from corgi.base.ids import Offset
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
-from corgi.broker.queues.workers import Worker
+from corgi.broker.queues.workers import Worker, awaits_reports
 from corgi.broker.service.futures import Future
 
 
@@ -37,7 +37,7 @@ class Holders:
         work = self._consumers()
         if work is None:
             return set()
-        if _awaits_reports(work):
+        if awaits_reports(work):
             return set(offsets)
         return {offset for offset in offsets if isinstance(work.dispatch.in_flight.taker_of(offset), Worker)}
 
@@ -45,7 +45,7 @@ class Holders:
         """Return those of these settled jobs that may still start, and ask their workers to return them."""
         held = self.held(offsets) - self._confirmed
         work = self._consumers()
-        if work is None or _awaits_reports(work):
+        if work is None or awaits_reports(work):
             return held
         startable = {offset for offset in held if not _has_started(work, offset)}
         if startable and not self._is_revoking:
@@ -58,7 +58,7 @@ class Holders:
         work = self._consumers()
         if work is None:
             return False
-        return _awaits_reports(work) or bool(self.revoke(work.dispatch.in_flight.before(self._part.log.start)))
+        return awaits_reports(work) or bool(self.revoke(work.dispatch.in_flight.before(self._part.log.start)))
 
     def _revoked(self, offsets: set[int], unconfirmed: Future[set[int]]) -> None:
         self._is_revoking = False
@@ -69,11 +69,6 @@ class Holders:
         if not self._led.settled(self._part, name).workers:
             return None
         return self._led.consumers_of(self._part, name)
-
-
-def _awaits_reports(work: GroupConsumers) -> bool:
-    """Return whether this leader has yet to learn which jobs the workers of an earlier one hold."""
-    return bool(work.absent) or any(isinstance(report.taker, Worker) for report in work.dispatch.handover.reports)
 
 
 def _has_started(work: GroupConsumers, offset: int) -> bool:
