@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 import pytest
 from steering_support import G, fail_over, offsets_in, topic_with
 
 import corgi
 from corgi import Verdict
-from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.led_partitions import START_WEIGHT, LedPartitions
+from corgi.broker.service.steps import STEP, STEPS_PER_TURN
 from corgi.client.admin.queues import purge_with_leases
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
@@ -17,6 +19,17 @@ pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
 async def next_values(mq, topic):
     return [one.message.value for one in await mq.leases.receive(topic, wait="10s", **G)]
+
+
+async def lose_worker_and_nodes(cluster, topic):
+    client = await corgi.connect(cluster.servers)
+    worker = asyncio.create_task(client.run(lambda _: None, topic, **G))
+    await asyncio.sleep(1)
+    for node in cluster.nodes.up():
+        cluster.nodes.kill(node)
+    client._shell.kill()
+    worker.cancel()
+    await asyncio.gather(worker, client.close(), return_exceptions=True)
 
 
 @pytest.mark.parametrize("action", ["ack", "reject"])
@@ -113,14 +126,7 @@ async def test_last_attempt_is_dead_after_its_dispatcher_was_rebuilt(mq, name, v
 
 async def test_session_of_a_worker_that_died_with_its_leader_ends(mq, name, virtual_cluster):
     await topic_with(mq, name, ("a", b"job"))
-    client = await corgi.connect(virtual_cluster.servers)
-    worker = asyncio.create_task(client.run(lambda _: None, name, **G))
-    await asyncio.sleep(1)
-    for node in virtual_cluster.nodes.up():
-        virtual_cluster.nodes.kill(node)
-    client._shell.kill()
-    worker.cancel()
-    await asyncio.gather(worker, client.close(), return_exceptions=True)
+    await lose_worker_and_nodes(virtual_cluster, name)
     virtual_cluster.nodes.start_all()
     await asyncio.sleep(15)
     await mq.groups.delete("g")
@@ -145,3 +151,22 @@ async def test_only_worker_finishes_its_job_after_its_session_ended_at_a_new_lea
         await mq.publish(name, b"second", key=key)
         assert (await anext(messages)).value == b"second"
     assert (await mq.queues.stats(name, **G)).dead == 0
+
+
+@pytest.mark.virtual_cluster(nodes=1, groups=1)
+async def test_new_leader_starts_the_timeouts_of_many_partitions_in_steps(mq, name, virtual_cluster, monkeypatch):
+    partitions = 4 * STEPS_PER_TURN * STEP // START_WEIGHT
+    await mq.topics.create(name, queues=True, partitions=partitions)
+    await lose_worker_and_nodes(virtual_cluster, name)
+    starts_by_event = Counter()
+    start_timeouts = LedPartitions._start_timeouts
+
+    def count(*arguments):
+        starts_by_event[virtual_cluster.world.events] += 1
+        start_timeouts(*arguments)
+
+    monkeypatch.setattr(LedPartitions, "_start_timeouts", count)
+    virtual_cluster.nodes.start_all()
+    await asyncio.sleep(5)
+    assert starts_by_event.total() == partitions
+    assert max(starts_by_event.values()) <= partitions // 2

@@ -36,7 +36,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.service import Service
 from corgi.broker.service.standby import is_primary_group_in, refusal_of
-from corgi.broker.service.steps import STEP
+from corgi.broker.service.steps import STEP, in_steps
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import RANGES_MAX, Settled, tries_max
 from corgi.state.settled_sets import Changes
@@ -46,6 +46,7 @@ BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers
 RESTART_S = 1.0  # between attempts to start a dispatcher that no consumer asks for
 REQUEST_WEIGHT = 4  # resuming a request counts as this many items of a step
+START_WEIGHT = 10  # likewise for starting a dispatcher
 READY_QUEUES_MAX = 1_000_000  # in all dispatchers of a node, at 32 bytes each
 UNPACKED_QUEUES_MAX = 25_000  # of those; an unpacked queue takes up to 1.6 KiB, and needs fewer lookups
 OPENED_BYTES = 16 * MIB  # batches from which only some records have been taken so far
@@ -403,12 +404,15 @@ class LedPartitions(Service):
         """Start dispatchers where no consumer has, so that last attempts and the sessions of dead workers end."""
         unattended, self._unattended = self._unattended, {}
         led = {group.id: group for group in self._host.groups if group.replica.leading}
-        for key, number in unattended.items():
-            if (group := led.get(number)) is None:
-                continue
+
+        def attend(key: SettledKey) -> int:
+            group = led[unattended[key]]
             settled = group.machine.settled.find(key)
             if settled is not None and (settled.workers or settled.tries.has_last_attempts()):
                 self._start_timeouts(group, key)
+            return START_WEIGHT
+
+        self._host.steps.run(in_steps([key for key, number in unattended.items() if number in led], attend))
 
     def leader_changed(self, group: PaxosGroup) -> None:
         for part in [part for part in self.partitions.values() if part.group == group.id]:
@@ -416,7 +420,8 @@ class LedPartitions(Service):
                 self._end(part, NOT_LEADER, "another node leads the partition")
         for key, settled in group.machine.settled.items() if group.replica.leading else ():
             if settled.workers or settled.tries.has_last_attempts():
-                self._host.later(partial(self._start_timeouts, group, key))
+                self._unattended[key] = group.id
+                self._restart_at = 0.0
 
     def stopping(self) -> None:
         for part in list(self.partitions.values()):
