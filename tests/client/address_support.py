@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager, suppress
 
 
 @asynccontextmanager
-async def temporary_address(servers):
+async def temporary_address(servers, *, own_port=0):
     """Yield an address that reaches the cluster until the block ends."""
     host, _, port = servers.split(",")[0].rpartition(":")
     writers = []
@@ -21,7 +21,7 @@ async def temporary_address(servers):
         node_reader, node_writer = await asyncio.open_connection(host, port)
         await asyncio.gather(copy(reader, node_writer), copy(node_reader, writer))
 
-    server = await asyncio.start_server(forward, "127.0.0.1", 0)
+    server = await asyncio.start_server(forward, "127.0.0.1", own_port)
     try:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:

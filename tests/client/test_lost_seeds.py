@@ -13,6 +13,7 @@ from corgi.contrib.jobs.connection import Connection
 from corgi.gateway.callers import ANONYMOUS
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.pool import IDLE_S, ClientPool
+from process_cluster import ProcessCluster
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
@@ -64,6 +65,30 @@ async def test_adapter_opens_clients_at_the_discovered_nodes(servers):
     async with temporary_address(servers) as address:
         nodes = await find_nodes(address)
     assert await asyncio.wait_for(find_nodes(address), PATIENCE_S) == nodes
+
+
+@pytest.fixture
+def old(tmp_path):
+    with ProcessCluster(tmp_path, nodes=1, groups=1) as cluster:
+        yield cluster
+
+
+async def test_adapter_at_the_discovered_nodes_follows_its_address_to_a_new_cluster(servers, name, old):
+    async def has_topic(mq):
+        return name in [topic.name for topic in await mq.topics.list()]
+
+    async with corgi.connect(servers) as mq:
+        await mq.topics.create(name, partitions=1)
+    async with temporary_address(old.native) as address:
+        await find_nodes(address)
+    connection = Connection(address, {"connect_timeout": 1})
+    try:
+        assert not await connection.persist(has_topic, "list the topics")
+        await asyncio.to_thread(old.kill_at_once, 1)
+        async with temporary_address(servers, own_port=int(address.rpartition(":")[2])):
+            assert await asyncio.wait_for(connection.persist(has_topic, "list the topics"), PATIENCE_S)
+    finally:
+        await connection.close()
 
 
 async def test_celery_worker_discovers_nodes_for_its_pool(servers, monkeypatch):

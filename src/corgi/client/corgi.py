@@ -459,8 +459,9 @@ async def connect_with_fallback(connecting: Connecting, known: Routing) -> Corgi
     except CorgiError as error:
         if error.code == "unreachable" and not set(addresses) <= set(connecting._endpoint.addresses):
             options = replace(connecting._options, cluster=known.cluster, patient=False)
+            endpoint = replace(connecting._endpoint, addresses=(*addresses, *connecting._endpoint.addresses))
             try:
-                return await Connecting(options, replace(connecting._endpoint, addresses=addresses))
+                return await Connecting(options, endpoint, connecting._name)
             except CorgiError as refusal:
                 if refusal.code not in ("unreachable", "wrong-cluster"):
                     raise
