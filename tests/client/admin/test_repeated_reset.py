@@ -6,6 +6,8 @@ from functools import partial
 import pytest
 
 import corgi
+from corgi.broker.consumers import changes
+from corgi.broker.service.futures import Future
 from corgi.client.admin import groups
 from corgi.state import dedup
 from corgi.wire.group_messages import ResetGroup
@@ -23,11 +25,10 @@ async def consume(mq):
     return sorted(handled)
 
 
-async def restart(cluster):
+def schedule_restart(cluster):
     for node in cluster.nodes.members:
         cluster.world.after(0, partial(cluster.nodes.kill, node, power=False))
         cluster.world.after(1, cluster.nodes.start, node)
-    await asyncio.sleep(5)
 
 
 async def consumed_topic(cluster, queues):
@@ -46,7 +47,8 @@ async def test_repeated_request_does_not_rewind_again(virtual_cluster, monkeypat
             await ask_for(shell, request, *arguments, **options)
             assert len(await consume(mq)) == 4
             if restarts:
-                await restart(virtual_cluster)
+                schedule_restart(virtual_cluster)
+                await asyncio.sleep(5)
         return await ask_for(shell, request, *arguments, **options)
 
     ask_for = groups.ask_for
@@ -65,3 +67,36 @@ async def test_reset_works_with_a_full_deduplication_table(virtual_cluster, monk
         monkeypatch.setattr(dedup, "RESERVED_MAX", 0)
         await mq.groups.reset("g", "t", "earliest")
         assert len(await consume(mq)) == 4
+
+
+async def test_reset_that_is_interrupted_between_rounds_is_completed(virtual_cluster, monkeypatch, queues):
+    async def fail_once(commands):
+        await all_applied(commands)
+        monkeypatch.setattr(changes, "_all_applied", all_applied)
+        schedule_restart(virtual_cluster)
+        await Future()
+
+    all_applied = changes._all_applied
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        monkeypatch.setattr(changes, "ROUND_UNITS_MAX", 1)
+        monkeypatch.setattr(changes, "_all_applied", fail_once)
+        await mq.groups.reset("g", "t", "earliest")
+        assert changes._all_applied is all_applied
+        assert len(await consume(mq)) == 4
+
+
+async def test_no_round_of_a_reset_starts_after_its_timeout(virtual_cluster, monkeypatch, queues):
+    async def apply_slowly(commands):
+        await all_applied(commands)
+        delay = Future()
+        virtual_cluster.world.after(3, delay.resolve, None)
+        await delay
+
+    all_applied = changes._all_applied
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        monkeypatch.setattr(changes, "ROUND_UNITS_MAX", 1)
+        monkeypatch.setattr(changes, "_all_applied", apply_slowly)
+        with pytest.raises(corgi.CorgiError):
+            await mq.groups.reset("g", "t", "earliest", timeout="2s")
+        await asyncio.sleep(10)
+        assert 0 < len(await consume(mq)) < 4
