@@ -46,8 +46,8 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
         unordered: The client handles messages that are leased one by one (see Taken). Release 0.2.0 does not.
         delegated: Other connections settle its messages, with ``SettleMessages.holder``. The leader then reports what
             became of those in ``held``, in a Taken without batches.
-        named: (offset, key, priority) of the messages in ``WorkEnded.unnamed``. The key is None if no other message
-            has to wait for it.
+        named: (offset, key, priority) of the messages in ``WorkEnded.unnamed``. The key is None if the message has
+            none, or is no longer held.
         sleeps: It may stop renewing its lease while it holds nothing (see ``StillWorking.asleep``).
         withdrawn: Whether ``held`` has only messages that have started, as ``WorkEnded.revoked`` demands. Releases
             before 0.5.0 omit it, and their messages cannot be revoked.
