@@ -673,3 +673,24 @@ def test_filter_during_a_restart_spares_a_running_job():
         features=["results"],
         partitions=3,
     )
+
+
+def test_death_is_not_counted_by_a_leader_that_succeeds_itself():
+    JobRun.check(
+        StartWorker(worker=1),
+        StartWorker(worker=2),
+        Fault(kind="isolate"),
+        Pause(key="a"),
+        Alter("queue_messages_max", 1),
+        Configure("rate", 5),
+        Publish(job=15),
+        Publish(job=17, key="b"),
+        Fault(kind="isolate"),
+        Alter("queue_messages_max", 1),
+        Publish(job=26, key="b"),
+        Alter("queue_messages_max", None),
+        KillWorker(worker=1),
+        seed=545614481,
+        features=["cleanup", "three_nodes"],
+        partitions=2,
+    )

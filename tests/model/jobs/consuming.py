@@ -303,8 +303,10 @@ STEPS = (StartWorker, StopWorker, KillWorker, SetPrefetch, Finish, Progress, Pol
 
 
 async def _leaders(run):
+    """Return each partition with its leader and that leader's epoch, because a node can succeed itself."""
     partitions = (await run.mq.topics.describe(TOPIC)).partitions
-    return {(f"{TOPIC}/{number}", partition.leader) for number, partition in enumerate(partitions)}
+    epochs = run.site.leader_epochs()
+    return {(f"{TOPIC}/{one.partition}", (one.leader, epochs.get(one.group))) for one in partitions}
 
 
 def running_job(chance, state):
