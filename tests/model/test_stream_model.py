@@ -122,3 +122,27 @@ def test_worker_waits_for_the_route_of_an_added_partition():
         Together(StartWorker(worker=4, kind="batches", order="none"), AddPartition(count=3), after_ms=5),
         seed=992569050,
     )
+
+
+def test_member_starts_a_message_before_it_hears_of_a_reset():
+    StreamRun.check(
+        Publish(number=1, partitions=(1,)),
+        Publish(number=6, partitions=(1,)),
+        Publish(number=8, partitions=(2,)),
+        AddPartition(count=4),
+        StartWorker(worker=9, group="shipping"),
+        Reset(to="latest", group="shipping"),
+        Reset(to="latest", group="shipping"),
+        StartWorker(worker=10, kind="pattern", group="shipping"),
+        Publish(number=11, partitions=(1,)),
+        Publish(number=12),
+        Publish(number=13, partitions=(2,)),
+        Finish(number=12, group="shipping"),
+        StartWorker(worker=15, group="shipping"),
+        Together(StartWorker(worker=16, kind="subscription"), Publish(number=17, partitions=(3,), kind="y")),
+        StopWorker(worker=16),
+        Together(Reset(group="shipping"), Reset(to="latest", group="shipping"), after_ms=2),
+        seed=158066160,
+        features=["chunks", "small_limits"],
+        partitions=3,
+    )

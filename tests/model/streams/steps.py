@@ -191,6 +191,7 @@ class Reset(_GroupStep):
 
     def apply(self, state):
         group = state.groups[self.group]
+        group.skipped = group.incomplete() if self.to == "latest" else []
         for number, progress in group.progress.items():
             group.progress[number] = Progress(is_complete=self.to == "latest", holder=progress.holder)
 
