@@ -694,3 +694,26 @@ def test_death_is_not_counted_by_a_leader_that_succeeds_itself():
         features=["cleanup", "three_nodes"],
         partitions=2,
     )
+
+
+def test_expiry_of_a_reopened_job_leaves_its_running_successor_alone():
+    JobRun.check(
+        StartWorker(worker=2),
+        Publish(job=3, plan="ack"),
+        Request(job=4, key="c"),
+        StartWorker(worker=5, kind="reader", group="audit", key="c"),
+        StartWorker(worker=7),
+        Request(job=8, key="c"),
+        FollowUp(job=9, parent=4),
+        FollowUp(job=10, parent=4),
+        PutSchedule(value=11, soon=True),
+        Publish(job=14, plan="postpone"),
+        Request(job=15, key="b"),
+        Wait(),
+        Request(job=20),
+        Reopen(job=8),
+        Request(job=21),
+        Finish(job=9),
+        seed=289484196,
+        features=["expiry_letters", "results", "two_groups"],
+    )

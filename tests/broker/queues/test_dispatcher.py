@@ -495,3 +495,16 @@ def test_equally_busy_queues_stay_together_in_the_log(monkeypatch: pytest.Monkey
         )
         partition.dispatch.returns.done(offsets)
     assert max(last.values()) - min(last.values()) < 6_000
+
+
+def test_reopened_message_waits_for_the_later_ones_in_flight() -> None:
+    partition, worker = Partition(), Worker("one")
+    partition.publish(1, 1, 1, 1)
+    assert partition.take(worker, 3) == [0, 1, 2]
+    partition.done(0)
+    dispatch = partition.dispatch
+    dispatch.settled = settle(dispatch.settled, Settlement(reopened=(Offset(0),)), partition.log.end)
+    dispatch.rechecks.reopen([0])
+    assert dispatch.delivery.take_more(worker, [Offset(1)], 10) == []
+    partition.done(1, 2)
+    assert partition.take(worker, 10) == [0, 3]

@@ -26,7 +26,7 @@ from corgi.base.queue_controls import NO_CONTROLS
 from corgi.broker.key_index.names import KEYLESS, is_keyless
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.leases import Leases
-from corgi.broker.queues.dispatch.queue_state import Queue, Taker, single_name
+from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, Queue, Taker, single_name
 from corgi.broker.queues.dispatch.ready_queues import QUEUE_COST, STEP_QUEUES, ReadyQueues
 from corgi.broker.queues.dispatch.rounds import Rounds
 from corgi.broker.queues.dispatch.scanner import KNOWN_MAX, Scanner
@@ -218,6 +218,7 @@ class Turns:
         settled, oldest = self._backlog.settled, self._backlog.source.log.start
         withheld, in_flight, tries_end = self._withheld, self._leases.in_flight, settled.tries.end
         open_from = settled.open_from() if limit > 1 else inf
+        last_in_flight = queue.out[-1] if queue.out else NO_OFFSET
         while len(given) < limit:
             if not queue.known and queue.more:
                 self._scanner.look_up(queue, max(limit - len(given), KNOWN_MAX))
@@ -226,6 +227,9 @@ class Turns:
             offset = queue.known.pop(0)
             if offset < oldest or (offset < open_from and settled.has(offset)) or offset in in_flight:
                 continue
+            if offset < last_in_flight:  # it was reopened, and waits until the later ones have returned
+                queue.known.insert(0, offset)
+                break
             failed_before = offset < tries_end and offset in settled.tries
             may_block = failed_before or withheld.pauses or withheld.settling or offset < withheld.too_old
             if may_block and (until_ms := withheld.until_ms(queue, offset)):
@@ -250,13 +254,11 @@ class Turns:
 
     def _may_continue(self, queue: Queue, taker: Taker) -> bool:
         """Return whether a taker may receive more while it has messages in flight."""
-        last = queue.out[-1]
         return (
             queue.worker is taker
             and not queue.careful
             and queue.name not in self._leases.rivals
-            and last not in self._backlog.settled.tries
-            and not (queue.known and queue.known[0] < last and queue.known[0] not in self._leases.in_flight)
+            and queue.out[-1] not in self._backlog.settled.tries
         )
 
     # -- unordered queues ----------------------------------------------------------------------------------------------
