@@ -637,7 +637,7 @@ def test_retried_copy_passes_a_later_filter():
     )
 
 
-def test_dead_workers_session_ends_in_an_idle_partition_with_a_new_leader():
+def test_new_leader_of_an_idle_partition_waits_for_a_dead_worker():
     JobRun.check(
         Fault(kind="isolate"),
         Publish(job=17, key="b", submit=True),

@@ -10,7 +10,7 @@ from steering_support import G, fail_over, offsets_in, topic_with
 
 import corgi
 from corgi import Verdict
-from corgi.broker.queues.led_partitions import START_WEIGHT, LedPartitions
+from corgi.broker.queues.led_partitions import RETURN_S, START_WEIGHT, LedPartitions
 from corgi.broker.service.steps import STEP, STEPS_PER_TURN
 from corgi.client.admin.queues import purge_with_leases
 
@@ -128,7 +128,7 @@ async def test_session_of_a_worker_that_died_with_its_leader_ends(mq, name, virt
     await topic_with(mq, name, ("a", b"job"))
     await lose_worker_and_nodes(virtual_cluster, name)
     virtual_cluster.nodes.start_all()
-    await asyncio.sleep(15)
+    await asyncio.sleep(RETURN_S + 15)
     await mq.groups.delete("g")
     assert await mq.groups.list() == []
 
@@ -146,7 +146,7 @@ async def test_only_worker_finishes_its_job_after_its_session_ended_at_a_new_lea
         for node in virtual_cluster.nodes.up():
             virtual_cluster.nodes.kill(node)
         virtual_cluster.nodes.start_all()
-        virtual_cluster.stall(40)
+        virtual_cluster.stall(RETURN_S + 20)
         first.ack()
         await mq.publish(name, b"second", key=key)
         assert (await anext(messages)).value == b"second"
@@ -167,6 +167,32 @@ async def test_new_leader_starts_the_timeouts_of_many_partitions_in_steps(mq, na
 
     monkeypatch.setattr(LedPartitions, "_start_timeouts", count)
     virtual_cluster.nodes.start_all()
-    await asyncio.sleep(5)
+    await asyncio.sleep(RETURN_S + 5)
     assert starts_by_event.total() == partitions
     assert max(starts_by_event.values()) <= partitions // 2
+
+
+async def test_jobs_run_once_if_workers_reach_a_restarted_cluster_late(mq, name, virtual_cluster):
+    async def handle(message):
+        starts[message.value] += 1
+        await asyncio.sleep(60)
+
+    starts, nodes = Counter(), list(virtual_cluster.nodes.up())
+    await topic_with(mq, name)
+    clients = [await corgi.connect(virtual_cluster.servers) for _ in range(6)]
+    workers = [asyncio.create_task(client.run(handle, name, concurrency=4, **G)) for client in clients]
+    await asyncio.sleep(1)
+    for number in range(6):
+        await mq.publish(name, str(number))
+    await asyncio.sleep(1)
+    for node in nodes:
+        virtual_cluster.nodes.kill(node)
+    virtual_cluster._connections.unreachable.update(nodes)
+    virtual_cluster.nodes.start_all()
+    await asyncio.sleep(15)
+    virtual_cluster.heal()
+    await asyncio.sleep(20)
+    for worker in workers:
+        worker.cancel()
+    await asyncio.gather(*workers, return_exceptions=True)
+    assert list(starts.values()) == [1] * 6

@@ -38,7 +38,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.standby import check_own_group
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.tasks import NoClient
-from corgi.broker.service.waits import Deadline, barrier, stepwise, write
+from corgi.broker.service.waits import barrier, stepwise, write
 from corgi.state.commands import Owner, guard_group_at
 from corgi.state.consumer_groups import ABSENT, fence_key
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
@@ -155,7 +155,6 @@ class GroupChanges:
         """
         if token and (name, token) in self._resets:
             return
-        deadline = Deadline(self._host, timeout_s)
         offsets = [
             (self._router.to_write(topic, partition).group, topic, partition, offset)
             for topic, partition, offset in wanted
@@ -199,12 +198,10 @@ class GroupChanges:
             try:
                 moves = _reset_moves(group, places, units)
                 writes = chain(
-                    (partial(self._move, term, commands, deadline.remaining_s, token, move) for move in moves),
-                    (partial(self._reset_set, commands, deadline.remaining_s, token, one) for one in sets),
+                    (partial(self._move, term, commands, timeout_s, token, move) for move in moves),
+                    (partial(self._reset_set, commands, timeout_s, token, one) for one in sets),
                 )
                 while part := list(islice(writes, ROUND_UNITS_MAX)):
-                    if deadline.passed:
-                        raise CorgiError("timeout", f"the reset of {name!r} is incomplete", hint="repeat it")
                     await stepwise(self._host, in_steps(part, call))
                     await _all_applied(commands)
                     commands.clear()

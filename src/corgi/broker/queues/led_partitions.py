@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
+from typing import NamedTuple
 
 from corgi.base import levels
 from corgi.base.command import CommandKind
@@ -45,6 +46,7 @@ from corgi.state.settlement_records import SettledKey, Settlement
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers
 RESTART_S = 1.0  # between attempts to start a dispatcher that no consumer asks for
+RETURN_S = 60.0  # session timeouts wait this long for a first worker, since clients may reach a new leader late
 REQUEST_WEIGHT = 4  # resuming a request counts as this many items of a step
 START_WEIGHT = 10  # likewise for starting a dispatcher
 READY_QUEUES_MAX = 1_000_000  # in all dispatchers of a node, at 32 bytes each
@@ -54,6 +56,11 @@ MEMORY_BYTES = 16 * MIB  # recent messages of queues with many readers
 
 Answer = Callable[[int, str], None]  # error number, message
 Ended = Callable[[Partition, int, str], None]
+
+
+class _PendingStart(NamedTuple):
+    group: GroupId
+    not_before: float
 
 
 class LedPartitions(Service):
@@ -98,7 +105,7 @@ class LedPartitions(Service):
         self._unkeyed: dict[GroupId, dict[Partition, Offset]] = {}  # plain topics, and their ends when last applied
         self._check_at = 0.0
         self._resting = RestingGroups()
-        self._unattended: dict[SettledKey, GroupId] = {}  # they may have timeouts, but no dispatcher
+        self._unattended: dict[SettledKey, _PendingStart] = {}  # they may have timeouts, but no dispatcher
         self._restart_at = 0.0
         self._punctual = False  # a consumer group had a timer at the last check
         indexes.when_dropped.append(self._index_dropped)
@@ -204,7 +211,9 @@ class LedPartitions(Service):
         part.ended = True
         self._resting.partition_ended(part)
         for work in part.works.values():
-            self._unattended[SettledKey(work.name, part.log.topic, part.log.partition)] = part.group
+            not_before = 0.0 if work in part.leasing else self._host.clock.now() + RETURN_S
+            key = SettledKey(work.name, part.log.topic, part.log.partition)
+            self._unattended[key] = _PendingStart(part.group, not_before)
         if part.index is not None:
             part.index.grown = part.index.shrunk = None
         for ended in self.when_ended:
@@ -394,34 +403,36 @@ class LedPartitions(Service):
             self.consumers_of(part, key.group)
 
         def try_later(_error: int, _text: str) -> None:
-            self._unattended[key] = group.id
+            self._unattended[key] = _PendingStart(group.id, 0.0)
             self.wake()
 
         if group.replica.leading:
             self.with_partition(key.topic, key.partition, start, try_later)
 
-    def _attend(self) -> None:
+    def _attend(self, now: float) -> None:
         """Start dispatchers where no consumer has, so that last attempts and the sessions of dead workers end."""
-        unattended, self._unattended = self._unattended, {}
         led = {group.id: group for group in self._host.groups if group.replica.leading}
+        starts = {key: start for key, start in self._unattended.items() if start.group in led}
+        self._unattended = {key: start for key, start in starts.items() if now < start.not_before}
 
         def attend(key: SettledKey) -> int:
-            group = led[unattended[key]]
+            group = led[starts[key].group]
             settled = group.machine.settled.find(key)
             if settled is not None and (settled.workers or settled.tries.has_last_attempts()):
                 self._start_timeouts(group, key)
             return START_WEIGHT
 
-        self._host.steps.run(in_steps([key for key, number in unattended.items() if number in led], attend))
+        self._host.steps.run(in_steps([key for key in starts if key not in self._unattended], attend))
 
     def leader_changed(self, group: PaxosGroup) -> None:
         for part in [part for part in self.partitions.values() if part.group == group.id]:
             if not group.replica.leading or part.ballot != group.replica.ballot:
                 self._end(part, NOT_LEADER, "another node leads the partition")
         for key, settled in group.machine.settled.items() if group.replica.leading else ():
-            if settled.workers or settled.tries.has_last_attempts():
-                self._unattended[key] = group.id
-                self._restart_at = 0.0
+            if settled.tries.has_last_attempts():
+                self._host.later(partial(self._start_timeouts, group, key))
+            elif settled.workers:
+                self._unattended[key] = _PendingStart(group.id, self._host.clock.now() + RETURN_S)
 
     def stopping(self) -> None:
         for part in list(self.partitions.values()):
@@ -430,7 +441,7 @@ class LedPartitions(Service):
     def advance(self, now: float) -> None:
         if self._unattended and now >= self._restart_at:
             self._restart_at = now + RESTART_S
-            self._attend()
+            self._attend(now)
         if now < self._check_at or not self.partitions:
             return
         self._check_at = now + CHECK_S

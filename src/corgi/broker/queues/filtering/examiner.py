@@ -106,7 +106,8 @@ class Examiner:
         machine = self._host.groups[part.group].machine
         if self._led.is_primary_group(part, name):
             return False
-        if self._led.settled(part, name).workers and awaits_reports(self._led.consumers_of(part, name)):
+        work = part.works.get(name)
+        if self._led.settled(part, name).workers and (work is None or awaits_reports(work)):
             return False
         if self._is_in_use(name):
             return True
