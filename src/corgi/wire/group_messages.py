@@ -9,6 +9,7 @@ from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
+from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.trace_records import CommitDetail
 from corgi.wire.group_bounds import (
     ENTRIES_MAX,
@@ -326,7 +327,7 @@ class ResetGroup(WireRequest, frozen=True, array_like=True, gc=False):
     def check(self) -> None:
         _check_group_request(self)
         check_text("token", self.token)
-        check_count("offsets", len(self.offsets), ENTRIES_MAX)
+        check_count("offsets", len(self.offsets), PARTITIONS_MAX)
         for topic, partition, offset in self.offsets:
             check_partition(topic, partition)
             check_range("offset", offset, 0, I64)

@@ -85,7 +85,7 @@ async def test_reset_that_is_interrupted_between_rounds_is_completed(virtual_clu
         assert len(await consume(mq)) == 4
 
 
-async def test_no_round_of_a_reset_starts_after_its_timeout(virtual_cluster, monkeypatch, queues):
+async def test_reset_that_has_begun_is_completed_after_its_timeout(virtual_cluster, monkeypatch, queues):
     async def apply_slowly(commands):
         await all_applied(commands)
         delay = Future()
@@ -99,4 +99,14 @@ async def test_no_round_of_a_reset_starts_after_its_timeout(virtual_cluster, mon
         with pytest.raises(corgi.CorgiError):
             await mq.groups.reset("g", "t", "earliest", timeout="2s")
         await asyncio.sleep(10)
-        assert 0 < len(await consume(mq)) < 4
+        assert len(await consume(mq)) == 4
+
+
+@pytest.mark.long
+async def test_reset_covers_more_than_a_thousand_partitions(virtual_cluster, queues):
+    async with corgi.connect(virtual_cluster.servers) as mq:
+        await mq.topics.create("t", partitions=1_001, queues=queues)
+        await mq.publish("t", "a", key="a")
+        assert await consume(mq) == [b"a"]
+        assert len(await mq.groups.reset("g", "t", "earliest")) == 1_001
+        assert await consume(mq) == [b"a"]

@@ -298,7 +298,7 @@ class Groups:
             topic: The topic.
             to: "earliest", "latest", an aware datetime, an offset, or {partition: offset}. An offset must be between 0
                 and the partition's end.
-            partitions: The partitions to reset, at most 1,000. Defaults to all, or to the keys of ``to``.
+            partitions: The partitions to reset. Defaults to all, or to the keys of ``to``.
             timeout: How long to wait for the cluster.
 
         Returns:
