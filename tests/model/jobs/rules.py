@@ -32,6 +32,7 @@ LOWER_PRIORITY_ONE_IN = 20
 OVERTAKES_MAX = 8
 DEAD_LETTER_S = 0.05  # a key waits until its dead letter is stored
 SESSION_TIMEOUT_S = 10.0
+RETURN_S = 61.0  # for which a new leader may put off that timeout
 
 
 class JobModel(State, kw_only=True):
@@ -116,8 +117,9 @@ class JobModel(State, kw_only=True):
             raise Mismatch("a job appears that is unpublished, repeated or settled", group, seen)
         job = jobs[0]
         for later in jobs[1:]:
-            if not (job.views[group].may_end and either()):  # the earlier copy has ended unseen
+            if not (job.views[group].may_end and either()):
                 break
+            self.settle(job, group, job.views[group].may_end)  # before it was ever seen
             job = later
         job.id = seen.id
         if seen.value is not None:
@@ -495,4 +497,4 @@ class JobModel(State, kw_only=True):
             raise Mismatch("a worker's death uses no attempt")
         self.uncounted_deaths.clear()
         if moved:
-            self.groups[group].absent_until = self.now + SESSION_TIMEOUT_S
+            self.groups[group].absent_until = self.now + RETURN_S + SESSION_TIMEOUT_S

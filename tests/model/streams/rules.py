@@ -32,7 +32,7 @@ class Group(msgspec.Struct):
     exists: bool = False
     filter: str = ""
     is_rebalancing: bool = False  # during the present step
-    skipped: list[int] = []  # by a reset during the present step, of which their owner may not have heard yet
+    before_reset: dict[int, Progress] = {}  # during the step of a reset, of which members may not have heard yet
     orders: dict[int, str] = {}  # the ``order`` of each member
     progress: dict[int, Progress] = {}  # by message
     letters: list[int] = []
@@ -65,7 +65,7 @@ class StreamModel(State):
         super().begin_step()
         for group in self.groups.values():
             group.is_rebalancing = False
-            group.skipped = []
+            group.before_reset = {}
 
     def advance(self):
         """Consumers commit past the messages that their filter leaves out."""
@@ -109,8 +109,8 @@ class StreamModel(State):
         return not any(self.obstacle(group, number, order) for order in group.orders.values())
 
     def start(self, group, worker, number, attempt):
-        if number in group.skipped and not group.progress[number].holder:
-            group.skipped.remove(number)
+        if number in group.before_reset and group.progress[number].is_complete:
+            self.start(Group(orders=group.orders, progress=group.before_reset), worker, number, attempt)
             group.progress[number].holder = worker  # who must be interrupted before the step ends
             return
         if obstacle := self.obstacle(group, number, group.orders[worker]):

@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 import corgi
 from model.states import Mismatch, Refusal, expect
 from model.steps import SHORT_S, Step, pick
@@ -191,7 +193,7 @@ class Reset(_GroupStep):
 
     def apply(self, state):
         group = state.groups[self.group]
-        group.skipped = group.incomplete() if self.to == "latest" else []
+        group.before_reset = {number: replace(one, holder=None) for number, one in group.progress.items()}
         for number, progress in group.progress.items():
             group.progress[number] = Progress(is_complete=self.to == "latest", holder=progress.holder)
 
