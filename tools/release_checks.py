@@ -56,7 +56,7 @@ KUBERNETES = "sh tools/install-kubernetes.sh .programs/kubernetes && make kubern
 CHECKS = (
     Check("ci", 45, (".ci/run",)),
     Check("model", 31, (MODEL, MODEL)),
-    Check("simulator", 30, (SIMULATOR,)),
+    Check("simulator", 60, (SIMULATOR,)),
     Check("campaign", 30, (CAMPAIGN,)),
     Check("contract", 15, (CONTRACT,)),
     Check("lowest", 5, ("make lowest",)),
