@@ -1,4 +1,4 @@
-"""Programs with which the job model has found a fault."""
+"""Programs with which the job model has found a fault, in the product or in its own rules."""
 
 import pytest
 
