@@ -85,20 +85,44 @@ async def test_reset_that_is_interrupted_between_rounds_is_completed(virtual_clu
         assert len(await consume(mq)) == 4
 
 
-async def test_reset_that_has_begun_is_completed_after_its_timeout(virtual_cluster, monkeypatch, queues):
+async def time_out_between_rounds(mq, cluster, monkeypatch, to):
+    """Begin a reset whose first round outlasts its timeout."""
+
     async def apply_slowly(commands):
         await all_applied(commands)
+        monkeypatch.setattr(changes, "_all_applied", all_applied)
         delay = Future()
-        virtual_cluster.world.after(3, delay.resolve, None)
+        cluster.world.after(6, delay.resolve, None)
         await delay
 
     all_applied = changes._all_applied
+    monkeypatch.setattr(changes, "ROUND_UNITS_MAX", 1)
+    monkeypatch.setattr(changes, "_all_applied", apply_slowly)
+    with pytest.raises(corgi.CorgiError):
+        await mq.groups.reset("g", "t", to, timeout="2s")
+
+
+async def test_reset_that_has_begun_is_completed_after_its_timeout(virtual_cluster, monkeypatch, queues):
     async with await consumed_topic(virtual_cluster, queues) as mq:
-        monkeypatch.setattr(changes, "ROUND_UNITS_MAX", 1)
-        monkeypatch.setattr(changes, "_all_applied", apply_slowly)
-        with pytest.raises(corgi.CorgiError):
-            await mq.groups.reset("g", "t", "earliest", timeout="2s")
+        await time_out_between_rounds(mq, virtual_cluster, monkeypatch, "earliest")
         await asyncio.sleep(10)
+        assert len(await consume(mq)) == 4
+
+
+async def test_timed_out_reset_does_not_undo_a_later_reset(virtual_cluster, monkeypatch, queues):
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        await time_out_between_rounds(mq, virtual_cluster, monkeypatch, "latest")
+        await mq.groups.reset("g", "t", "earliest")
+        await asyncio.sleep(10)
+        assert len(await consume(mq)) == 4
+
+
+async def test_timed_out_reset_does_not_undo_a_later_deletion(virtual_cluster, monkeypatch, queues):
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        await time_out_between_rounds(mq, virtual_cluster, monkeypatch, "latest")
+        await mq.groups.delete("g")
+        await asyncio.sleep(10)
+        assert await mq.groups.list() == []
         assert len(await consume(mq)) == 4
 
 

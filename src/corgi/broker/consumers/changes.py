@@ -129,8 +129,8 @@ class GroupChanges:
         is_unsaved = name in term.saving or (group is not None and group.unsaved)
         if is_unsaved or (coordinated is not None and coordinated.busy):
             raise CorgiError("unsettled", f"the last member of {name!r} has just left")
-        if term.owners.is_transferring(name):
-            raise CorgiError("unsettled", f"partitions of {name!r} are being assigned")
+        if term.owners.is_transferring(name) or (group is not None and group.barred):
+            raise CorgiError("unsettled", f"partitions of {name!r} are being assigned or reset")
 
     async def erase(self, name: str, places: GroupProgress, fences: Mapping[GroupId, int], timeout_s: float) -> None:
         """Delete a group's cursors, settled sets and record. A set is deleted only under its version in ``fences``."""
@@ -190,9 +190,9 @@ class GroupChanges:
         self._check_not_frozen([topic for _, topic, _, _ in offsets])
         _check_unlocked(partitions.all())
         _check_in_range(units, partitions.all())
-        barred = [unit for _, unit, _ in units]
-        if not group.bar(barred):
-            raise CorgiError("unsettled", f"partitions of {name!r} are being assigned")
+        barred = [unit for _, unit, _ in units] + [(key.topic, key.partition, 0) for _, key, _ in sets]
+        if not group.bar(barred):  # a reset continues after its timeout, and must not undo a later one
+            raise CorgiError("unsettled", f"partitions of {name!r} are being assigned or reset")
         commands: list[Future[Any]] = []
         with self._coordinator.holding(group):
             try:

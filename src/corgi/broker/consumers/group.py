@@ -125,7 +125,7 @@ class ConsumerGroup:
         self._roster = self._roster_saved = 0  # revision of the member list, and the last one saved
         self._by_session: dict[ClientSession, dict[str, None]] = {}
         self._target: dict[Unit, str] = {}
-        self._barred: set[Unit] = set()  # unassigned while they are being reset
+        self.barred: set[Unit] = set()  # unassigned while they are being reset
         self._due_to: dict[Unit, str] = {}
         self._news: dict[str, None] = {}  # members whose ``due`` has changed
         self._leaving: dict[str, dict[Unit, float]] = {}  # holder -> units to release, with their deadlines
@@ -311,7 +311,7 @@ class ConsumerGroup:
 
         Raises "member-epoch-over" if a later epoch may succeed (clients then retry), and "unknown-member" otherwise.
         """
-        if unit not in self._target and unit not in self._barred and cursor.member not in self.members:
+        if unit not in self._target and unit not in self.barred and cursor.member not in self.members:
             return
         epochs = self.members[name].epochs
         if epochs is not None:
@@ -447,15 +447,15 @@ class ConsumerGroup:
     def bar(self, units: Iterable[Unit]) -> bool:
         """Take these units out of the assignment. Return False if one is being transferred, or is barred already."""
         wanted = set(units)
-        if wanted & self._barred or any(unit in self.transferring for unit in wanted):
+        if wanted & self.barred or any(unit in self.transferring for unit in wanted):
             return False
-        self._barred |= wanted
+        self.barred |= wanted
         self._to_check.update(dict.fromkeys(unit for unit in wanted if unit in self._target))
         return True
 
     def unbar(self, units: Iterable[Unit]) -> None:
         for unit in units:
-            self._barred.discard(unit)
+            self.barred.discard(unit)
             if unit in self._target:
                 self._to_check[unit] = None
 
@@ -485,14 +485,14 @@ class ConsumerGroup:
         """One of "empty", "stable" and "rebalancing"."""
         if not self.members:
             return "empty"
-        moving = self.transferring or self._leaving or self._barred or self._failed
+        moving = self.transferring or self._leaving or self.barred or self._failed
         return "rebalancing" if moving or self.busy else "stable"
 
     def _check_unit(self, unit: Unit, now: float, holders: Mapping[Unit, str]) -> Transfer | None:
         cursor = self._cursor_of(unit)
         owner = cursor.member
         wanted = self._target.get(unit)
-        barred = unit in self._barred
+        barred = unit in self.barred
         if unit in self.transferring:  # checked again when the transfer is decided
             self._hide(unit)
             self._end_move(unit)
@@ -560,7 +560,7 @@ class ConsumerGroup:
             cursor = self._cursor_of(unit)
             shown = self._due_to.get(unit)
             known = shown is None or (shown, self.members[shown].due[unit]) == (cursor.member, cursor.owner_epoch)
-            wanted = shown is not None or unit not in self._target or unit in self._leaves or unit in self._barred
+            wanted = shown is not None or unit not in self._target or unit in self._leaves or unit in self.barred
             if not known or not (wanted or unit in self.transferring):
                 found.append(unit)
         return found

@@ -306,7 +306,7 @@ class Groups:
 
         Raises:
             CorgiError: "unknown-group", "unknown-topic", "unknown-partition", "offset-out-of-range" or
-                "group-not-empty".
+                "group-not-empty". After "timeout" or "outcome-unknown", the reset may still take effect.
         """
         group_name(name)
         timeout_s = seconds(timeout, "timeout")

@@ -77,7 +77,7 @@ class Groups:
 
         Raises:
             CorgiError: "unknown-group", "unknown-topic", "unknown-partition", "offset-out-of-range" or
-                "group-not-empty".
+                "group-not-empty". After "timeout" or "outcome-unknown", the reset may still take effect.
         """
         return self._thread.call(lambda: self._groups.reset(name, topic, to, partitions=partitions, timeout=timeout))
 
