@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
+from functools import partial
 
 import pytest
 from steering_support import G, fail_over, offsets_in, topic_with
@@ -133,6 +135,24 @@ async def test_session_of_a_worker_that_died_with_its_leader_ends(mq, name, virt
     assert await mq.groups.list() == []
 
 
+@pytest.mark.parametrize("request_", ["list", "poll", "delete"])
+async def test_request_starts_the_timeout_of_a_worker_that_died_with_its_leader(mq, name, virtual_cluster, request_):
+    requests = {
+        "list": partial(mq.jobs.list, name, state="retrying", **G),
+        "poll": partial(mq.leases.receive, name, wait="1s", **G),
+        "delete": partial(mq.groups.delete, "g"),
+    }
+    await topic_with(mq, name, ("a", b"job"))
+    await lose_worker_and_nodes(virtual_cluster, name)
+    virtual_cluster.nodes.start_all()
+    await asyncio.sleep(5)
+    with suppress(corgi.CorgiError):
+        await requests[request_]()
+    await asyncio.sleep(12)
+    await mq.groups.delete("g")
+    assert await mq.groups.list() == []
+
+
 @pytest.mark.parametrize("key", ["a", None])
 @pytest.mark.parametrize("attempts", [1, 3])
 async def test_only_worker_finishes_its_job_after_its_session_ended_at_a_new_leader(
@@ -161,29 +181,35 @@ async def test_new_leader_starts_the_timeouts_of_many_partitions_in_steps(mq, na
     starts_by_event = Counter()
     start_timeouts = LedPartitions._start_timeouts
 
-    def count(*arguments):
+    def count(*arguments, **options):
         starts_by_event[virtual_cluster.world.events] += 1
-        start_timeouts(*arguments)
+        start_timeouts(*arguments, **options)
 
     monkeypatch.setattr(LedPartitions, "_start_timeouts", count)
     virtual_cluster.nodes.start_all()
-    await asyncio.sleep(RETURN_S + 5)
+    await asyncio.sleep(5)
     assert starts_by_event.total() == partitions
     assert max(starts_by_event.values()) <= partitions // 2
 
 
-async def test_jobs_run_once_if_workers_reach_a_restarted_cluster_late(mq, name, virtual_cluster):
+@pytest.mark.parametrize("background_work", ["none", "queue limit", "last attempt", "filter"])
+async def test_jobs_run_once_if_workers_reach_a_restarted_cluster_late(mq, name, virtual_cluster, background_work):
     async def handle(message):
         starts[message.value] += 1
         await asyncio.sleep(60)
 
     starts, nodes = Counter(), list(virtual_cluster.nodes.up())
-    await topic_with(mq, name)
+    await topic_with(mq, name, **({"queue_messages_max": 1_000} if background_work == "queue limit" else {}))
+    if background_work == "last attempt":
+        await mq.publish(name, "leased", key="leased")
+        assert await mq.leases.receive(name, attempts=1, lease="1h", **G)
+    if background_work == "filter":
+        await mq.groups.set_filter("g", name, {"type": ["paid"]})
     clients = [await corgi.connect(virtual_cluster.servers) for _ in range(6)]
     workers = [asyncio.create_task(client.run(handle, name, concurrency=4, **G)) for client in clients]
     await asyncio.sleep(1)
     for number in range(6):
-        await mq.publish(name, str(number))
+        await mq.publish(name, str(number), headers={"type": "paid"})
     await asyncio.sleep(1)
     for node in nodes:
         virtual_cluster.nodes.kill(node)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
-from typing import NamedTuple
 
 from corgi.base import levels
 from corgi.base.command import CommandKind
@@ -46,7 +45,7 @@ from corgi.state.settlement_records import SettledKey, Settlement
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers
 RESTART_S = 1.0  # between attempts to start a dispatcher that no consumer asks for
-RETURN_S = 60.0  # session timeouts wait this long for a first worker, since clients may reach a new leader late
+RETURN_S = 60.0  # session timeouts wait this long for a first request, since clients may reach a new leader late
 REQUEST_WEIGHT = 4  # resuming a request counts as this many items of a step
 START_WEIGHT = 10  # likewise for starting a dispatcher
 READY_QUEUES_MAX = 1_000_000  # in all dispatchers of a node, at 32 bytes each
@@ -56,11 +55,6 @@ MEMORY_BYTES = 16 * MIB  # recent messages of queues with many readers
 
 Answer = Callable[[int, str], None]  # error number, message
 Ended = Callable[[Partition, int, str], None]
-
-
-class _PendingStart(NamedTuple):
-    group: GroupId
-    not_before: float
 
 
 class LedPartitions(Service):
@@ -105,7 +99,7 @@ class LedPartitions(Service):
         self._unkeyed: dict[GroupId, dict[Partition, Offset]] = {}  # plain topics, and their ends when last applied
         self._check_at = 0.0
         self._resting = RestingGroups()
-        self._unattended: dict[SettledKey, _PendingStart] = {}  # they may have timeouts, but no dispatcher
+        self._unattended: dict[SettledKey, GroupId] = {}  # they may have timeouts, but no dispatcher
         self._restart_at = 0.0
         self._punctual = False  # a consumer group had a timer at the last check
         indexes.when_dropped.append(self._index_dropped)
@@ -211,9 +205,7 @@ class LedPartitions(Service):
         part.ended = True
         self._resting.partition_ended(part)
         for work in part.works.values():
-            not_before = 0.0 if work in part.leasing else self._host.clock.now() + RETURN_S
-            key = SettledKey(work.name, part.log.topic, part.log.partition)
-            self._unattended[key] = _PendingStart(part.group, not_before)
+            self._unattended[SettledKey(work.name, part.log.topic, part.log.partition)] = part.group
         if part.index is not None:
             part.index.grown = part.index.shrunk = None
         for ended in self.when_ended:
@@ -274,19 +266,24 @@ class LedPartitions(Service):
             count += len(continuing_jobs(work))
         return count
 
-    def consumers_of(self, part: Partition, name: str) -> GroupConsumers:
-        """Return the state of a consumer group, creating it on first use. Raises as ``check_own_group`` does."""
+    def consumers_of(self, part: Partition, name: str, *, requested: bool = True) -> GroupConsumers:
+        """Return the state of a consumer group, creating it on first use. Raises as ``check_own_group`` does.
+
+        A request shows that clients reach this leader, so it starts the timeouts of the absent sessions.
+        The node's own work passes ``requested=False``, which starts them only after RETURN_S.
+        """
         work = part.works.get(name)
         now = self._host.clock.now()
         if work is None:
             self.check_own_group(part, name)
             settled = self.settled(part, name)
             work = part.works[name] = GroupConsumers(part, name, settled)
-            work.absent = {session: now + timeout_ms / 1000 for session, timeout_ms in settled.workers.items()}
+            work.absent = {session: timeout_ms / 1000 for session, timeout_ms in settled.workers.items()}
             if work.absent:
                 part.timed[work] = None
             for created in self.when_created:
                 created(work)
+        work.absent_from = min(work.absent_from, now if requested else now + RETURN_S)
         if not part.ended:
             self._resting.watch(work, now)
         return work
@@ -296,7 +293,9 @@ class LedPartitions(Service):
         key = SettledKey(name, part.log.topic, part.log.partition)
         if self._host.groups[part.group].machine.settled.find(key) is None:
             return GroupConsumers(part, name, self.settled(part, name))
-        return self.find_consumers(key) or self.consumers_of(part, name)
+        work = self.find_consumers(key) or self.consumers_of(part, name)
+        work.absent_from = min(work.absent_from, self._host.clock.now())
+        return work
 
     def settled(self, part: Partition, name: str) -> Settled:
         """Return a consumer group's settled set, as last applied."""
@@ -361,7 +360,7 @@ class LedPartitions(Service):
         for refiltered in self.when_refiltered if changed.refiltered else ():
             refiltered(group)
         while changed.occupied:
-            self._start_timeouts(group, changed.occupied.popitem()[0])
+            self._start_timeouts(group, *changed.occupied.popitem())
         if unkeyed := self._unkeyed.get(group.id):
             for part, end in list(unkeyed.items()):
                 if not part.log.open:
@@ -396,43 +395,41 @@ class LedPartitions(Service):
         changed.reopened.clear()
         changed.unlocked.clear()
 
-    def _start_timeouts(self, group: PaxosGroup, key: SettledKey) -> None:
+    def _start_timeouts(self, group: PaxosGroup, key: SettledKey, requested: bool) -> None:
         """Start the timeouts of a consumer group's sessions and leases, which may be from an earlier leader."""
 
         def start(part: Partition) -> None:
-            self.consumers_of(part, key.group)
+            self.consumers_of(part, key.group, requested=requested)
 
         def try_later(_error: int, _text: str) -> None:
-            self._unattended[key] = _PendingStart(group.id, 0.0)
+            self._unattended[key] = group.id
             self.wake()
 
         if group.replica.leading:
             self.with_partition(key.topic, key.partition, start, try_later)
 
-    def _attend(self, now: float) -> None:
+    def _attend(self) -> None:
         """Start dispatchers where no consumer has, so that last attempts and the sessions of dead workers end."""
+        unattended, self._unattended = self._unattended, {}
         led = {group.id: group for group in self._host.groups if group.replica.leading}
-        starts = {key: start for key, start in self._unattended.items() if start.group in led}
-        self._unattended = {key: start for key, start in starts.items() if now < start.not_before}
 
         def attend(key: SettledKey) -> int:
-            group = led[starts[key].group]
+            group = led[unattended[key]]
             settled = group.machine.settled.find(key)
             if settled is not None and (settled.workers or settled.tries.has_last_attempts()):
-                self._start_timeouts(group, key)
+                self._start_timeouts(group, key, requested=False)
             return START_WEIGHT
 
-        self._host.steps.run(in_steps([key for key in starts if key not in self._unattended], attend))
+        self._host.steps.run(in_steps([key for key, number in unattended.items() if number in led], attend))
 
     def leader_changed(self, group: PaxosGroup) -> None:
         for part in [part for part in self.partitions.values() if part.group == group.id]:
             if not group.replica.leading or part.ballot != group.replica.ballot:
                 self._end(part, NOT_LEADER, "another node leads the partition")
         for key, settled in group.machine.settled.items() if group.replica.leading else ():
-            if settled.tries.has_last_attempts():
-                self._host.later(partial(self._start_timeouts, group, key))
-            elif settled.workers:
-                self._unattended[key] = _PendingStart(group.id, self._host.clock.now() + RETURN_S)
+            if settled.workers or settled.tries.has_last_attempts():
+                self._unattended[key] = group.id
+                self._restart_at = 0.0
 
     def stopping(self) -> None:
         for part in list(self.partitions.values()):
@@ -441,7 +438,7 @@ class LedPartitions(Service):
     def advance(self, now: float) -> None:
         if self._unattended and now >= self._restart_at:
             self._restart_at = now + RESTART_S
-            self._attend(now)
+            self._attend()
         if now < self._check_at or not self.partitions:
             return
         self._check_at = now + CHECK_S
@@ -474,7 +471,7 @@ class LedPartitions(Service):
     def _check(self, work: GroupConsumers, now: float) -> None:
         """Give up on absent workers, settle offsets that hold nothing to deliver, and end backoffs."""
         dispatch = work.dispatch
-        if gone := [session for session, until in work.absent.items() if now >= until]:
+        if gone := [session for session, timeout_s in work.absent.items() if now >= work.absent_from + timeout_s]:
             for session in gone:
                 del work.absent[session]
             if left := tuple([session for session in gone if session not in work.sessions]):  # the others have returned

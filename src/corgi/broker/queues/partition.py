@@ -75,8 +75,9 @@ class GroupConsumers:
     """One consumer group in one partition.
 
     Attributes:
-        absent: Sessions that may have messages from an earlier leader, and until when they are waited for. Nothing is
+        absent: Sessions that may have messages from an earlier leader, and their timeouts in seconds. Nothing is
             delivered to the group while there is one.
+        absent_from: When those timeouts start.
         confirmed: For each session, when this node was last known to be the leader.
         confirming: For each session, the requests that wait for the command that confirms it.
         leaving: Sessions whose removal from the settled set is being written.
@@ -93,8 +94,9 @@ class GroupConsumers:
     """
 
     __slots__ = (
-        "absent", "awaits_filter", "confirmed", "confirming", "dispatch", "freed_after", "grace_s", "idle", "leaving",
-        "name", "part", "pooled", "reconfigured", "scope", "sessions", "shares", "timed", "was_scanned", "workers",
+        "absent", "absent_from", "awaits_filter", "confirmed", "confirming", "dispatch", "freed_after", "grace_s",
+        "idle", "leaving", "name", "part", "pooled", "reconfigured", "scope", "sessions", "shares", "timed",
+        "was_scanned", "workers",
     )  # fmt: skip
 
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
@@ -105,6 +107,7 @@ class GroupConsumers:
         self.dispatch.scanner.examined_end = self.examined_end
         self.workers: dict[tuple[str, int | None], Consumer] = {}
         self.absent: dict[str, float] = {}
+        self.absent_from = float("inf")
         self.confirmed: dict[str, float] = {}
         self.confirming: dict[str, list[Callable[[int, str, float], None]]] = {}
         self.leaving: set[str] = set()

@@ -26,8 +26,8 @@ from corgi.wire.queue_messages import Work
 def do_not_wait_for_absent_workers() -> tuple[object, str, Callable[..., Any]]:
     consumers_of = LedPartitions.consumers_of
 
-    def hasty(self: LedPartitions, part: Partition, name: str) -> GroupConsumers:
-        found = consumers_of(self, part, name)
+    def hasty(self: LedPartitions, part: Partition, name: str, **options: bool) -> GroupConsumers:
+        found = consumers_of(self, part, name, **options)
         found.absent.clear()
         return found
 

@@ -196,7 +196,7 @@ class Limits(Service):
         for name in list(machine.settled.by_partition.get((log.topic, log.partition), ())):
             if self._led.is_primary_group(part, name):
                 continue
-            work = self._led.consumers_of(part, name)
+            work = self._led.consumers_of(part, name, requested=False)
             checks = self._checks.setdefault(work, _Checks())
             self.wake()
             if work.absent or work.dispatch.blocked:  # nothing may be settled until the holders are known
