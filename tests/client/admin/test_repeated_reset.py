@@ -85,19 +85,21 @@ async def test_reset_that_is_interrupted_between_rounds_is_completed(virtual_clu
         assert len(await consume(mq)) == 4
 
 
-async def time_out_between_rounds(mq, cluster, monkeypatch, to):
-    """Begin a reset whose first round outlasts its timeout."""
-
+def slow_down_next_round(cluster, monkeypatch, delay_s):
     async def apply_slowly(commands):
-        await all_applied(commands)
         monkeypatch.setattr(changes, "_all_applied", all_applied)
+        await all_applied(commands)
         delay = Future()
-        cluster.world.after(6, delay.resolve, None)
+        cluster.world.after(delay_s, delay.resolve, None)
         await delay
 
     all_applied = changes._all_applied
     monkeypatch.setattr(changes, "ROUND_UNITS_MAX", 1)
     monkeypatch.setattr(changes, "_all_applied", apply_slowly)
+
+
+async def time_out_between_rounds(mq, cluster, monkeypatch, to):
+    slow_down_next_round(cluster, monkeypatch, 6)
     with pytest.raises(corgi.CorgiError):
         await mq.groups.reset("g", "t", to, timeout="2s")
 
@@ -112,6 +114,19 @@ async def test_reset_that_has_begun_is_completed_after_its_timeout(virtual_clust
 async def test_timed_out_reset_does_not_undo_a_later_reset(virtual_cluster, monkeypatch, queues):
     async with await consumed_topic(virtual_cluster, queues) as mq:
         await time_out_between_rounds(mq, virtual_cluster, monkeypatch, "latest")
+        await mq.groups.reset("g", "t", "earliest")
+        await asyncio.sleep(10)
+        assert len(await consume(mq)) == 4
+
+
+async def test_timed_out_reset_holds_its_partitions_after_another_reset_ends(virtual_cluster, monkeypatch, queues):
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        await mq.topics.create("other", partitions=1, queues=queues)
+        slow_down_next_round(virtual_cluster, monkeypatch, 1)
+        other = asyncio.create_task(mq.groups.reset("g", "other", "latest"))
+        await asyncio.sleep(0.3)
+        await time_out_between_rounds(mq, virtual_cluster, monkeypatch, "latest")
+        await other
         await mq.groups.reset("g", "t", "earliest")
         await asyncio.sleep(10)
         assert len(await consume(mq)) == 4

@@ -115,15 +115,14 @@ class Coordinator(Service):
         """Keep a group from ``group`` during a change, so that a joining member meets it."""
         name = group.name
         term = self._terms.begun(name)
-        temporary = name not in term.groups
         term.groups[name] = group
         self._mark(term, name)
         try:
             yield
         finally:
             self.touch(name)
-            unused = not (group.members or group.epoch or group.unsaved or name in term.saving)
-            if temporary and unused and term.groups.get(name) is group:
+            unused = not (group.members or group.epoch or group.unsaved or group.barred or name in term.saving)
+            if unused and term.groups.get(name) is group:
                 del term.groups[name]
 
     async def query_progress(self, client: ClientSession | None, name: str) -> GroupProgress:
