@@ -163,7 +163,7 @@ def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:
             raise CorgiError("overloaded")
         state.settled.put(key, copied_set(present or Settled(), item, log.end, state.elapsed_ms))
         if isinstance(item, Retries) and item.lease_flags:
-            state.settled.changed.occupied.setdefault(key, False)
+            state.settled.changed.occupied[key] = None
     elif isinstance(item, CopiedSchedule):
         _copy_schedule(state, log, item)
     elif isinstance(item, DedupRows):

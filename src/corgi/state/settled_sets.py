@@ -56,7 +56,7 @@ class Changes:
         self.sets: dict[SettledKey, None] = {}
         self.reset: dict[SettledKey, None] = {}  # reset or deleted
         self.restarted: dict[tuple[TopicId, int], None] = {}  # partitions that were frozen, or deliver jobs again
-        self.occupied: dict[SettledKey, bool] = {}  # the leader must time their sessions or leases; True for a deletion
+        self.occupied: dict[SettledKey, None] = {}  # the leader must time their sessions or leases
         self.reopened: deque[tuple[SettledKey, tuple[int, ...]]] = deque(maxlen=SETS_MAX)
         self.unlocked: deque[tuple[SettledKey, Settlement]] = deque(maxlen=SETS_MAX)  # settled with ``if_locked``
         self.overtaken: deque[Overtaken] = deque(maxlen=SETS_MAX)
@@ -200,7 +200,7 @@ class SettledSets:
         elapsed_ms: int,
     ) -> Settled:
         if settlement.resets == SESSION_PROBE.resets:
-            self.changed.occupied[key] = True
+            self.changed.occupied[key] = None
         raises_floor = present is not None or level >= levels.LARGE_RETRY_TABLES  # level 2 leaves that of a new set
         if present is None:
             present = self._create(key, settlement, log, level, elapsed_ms)
@@ -223,7 +223,7 @@ class SettledSets:
         if (present.cancelled or settlement.cancelled) and level >= levels.SETTLEMENT_FIELDS:
             after = _with_cancelled_sessions(after, settlement)
         if settlement.lease_flags:
-            self.changed.occupied.setdefault(key, False)
+            self.changed.occupied[key] = None
         if settlement.reopened:
             self.changed.reopened.append((key, settlement.reopened))
         return after._replace(tries=after.tries.updated(locks)) if locks else after
@@ -239,7 +239,7 @@ class SettledSets:
 
     def _stage_deletion(self, key: SettledKey, present: Settled | None) -> None:
         if present is not None and present.workers:
-            self.changed.occupied[key] = True
+            self.changed.occupied[key] = None
             raise CorgiError("group-not-empty", f"consumer group {key.group!r} still has workers")
         self.changed.reset[key] = None
 

@@ -192,7 +192,16 @@ async def test_new_leader_starts_the_timeouts_of_many_partitions_in_steps(mq, na
     assert max(starts_by_event.values()) <= partitions // 2
 
 
-@pytest.mark.parametrize("background_work", ["none", "queue limit", "last attempt", "filter"])
+@pytest.mark.parametrize(
+    "background_work",
+    [
+        "none",
+        "queue limit",
+        "last attempt",
+        "filter",
+        pytest.param("replayed deletion", marks=pytest.mark.virtual_cluster(nodes=1)),
+    ],
+)
 async def test_jobs_run_once_if_workers_reach_a_restarted_cluster_late(mq, name, virtual_cluster, background_work):
     async def handle(message):
         starts[message.value] += 1
@@ -210,7 +219,10 @@ async def test_jobs_run_once_if_workers_reach_a_restarted_cluster_late(mq, name,
     await asyncio.sleep(1)
     for number in range(6):
         await mq.publish(name, str(number), headers={"type": "paid"})
-    await asyncio.sleep(1)
+    if background_work == "replayed deletion":
+        with pytest.raises(corgi.CorgiError, match="still has workers"):
+            await mq.groups.delete("g")
+    await asyncio.sleep(3)
     for node in nodes:
         virtual_cluster.nodes.kill(node)
     virtual_cluster._connections.unreachable.update(nodes)

@@ -288,14 +288,13 @@ class LedPartitions(Service):
             self._resting.watch(work, now)
         return work
 
-    def view_of(self, part: Partition, name: str) -> GroupConsumers:
+    def view_of(self, part: Partition, name: str, *, requested: bool = True) -> GroupConsumers:
         """Like ``consumers_of``, with the newest settled set. Nothing is kept for a group that does not exist."""
         key = SettledKey(name, part.log.topic, part.log.partition)
         if self._host.groups[part.group].machine.settled.find(key) is None:
             return GroupConsumers(part, name, self.settled(part, name))
-        work = self.find_consumers(key) or self.consumers_of(part, name)
-        work.absent_from = min(work.absent_from, self._host.clock.now())
-        return work
+        work = self.find_consumers(key)
+        return self.consumers_of(part, name, requested=requested) if work is None or work.absent else work
 
     def settled(self, part: Partition, name: str) -> Settled:
         """Return a consumer group's settled set, as last applied."""
@@ -360,7 +359,9 @@ class LedPartitions(Service):
         for refiltered in self.when_refiltered if changed.refiltered else ():
             refiltered(group)
         while changed.occupied:
-            self._start_timeouts(group, *changed.occupied.popitem())
+            key, _ = changed.occupied.popitem()
+            part = self.partitions.get((key.topic, key.partition))  # until it is current, the request may be an old one
+            self._start_timeouts(group, key, requested=part is not None and part.current)
         if unkeyed := self._unkeyed.get(group.id):
             for part, end in list(unkeyed.items()):
                 if not part.log.open:
@@ -395,7 +396,7 @@ class LedPartitions(Service):
         changed.reopened.clear()
         changed.unlocked.clear()
 
-    def _start_timeouts(self, group: PaxosGroup, key: SettledKey, requested: bool) -> None:
+    def _start_timeouts(self, group: PaxosGroup, key: SettledKey, *, requested: bool) -> None:
         """Start the timeouts of a consumer group's sessions and leases, which may be from an earlier leader."""
 
         def start(part: Partition) -> None:

@@ -282,7 +282,7 @@ class _Waker:
     async def _end_postponements(self, log: PartitionLog, offsets: list[Offset]) -> None:
         led = self._service.led
         async with led.leading(log.topic, log.partition) as part:
-            consumers = led.view_of(part, log.settings.results_group)
+            consumers = led.view_of(part, log.settings.results_group, requested=False)
             consumers.require_holders()
             entries = consumers.dispatch.settled.tries.among(sorted(offsets))
             attempts = {
