@@ -10,6 +10,7 @@ import corgi
 from corgi.base import awaited_jobs, levels
 from corgi.base.awaited_jobs import BLOCK, awaited_key, decode_awaited, encode_awaited
 from corgi.broker.queues.job_counts import JobCensus
+from corgi.broker.queues.outcomes import wake_ups
 from corgi.broker.trace.submitted_jobs import Ending
 from corgi.client.consume.handlers import batch_callbacks
 from corgi.client.consume.handlers.batch_callbacks import BatchCallbacks
@@ -387,3 +388,28 @@ async def test_partition_without_a_leader_leaves_slots_for_callbacks(virtual_clu
         await asyncio.sleep(12)
         await mq.queues.resume(TOPIC, group=GROUP, key=keys[0])
         assert (await last.result("2s")).failed == {}
+
+
+async def test_wake_up_keeps_the_session_of_a_late_worker(virtual_cluster, monkeypatch):
+    async def wake_none(*_):
+        pass
+
+    mq = await connected(virtual_cluster, partitions=1)
+    batch = await asleep(mq, "a")
+    topic = (await mq.topics.describe(BATCHES)).id
+    async with working(mq, upper):
+        await asyncio.sleep(1)
+        nodes = list(virtual_cluster.nodes.up())
+        with monkeypatch.context() as until_the_restart:
+            until_the_restart.setattr(wake_ups._Waker, "_end_postponements", wake_none)
+            await mq.job(batch.jobs[0]).cancel()
+            for node in nodes:
+                virtual_cluster.nodes.kill(node)
+        virtual_cluster._connections.unreachable.update(nodes)
+        virtual_cluster.nodes.start_all()
+        await asyncio.sleep(20)
+        led = [node.services.led_partitions.partitions.get((topic, 0)) for node in nodes_of(virtual_cluster)]
+        awaited = [len(part.works[GROUP].absent) for part in led if part is not None]
+        virtual_cluster.heal()
+        assert list((await batch.result("30s")).failed) == [0]
+    assert awaited == [1]
