@@ -9,6 +9,8 @@ from corgi.base.errors import NOT_LEADER
 from corgi.base.queue_controls import ControlChange
 from corgi.wire.queue_messages import (
     ControlQueues,
+    FindQueues,
+    FindQueuesReply,
     PurgeQueues,
     SettleMessages,
     SettleMessagesReply,
@@ -60,6 +62,17 @@ def test_a_deposed_leader_does_not_call_its_successors_message_missing() -> None
     world.send(old, first, SettleMessages(TOPIC, 0, "app", (0,)))
     world.reconnect(old)
     assert [reply.error for reply in first.replies if isinstance(reply, SettleMessagesReply)] == [NOT_LEADER]
+
+
+@pytest.mark.parametrize("asked", [{"queue": b"k"}, {}, {"after": b""}], ids=["one", "longest", "page"])
+def test_a_deposed_leader_does_not_report_a_queue_as_empty(asked: dict[str, bytes]) -> None:
+    world = QueueCluster()
+    first = world.attach("A")
+    old = world.isolate_leader()
+    world.publish(b"k")
+    world.send(old, first, FindQueues(TOPIC, 0, GROUP, **asked))
+    world.reconnect(old)
+    assert [reply.error for reply in first.replies if isinstance(reply, FindQueuesReply)] == [NOT_LEADER]
 
 
 def test_a_stale_death_charges_no_attempt() -> None:

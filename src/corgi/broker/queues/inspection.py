@@ -35,9 +35,10 @@ class Inspection(Service):
     @handles(FindQueues, permission=views_jobs)
     async def find(self, client: ClientSession, message: FindQueues) -> FindQueuesReply:
         """Reply once the key index covers everything that was published before the request."""
-        began = self._host.clock.now()
         async with self._led.leading(message.topic, message.partition) as part:
             index_of(part)
+            await self._led.barrier(part)
+            began = self._host.clock.now()
             listing = await run_task(partial(self._find, part, message, began), part.wake)
         resume = None
         if message.after is not None:
