@@ -122,10 +122,11 @@ def _settled(copies: Sequence[Group], view: View) -> bool:
 
 
 def _in_doubt(copies: Mapping[NodeId, Group]) -> list[NodeId]:
-    """Return the members of a memory group that do not participate, if the group has no voting majority."""
+    """Return the members of a memory group that do not participate, if the others cannot elect a leader."""
     latest = max(copies.values(), key=lambda one: (not one.is_absent, one.machine.replica_set.slot))
     acceptors = {node: copies[node].replica.acceptor for node in latest.replica.members.nodes if node in copies}
-    if sum(acceptor.voting for acceptor in acceptors.values()) >= latest.replica.members.majority:
+    lacks_value = any((one := copies[node].replica.proposer.candidate) and one.waits for node in acceptors)
+    if sum(acceptor.voting for acceptor in acceptors.values()) >= latest.replica.members.majority and not lacks_value:
         return []
     return [node for node, acceptor in acceptors.items() if not acceptor.answers]
 
@@ -323,7 +324,7 @@ class Cluster:
     def watch_memory(self, stuck: bool = False) -> None:
         """Act as the operator of memory groups, once a second.
 
-        If a memory group has no voting majority twice in a row although all nodes run, restart its recovering members
+        If a memory group cannot elect a leader twice in a row although all nodes run, restart its recovering members
         with the loss accepted. Once must be enough, and further restarts would interrupt a slow recovery.
         """
         first = self.options.groups

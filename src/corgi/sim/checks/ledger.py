@@ -261,6 +261,8 @@ class Ledger:
             if tenure is not None and tenure.lossy and (group.id, tenure.ballot) not in self._lossy_seen:
                 self._lossy_seen.add((group.id, tenure.ballot))
                 self.restarted_with_loss(process, group.id, Slot(min(tenure.flights, default=tenure.next_slot)))
+            if tenure is not None and tenure.doubt:  # a ballot that the others let it win is a fresh one
+                self.messages.granted.setdefault((*process.peer_losses(process.id, number), number), tenure.ballot)
             if group.founders and number not in founded:
                 self._group_created(process, number, group.founders)
             prefix = replica.learner.prefix
