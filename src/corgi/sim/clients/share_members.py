@@ -9,6 +9,7 @@ fetches from the new one.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from corgi.base import errors
@@ -133,13 +134,16 @@ class ShareGroup:
         asked_at: float,
         *,
         resent: bool = False,
+        answered: Collection[int] = (),
     ) -> None:
         """Check that the leader of ``ballot`` sends a member its locked messages before any others.
 
         ``resent`` covers the messages that an earlier leader locked for a response that it never sent.
+        ``answered`` has the offsets that the same request has acknowledged, which the leader must not send again.
         """
         granted, tries = self._granted.setdefault(member, {}), self._locks(partition)
         earlier = [offset for offset, one in granted.items() if one.ballot < ballot and one.lock == tries.get(offset)]
+        earlier = [offset for offset in earlier if offset not in answered]
         passed_over = not resent and not any(offset in granted for offset in offsets)
         self.context.tally.judge("share-stalled", 0 if passed_over else len(earlier))
         for at in earlier if passed_over else ():
@@ -304,14 +308,14 @@ class ShareMember(Client):
         request = ShareRequest(SHARE_GROUP, self.identity, epoch, (part,), (), epoch >= 0, most, 1 << 16, WAIT_S)
         asked_at = self.world.now
         keys = {offset: self._has.pop(offset) for offset in kinds}
+        fetched = partial(self.group.fetched, request.member, self.partition, answered=kinds)
 
         def ask(node: Any, done: Any) -> None:
             def answered(parts: Sequence[SharePart]) -> None:
                 for one in parts:
                     if one.acquired and one.share is not None:
                         offsets = [at for some in one.acquired for at in range(some.first, some.last + 1)]
-                        ballot, resent = one.share.at.part.ballot, one.resent
-                        self.group.fetched(request.member, self.partition, offsets, ballot, asked_at, resent=resent)
+                        fetched(offsets, one.share.at.part.ballot, asked_at, resent=one.resent)
                 done(parts)
 
             try:
