@@ -43,6 +43,7 @@ class QueueMessage(Delivered[Any], gc=True):
     state: int = RESERVED
     handed_over: bool = False  # it was settled or extended with its receipt
     rejected: bool = False  # the leader was asked to dead-letter it
+    committing: bool = False  # its handler has ended, and its results are being stored
     lapsed: bool = False  # it has started, and may since have been delivered to another consumer
 
     @property

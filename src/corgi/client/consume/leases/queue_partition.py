@@ -224,11 +224,15 @@ class QueuePartition(HeldMessages):
 
     def lapsed(self) -> None:
         with self._starting:
-            dropped = self._drop([one for one in self.open.values() if not (one.state and self._events.survives(one))])
+            dropped = self._drop([one for one in self.open.values() if not self._survives(one)])
             for message in self.open.values():
                 message.lapsed = True
         self._events.lost(self, dropped)
         self._events.lapsed()
+
+    def _survives(self, message: QueueMessage) -> bool:
+        """A settlement is sent until it is answered, and would free the key of a redelivery that is still running."""
+        return message.committing or message.rejected or bool(message.state and self._events.survives(message))
 
     def withdraw(self) -> None:
         with self._starting:

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, 
 from functools import partial
 from itertools import groupby, repeat
 from operator import attrgetter
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, cast
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
@@ -284,6 +284,7 @@ class QueueSource:
     async def commit(
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
     ) -> None:
+        cast("QueueMessage", message).committing = True
         if self._needs_two_phases(message, results):
             await self._commit_in_two_phases(message, results)
         elif await self._commit(message, results, None if failure is None else failure.error):
