@@ -31,3 +31,40 @@ async def test_finished_job_is_not_repeated_after_an_outage(mq, virtual_cluster,
     totals = await mq.run(handle, "t", group="g", semantics="exactly_once", attempts=1, until_idle=True)
     assert starts == [b"first", b"second"]
     assert totals.dead == (2 if ending == "dead letter" else 0)
+
+
+def disconnect(client, cluster, outage_s):
+    async def refuse(address):
+        await asyncio.sleep(0.01)
+        shell._dial_failed(address, corgi.CorgiError("unreachable"))
+
+    shell = client._shell
+    shell._dial = refuse
+    for transport in shell.transports:
+        transport.abort()
+    cluster.world.after(outage_s, delattr, shell, "_dial")
+
+
+@pytest.mark.parametrize("outage_s", [8, 25])
+@pytest.mark.parametrize("semantics", ["at_least_once", "exactly_once"])
+async def test_late_rejection_spares_a_job_that_another_worker_runs(mq, virtual_cluster, semantics, outage_s):
+    async def reject(message):
+        await asyncio.sleep(1)
+        disconnect(first, virtual_cluster, outage_s)
+        message.reject("the database is unreachable")
+
+    async def succeed(message):
+        await asyncio.sleep(30)
+        finished.append(message.value)
+
+    finished, stop = [], asyncio.Event()
+    await mq.topics.create("t", queues=True, partitions=1)
+    await mq.publish("t", b"job", key="a")
+    async with corgi.connect(virtual_cluster.servers) as first, asyncio.TaskGroup() as runs:
+        runs.create_task(first.run(reject, "t", group="g", semantics=semantics, stop=stop))
+        await asyncio.sleep(2)
+        runs.create_task(mq.run(succeed, "t", group="g", semantics=semantics, stop=stop))
+        await asyncio.sleep(70)
+        stop.set()
+    assert finished == [b"job"]
+    assert (await mq.queues.stats("t", group="g")).dead == 0

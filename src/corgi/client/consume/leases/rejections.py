@@ -43,6 +43,8 @@ class Rejections:
                 partition.advance((message,))
         elif is_passing(error) or error.code == "closed":
             raise error.copy()
+        elif error.code == "not-delivered" and message.lapsed and partition.has(message):
+            partition.release(message, lambda _: None)  # another worker has it, so the caller must not write the letter
         return error is None
 
     def close(self) -> None:
