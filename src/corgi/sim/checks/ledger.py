@@ -261,8 +261,8 @@ class Ledger:
             if tenure is not None and tenure.lossy and (group.id, tenure.ballot) not in self._lossy_seen:
                 self._lossy_seen.add((group.id, tenure.ballot))
                 self.restarted_with_loss(process, group.id, Slot(min(tenure.flights, default=tenure.next_slot)))
-            if tenure is not None and tenure.doubt:  # a ballot that the others let it win is a fresh one
-                self.messages.granted.setdefault((*process.peer_losses(process.id, number), number), tenure.ballot)
+            if tenure is not None and tenure.doubt:
+                self._check_own_ballot(process, number, tenure.ballot)
             if group.founders and number not in founded:
                 self._group_created(process, number, group.founders)
             prefix = replica.learner.prefix
@@ -280,6 +280,11 @@ class Ledger:
                 if group.machine.applied > prefix:
                     text = f"node {process.id} applied {group.machine.applied} of group {number}, chosen {prefix}"
                     self.findings.violate("chosen-without-quorum", text, Focus(process.id, number))
+
+    def _check_own_ballot(self, process: ObservedProcess, group: GroupId, ballot: Ballot) -> None:
+        """Let a recovering node vote from its own ballot on, if a majority of the others has promised it."""
+        if len(self.messages.promisers.get((group, ballot), ())) >= process.node.groups[group].replica.members.majority:
+            self.messages.granted.setdefault((*process.peer_losses(process.id, group), group), ballot)
 
     def _group_created(self, process: ObservedProcess, group: GroupId, founders: tuple[NodeId, ...]) -> None:
         """Register a new Paxos group, in which earlier disk losses do not matter."""

@@ -21,6 +21,7 @@ class MessageChecks:
     def __init__(self, memory: range, votes: Votes, findings: Findings) -> None:
         # (node, loss count, group) -> first allowed ballot
         self.granted: dict[tuple[NodeId, int, GroupId], Ballot] = {}
+        self.promisers: dict[tuple[GroupId, Ballot], set[NodeId]] = {}  # in memory groups, without lossy ones
         self._memory = memory
         self._votes = votes
         self._findings = findings
@@ -55,6 +56,8 @@ class MessageChecks:
             if process.memory.promised.get(message.group, 0) < message.ballot:
                 text = f"node {process.id} sends {message} without a synced promise"
                 self._findings.violate("answer-not-durable", text, Focus(process.id, message.group))
+            if isinstance(message, Promise) and message.group in self._memory and not message.lossy:
+                self.promisers.setdefault((message.group, message.ballot), set()).add(process.id)
             self._check_doubt(process, message.group, message.ballot)
         elif isinstance(message, SlotRead):
             ballots = self._votes.slots.get((message.group, message.slot))
