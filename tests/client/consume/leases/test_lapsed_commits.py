@@ -31,6 +31,8 @@ async def test_finished_job_is_not_repeated_after_an_outage(mq, virtual_cluster,
     totals = await mq.run(handle, "t", group="g", semantics="exactly_once", attempts=1, until_idle=True)
     assert starts == [b"first", b"second"]
     assert totals.dead == (2 if ending == "dead letter" else 0)
+    stored = await mq.run(lambda _: None, "results", group="count", start="earliest", until_idle=True)
+    assert stored.handled == (16 if ending == "two-phase result" else 0)
 
 
 def disconnect(client, cluster, outage_s):
