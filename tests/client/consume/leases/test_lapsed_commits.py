@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
 
 @pytest.mark.parametrize("outage_s", [12, 12.3, 12.6, 20])
-@pytest.mark.parametrize("ending", ["result", "two-phase result", "dead letter"])
+@pytest.mark.parametrize("ending", ["no result", "two-phase result", "dead letter"])
 async def test_finished_job_is_not_repeated_after_an_outage(mq, virtual_cluster, ending, outage_s):
     async def handle(message):
         starts.append(message.value)
