@@ -7,10 +7,14 @@ import pytest
 
 import corgi
 from corgi.broker.consumers import changes
+from corgi.broker.consumers.classic.member import Join
+from corgi.broker.consumers.protocol import encode_subscription
 from corgi.broker.service.futures import Future
 from corgi.client.admin import groups
+from corgi.kafka.errors import Code, group_code_of
 from corgi.state import dedup
 from corgi.wire.group_messages import ResetGroup
+from fake_connection import Connection
 
 pytestmark = pytest.mark.parametrize("queues", [False, True], ids=["plain", "queues"])
 
@@ -130,6 +134,24 @@ async def test_timed_out_reset_holds_its_partitions_after_another_reset_ends(vir
         await mq.groups.reset("g", "t", "earliest")
         await asyncio.sleep(10)
         assert len(await consume(mq)) == 4
+
+
+async def test_kafka_member_joins_only_after_a_timed_out_reset_has_ended(virtual_cluster, monkeypatch, queues):
+    async def join():
+        node = virtual_cluster.nodes.process_of(virtual_cluster.nodes.up()[0]).node
+        protocols = (("range", encode_subscription(["t"])),)
+        request = Join("", "", "kafka", "host", 60_000, 60_000, "consumer", protocols, takes_ids=False)
+        joined = asyncio.get_running_loop().create_future()
+        node.driver.start(node.services.classic.join(Connection(), "g", request)).when_done(joined.set_result)
+        return (await joined).result()
+
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        await time_out_between_rounds(mq, virtual_cluster, monkeypatch, "earliest")
+        with pytest.raises(corgi.CorgiError, match="being reset") as refusal:
+            await join()
+        assert group_code_of(refusal.value.kind.number) == Code.COORDINATOR_NOT_AVAILABLE
+        await asyncio.sleep(10)
+        assert not (await join()).error
 
 
 async def test_timed_out_reset_does_not_undo_a_later_deletion(virtual_cluster, monkeypatch, queues):
