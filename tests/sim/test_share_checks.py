@@ -78,7 +78,7 @@ def test_a_lock_from_an_unsent_response_may_come_first(group: Any) -> None:
 def test_a_rejected_message_is_passed_over_only_in_the_response_to_its_rejection(group: Any) -> None:
     group.topic.record(0).settled[SHARE_GROUP] = Settled(tries=NO_RETRIES.updated([(1, Try(9, 1, holder=3))]))
     group.fetched("one", 0, [1], 1, 10.0)
-    group.fetched("one", 0, [2], 2, 10.0, answered=[1])
+    group.fetched("one", 0, [2], 2, 10.0, rejected=[1])
     assert not group.found
     group.fetched("one", 0, [3], 3, 10.0)
     assert group.found == ["share-stalled"]

@@ -125,8 +125,10 @@ def _in_doubt(copies: Mapping[NodeId, Group]) -> list[NodeId]:
     """Return the members of a memory group that do not participate, if the others cannot elect a leader."""
     latest = max(copies.values(), key=lambda one: (not one.is_absent, one.machine.replica_set.slot))
     acceptors = {node: copies[node].replica.acceptor for node in latest.replica.members.nodes if node in copies}
-    lacks_value = any((one := copies[node].replica.proposer.candidate) and one.waits for node in acceptors)
-    if sum(acceptor.voting for acceptor in acceptors.values()) >= latest.replica.members.majority and not lacks_value:
+    voters = sum(latest.replica.members.bit[node] for node, acceptor in acceptors.items() if acceptor.voting)
+    candidates = filter(None, [copies[node].replica.proposer.candidate for node in acceptors])
+    no_voter_has_value = any(one.waits and one.mask & voters == voters for one in candidates)
+    if voters.bit_count() >= latest.replica.members.majority and not no_voter_has_value:
         return []
     return [node for node, acceptor in acceptors.items() if not acceptor.answers]
 

@@ -134,16 +134,16 @@ class ShareGroup:
         asked_at: float,
         *,
         resent: bool = False,
-        answered: Collection[int] = (),
+        rejected: Collection[int] = (),
     ) -> None:
         """Check that the leader of ``ballot`` sends a member its locked messages before any others.
 
         ``resent`` covers the messages that an earlier leader locked for a response that it never sent.
-        ``answered`` has the offsets that the same request has acknowledged, which the leader must not send again.
+        ``rejected`` has the offsets that the same request has rejected, which the leader must not send again.
         """
         granted, tries = self._granted.setdefault(member, {}), self._locks(partition)
         earlier = [offset for offset, one in granted.items() if one.ballot < ballot and one.lock == tries.get(offset)]
-        earlier = [offset for offset in earlier if offset not in answered]
+        earlier = [offset for offset in earlier if offset not in rejected]
         passed_over = not resent and not any(offset in granted for offset in offsets)
         self.context.tally.judge("share-stalled", 0 if passed_over else len(earlier))
         for at in earlier if passed_over else ():
@@ -308,7 +308,8 @@ class ShareMember(Client):
         request = ShareRequest(SHARE_GROUP, self.identity, epoch, (part,), (), epoch >= 0, most, 1 << 16, WAIT_S)
         asked_at = self.world.now
         keys = {offset: self._has.pop(offset) for offset in kinds}
-        fetched = partial(self.group.fetched, request.member, self.partition, answered=kinds)
+        rejected = [offset for offset, kind in kinds.items() if kind == REJECT]
+        fetched = partial(self.group.fetched, request.member, self.partition, rejected=rejected)
 
         def ask(node: Any, done: Any) -> None:
             def answered(parts: Sequence[SharePart]) -> None:
