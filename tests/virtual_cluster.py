@@ -102,6 +102,15 @@ class VirtualCluster:
         outcome = asyncio.run_coroutine_threadsafe(coroutine, self._new_loop())
         return asyncio.wrap_future(outcome, loop=self._main)
 
+    def outage(self, seconds: float = 0.0) -> None:
+        """Kill all nodes now, and start them after this time. The call does not wait."""
+        for node in self.nodes.up():
+            self.nodes.kill(node)
+        if seconds:
+            self.world.after(seconds, self.nodes.start_all)
+        else:
+            self.nodes.start_all()
+
     def stall(self, seconds: float) -> None:
         """Block the calling process, like a suspended one. The nodes and the other processes continue."""
         loop = asyncio.get_running_loop()

@@ -150,9 +150,7 @@ async def test_new_leader_spares_a_running_job_from_a_first_filter(mq, virtual_c
     await publish(mq, ["new", "old", "paid"])
     async with mq.receiver("orders", group="mail", prefetch=1) as receiver:
         running = await anext(receiver)
-        for node in virtual_cluster.nodes.up():
-            virtual_cluster.nodes.kill(node)
-        virtual_cluster.nodes.start_all()
+        virtual_cluster.outage()
         setting = virtual_cluster.spawn(set_filter())
         virtual_cluster.stall(4)
         await setting

@@ -156,9 +156,7 @@ async def test_raised_and_lowered_key_concurrency_holds(mq, name, virtual_cluste
 
 async def test_lease_renewed_between_two_restarts_holds_its_key(mq, name, virtual_cluster):
     async def restart():
-        for node in virtual_cluster.nodes.up():
-            virtual_cluster.nodes.kill(node)
-        virtual_cluster.nodes.start_all()
+        virtual_cluster.outage()
         await asyncio.sleep(5)
 
     await topic_with(mq, name, *JOBS)

@@ -108,11 +108,8 @@ async def test_restored_lease_keeps_its_attempt_limit(mq, name, virtual_cluster,
 async def test_last_attempt_that_expires_during_an_outage_is_dead(mq, name, virtual_cluster):
     await topic_with(mq, name, ("a", b"job"))
     await mq.leases.receive(name, attempts=1, lease="5s", **G)
-    for node in virtual_cluster.nodes.up():
-        virtual_cluster.nodes.kill(node)
-    await asyncio.sleep(10)
-    virtual_cluster.nodes.start_all()
-    await asyncio.sleep(20)
+    virtual_cluster.outage(10)
+    await asyncio.sleep(30)
     assert (await mq.queues.stats(name, **G)).dead == 1
 
 
@@ -163,9 +160,7 @@ async def test_only_worker_finishes_its_job_after_its_session_ended_at_a_new_lea
     async with mq.receiver(name, attempts=attempts, **G) as messages:
         first = await anext(messages)
         await asyncio.sleep(1)
-        for node in virtual_cluster.nodes.up():
-            virtual_cluster.nodes.kill(node)
-        virtual_cluster.nodes.start_all()
+        virtual_cluster.outage()
         virtual_cluster.stall(RETURN_S + 20)
         first.ack()
         await mq.publish(name, b"second", key=key)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import corgi
+from corgi.client.consume.leases.queue_source import QueueSource
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
@@ -16,9 +17,7 @@ async def test_finished_job_is_not_repeated_after_an_outage(mq, virtual_cluster,
         starts.append(message.value)
         if starts == [b"first"]:
             await asyncio.sleep(1)
-            for node in virtual_cluster.nodes.up():
-                virtual_cluster.nodes.kill(node)
-            virtual_cluster.world.after(outage_s, virtual_cluster.nodes.start_all)
+            virtual_cluster.outage(outage_s)
         if ending == "dead letter":
             raise ValueError("invalid")
         partitions = range(8 if ending == "two-phase result" else 0)
@@ -33,6 +32,25 @@ async def test_finished_job_is_not_repeated_after_an_outage(mq, virtual_cluster,
     assert totals.dead == (2 if ending == "dead letter" else 0)
     stored = await mq.run(lambda _: None, "results", group="count", start="earliest", until_idle=True)
     assert stored.handled == (16 if ending == "two-phase result" else 0)
+
+
+@pytest.mark.parametrize("outage_s", [12, 12.3, 12.6, 20])
+async def test_one_phase_result_is_stored_once_after_an_outage(mq, virtual_cluster, outage_s):
+    async def handle(message):
+        starts.append(message.value)
+        if starts == [b"first"]:
+            await asyncio.sleep(1)
+            virtual_cluster.outage(outage_s)
+        return corgi.Message(topic="results", value=message.value)
+
+    starts = []
+    await mq.topics.create("t", queues=True, partitions=1)
+    await mq.topics.create("results", partitions=1, colocate_with="t")
+    await mq.publish_many("t", [("a", b"first"), ("a", b"second")])
+    totals = await mq.run(handle, "t", group="g", semantics="exactly_once", until_idle=True)
+    assert totals.two_phase == 0
+    assert starts == [b"first", b"second"]
+    assert [result.value async for result in mq.replay("results")] == starts
 
 
 def disconnect(client, cluster, outage_s):
@@ -70,3 +88,29 @@ async def test_late_rejection_spares_a_job_that_another_worker_runs(mq, virtual_
         stop.set()
     assert finished == [b"job"]
     assert (await mq.queues.stats("t", group="g")).dead == 0
+
+
+@pytest.mark.parametrize("outage_s", [8, 25])
+async def test_at_most_once_job_runs_once_if_its_first_acknowledgement_is_late(
+    mq, virtual_cluster, monkeypatch, outage_s
+):
+    async def acknowledge_late(source, message):
+        monkeypatch.setattr(QueueSource, "ack_first", ack_first)
+        disconnect(first, virtual_cluster, outage_s)
+        return await ack_first(source, message)
+
+    async def handle(message):
+        starts.append(message.value)
+
+    starts, stop, ack_first = [], asyncio.Event(), QueueSource.ack_first
+    monkeypatch.setattr(QueueSource, "ack_first", acknowledge_late)
+    await mq.topics.create("t", queues=True, partitions=1)
+    await mq.publish("t", b"job", key="a")
+    async with corgi.connect(virtual_cluster.servers) as first, asyncio.TaskGroup() as runs:
+        runs.create_task(first.run(handle, "t", group="g", semantics="at_most_once", stop=stop))
+        await asyncio.sleep(2)
+        assert starts == []
+        runs.create_task(mq.run(handle, "t", group="g", semantics="at_most_once", stop=stop))
+        await asyncio.sleep(70)
+        stop.set()
+    assert starts == [b"job"]

@@ -63,6 +63,23 @@ async def test_suspects_in_the_inbox_survive_the_crashes_of_a_poison_message(mq,
     assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"0"]
 
 
+@pytest.mark.virtual_cluster(nodes=3)
+async def test_crash_during_a_change_of_leader_costs_a_poison_message_no_attempt(mq, name, virtual_cluster):
+    await fill(mq, name, 1)
+    attempts = []
+    for leader_changes in (True, False, False):
+        dying = await corgi.connect(mq.servers)
+        [poison] = await dying.receiver(name, group="g", attempts=2).receive()
+        attempts.append(poison.attempt)
+        await asyncio.sleep(1)  # the leader hears of the start
+        if leader_changes:
+            virtual_cluster.outage()
+        dying._shell.kill()
+    assert attempts == [1, 1, 2]
+    await asyncio.sleep(10)
+    assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"0"]
+
+
 async def test_poison_backlog_uses_up_the_attempts_of_a_healthy_job(mq, name):
     """The job 0 is healthy but slow. Each of the others crashes its worker, until the handler is repaired."""
     finished, dead = [], []
