@@ -90,6 +90,28 @@ async def test_late_rejection_spares_a_job_that_another_worker_runs(mq, virtual_
     assert (await mq.queues.stats("t", group="g")).dead == 0
 
 
+@pytest.mark.parametrize("verdict", ["reject", "retry"])
+async def test_receiver_learns_that_its_late_dead_letter_was_refused(mq, virtual_cluster, verdict):
+    async def succeed(message):
+        await asyncio.sleep(40)
+        stop.set()
+
+    stop = asyncio.Event()
+    await mq.topics.create("t", queues=True, partitions=1)
+    await mq.publish("t", b"job", key="a")
+    async with corgi.connect(virtual_cluster.servers) as first, first.receiver("t", group="g", attempts=1) as receiver:
+        message = await anext(receiver)
+        disconnect(first, virtual_cluster, 25)
+        settlement = getattr(message, verdict)()
+        other = asyncio.create_task(mq.run(succeed, "t", group="g", stop=stop))
+        with pytest.raises(corgi.CorgiError) as refusal:
+            async with asyncio.timeout(60):
+                await settlement
+        assert refusal.value.code == "not-delivered"
+        assert (await other).handled == 1
+    assert (await mq.queues.stats("t", group="g")).dead == 0
+
+
 @pytest.mark.parametrize("outage_s", [8, 25])
 async def test_at_most_once_job_runs_once_if_its_first_acknowledgement_is_late(
     mq, virtual_cluster, monkeypatch, outage_s

@@ -354,10 +354,8 @@ class QueuePartition(HeldMessages):
 
     def release(self, message: Any, then: Watcher) -> None:
         """Return a leased message, and the rest of its queue, without counting an attempt."""
-        returned = message.with_followers()
-        self.forget(returned)
         self._release_watchers.append(then)
-        self._events.left(self, {one.offset for one in returned})
+        self._drop(message.with_followers())
         self.set_credit(self.credit)
 
     def abandon(self, error: CorgiError) -> None:
