@@ -7,6 +7,7 @@ import pytest
 
 import corgi
 from corgi.broker.consumers import changes
+from corgi.broker.consumers.classic.commits import Committer, Entry
 from corgi.broker.consumers.classic.member import Join
 from corgi.broker.consumers.protocol import encode_subscription
 from corgi.broker.service.futures import Future
@@ -17,6 +18,8 @@ from corgi.wire.group_messages import ResetGroup
 from fake_connection import Connection
 
 pytestmark = pytest.mark.parametrize("queues", [False, True], ids=["plain", "queues"])
+
+NON_MEMBER = Committer("g", "", "", -1)
 
 
 async def consume(mq):
@@ -136,22 +139,40 @@ async def test_timed_out_reset_holds_its_partitions_after_another_reset_ends(vir
         assert len(await consume(mq)) == 4
 
 
-async def test_kafka_member_joins_only_after_a_timed_out_reset_has_ended(virtual_cluster, monkeypatch, queues):
-    async def join():
-        node = virtual_cluster.nodes.process_of(virtual_cluster.nodes.up()[0]).node
-        protocols = (("range", encode_subscription(["t"])),)
-        request = Join("", "", "kafka", "host", 60_000, 60_000, "consumer", protocols, takes_ids=False)
-        joined = asyncio.get_running_loop().create_future()
-        node.driver.start(node.services.classic.join(Connection(), "g", request)).when_done(joined.set_result)
-        return (await joined).result()
+async def join(services, topic):
+    protocols = (("range", encode_subscription(["t"])),)
+    request = Join("", "", "kafka", "host", 60_000, 60_000, "consumer", protocols, takes_ids=False)
+    try:
+        return [(await services.classic.join(Connection(), "g", request)).error]
+    except corgi.CorgiError as error:
+        return [error.kind.number]
+
+
+def commit(services, topic):
+    return services.classic_commits.commit(Connection(), NON_MEMBER, [Entry(topic, 1, 1, -1, "")], 5)
+
+
+def delete_offset(services, topic):
+    return services.classic_commits.forget(Connection(), NON_MEMBER, [(topic, 1, 0)], 5)
+
+
+@pytest.mark.parametrize("kafka_request", [join, commit, delete_offset])
+async def test_kafka_client_waits_until_a_timed_out_reset_has_ended(
+    virtual_cluster, monkeypatch, queues, kafka_request
+):
+    async def send():
+        node = virtual_cluster.nodes.process_of(1).node
+        topic = (await mq.topics.describe("t")).id
+        answered = asyncio.get_running_loop().create_future()
+        node.driver.start(kafka_request(node.services, topic)).when_done(answered.set_result)
+        [error] = (await answered).result()
+        return group_code_of(error)
 
     async with await consumed_topic(virtual_cluster, queues) as mq:
         await time_out_between_rounds(mq, virtual_cluster, monkeypatch, "earliest")
-        with pytest.raises(corgi.CorgiError, match="being reset") as refusal:
-            await join()
-        assert group_code_of(refusal.value.kind.number) == Code.COORDINATOR_NOT_AVAILABLE
+        assert await send() == Code.COORDINATOR_NOT_AVAILABLE
         await asyncio.sleep(10)
-        assert not (await join()).error
+        assert await send() == Code.NONE
 
 
 async def test_timed_out_reset_does_not_undo_a_later_deletion(virtual_cluster, monkeypatch, queues):

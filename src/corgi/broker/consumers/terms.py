@@ -101,6 +101,11 @@ class Term:
             text = f"the slices or protocol of {name!r} cannot change while Paxos group {min(self.unseen)} is stalled"
             raise CorgiError("no-quorum", text)
 
+    def check_no_reset(self, name: str) -> None:
+        """Raise "unsettled" while a reset of the consumer group runs, which can outlast its request."""
+        if (native := self.groups.get(name)) is not None and native.barred:
+            raise CorgiError("unsettled", f"the consumer group {name!r} is being reset")
+
     def subscribed_topics(self, name: str) -> set[str]:
         """Return the topics of a group's native, KIP-848 and classic members."""
         topics: set[str] = set()

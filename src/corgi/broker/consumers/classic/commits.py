@@ -222,6 +222,8 @@ class ClassicCommits:
 
     def _resolver(self, term: Term, who: Committer) -> _Resolver:
         """Raises CorgiError if the committer may commit nothing."""
+        if not who.member:
+            term.check_no_reset(who.group)
         coordinated = self._groups.find(term, who.group)
         native = term.groups.get(who.group) if coordinated is None and who.member else None
         if native is not None:

@@ -58,8 +58,7 @@ class ClassicGroups(Service):
         """Wait for the rebalance. Like the other requests, it raises CorgiError for a refusal outside the group."""
         term = await self._terms.attend(name, client)
         _check(request)
-        if (native := term.groups.get(name)) is not None and native.barred:
-            raise CorgiError("unsettled", f"the consumer group {name!r} is being reset")
+        term.check_no_reset(name)
         coordinated = self.find(term, name)
         topics = [topic for _, subscription in request.protocols[:1] for topic in topics_wanted(subscription)]
         if (conflict := self._shares.conflict(term, name, topics)) is not None:
