@@ -377,6 +377,15 @@ async def test_blocked_event_loop_is_reported(virtual_cluster, mq, name, caplog)
             assert caplog.text.count("the event loop was blocked for ") == warnings
 
 
+async def test_work_after_an_idle_time_is_not_reported_as_a_blocked_event_loop(virtual_cluster, mq, caplog):
+    await mq.topics.create("events")
+    await mq.topics.create("jobs", queues=True)
+    for _ in range(2):
+        await asyncio.gather(*[mq.run(print, topic, group=topic, until_idle=True) for topic in ("events", "jobs")])
+        await asyncio.sleep(20)
+    assert "the event loop was blocked" not in caplog.text
+
+
 async def test_batches_are_acknowledged_as_a_whole(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 1000)
     count = 0

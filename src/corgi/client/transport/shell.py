@@ -82,6 +82,7 @@ class Shell:
         self._scratch = _scratch_of(self.loop)
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0  # the timer's deadline; uvloop's handle does not report one that has passed
+        self._armed_at = 0.0  # can be later than the deadline, if a part of the core was idle
         self._turn_due = False
         self._ending: list[Callable[[], None]] = []
         self._closed = asyncio.Event()
@@ -302,18 +303,19 @@ class Shell:
             if self._due_at <= deadline:
                 return
             self._timer.cancel()
-        self._due_at = deadline
+        self._due_at, self._armed_at = deadline, self.loop.time()
         self._timer = self.loop.call_at(deadline, self._due)
 
     @guarded
     def _due(self) -> None:
         lateness = 0.0 if self._timer is None else self.loop.time() - self._due_at
+        blocked_s = min(lateness, self.loop.time() - self._armed_at)
         self._timer = None
-        if lateness > STALL_WARNING_S and self.core.memberships.next_deadline() is not None:
+        if blocked_s > STALL_WARNING_S and self.core.memberships.next_deadline() is not None:
             logger.warning(
                 "the event loop was blocked for %.1f s: move blocking calls such as time.sleep to "
                 "asyncio.to_thread; a group evicts consumers that send no heartbeat for their session_timeout",
-                lateness,
+                blocked_s,
             )
         if lateness > LATE_S:
             # The loop was blocked. Read the pending input first, so that nodes are not suspected of being silent.
