@@ -9,6 +9,7 @@ import corgi
 from corgi.broker.consumers import changes
 from corgi.broker.consumers.classic.commits import Committer, Entry
 from corgi.broker.consumers.classic.member import Join
+from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.protocol import encode_subscription
 from corgi.broker.service.futures import Future
 from corgi.client.admin import groups
@@ -142,10 +143,7 @@ async def test_timed_out_reset_holds_its_partitions_after_another_reset_ends(vir
 async def join(services, topic):
     protocols = (("range", encode_subscription(["t"])),)
     request = Join("", "", "kafka", "host", 60_000, 60_000, "consumer", protocols, takes_ids=False)
-    try:
-        return [(await services.classic.join(Connection(), "g", request)).error]
-    except corgi.CorgiError as error:
-        return [error.kind.number]
+    return [(await services.classic.join(Connection(), "g", request)).error]
 
 
 def commit(services, topic):
@@ -156,7 +154,12 @@ def delete_offset(services, topic):
     return services.classic_commits.forget(Connection(), NON_MEMBER, [(topic, 1, 0)], 5)
 
 
-@pytest.mark.parametrize("kafka_request", [join, commit, delete_offset])
+async def fetch_offsets(services, topic):
+    await services.classic_commits.fetch(Connection(), "g", None, 5)
+    return [0]
+
+
+@pytest.mark.parametrize("kafka_request", [join, commit, delete_offset, fetch_offsets])
 async def test_kafka_client_waits_until_a_timed_out_reset_has_ended(
     virtual_cluster, monkeypatch, queues, kafka_request
 ):
@@ -165,7 +168,8 @@ async def test_kafka_client_waits_until_a_timed_out_reset_has_ended(
         topic = (await mq.topics.describe("t")).id
         answered = asyncio.get_running_loop().create_future()
         node.driver.start(kafka_request(node.services, topic)).when_done(answered.set_result)
-        [error] = (await answered).result()
+        outcome = await answered
+        [error] = [outcome.error.kind.number] if outcome.error else outcome.result()
         return group_code_of(error)
 
     async with await consumed_topic(virtual_cluster, queues) as mq:
@@ -173,6 +177,24 @@ async def test_kafka_client_waits_until_a_timed_out_reset_has_ended(
         assert await send() == Code.COORDINATOR_NOT_AVAILABLE
         await asyncio.sleep(10)
         assert await send() == Code.NONE
+
+
+async def test_reset_that_times_out_before_its_first_write_has_no_effect(virtual_cluster, monkeypatch, queues):
+    async def query_slowly(coordinator, client, name):
+        if client is None:
+            monkeypatch.setattr(Coordinator, "query_progress", query_progress)
+            delay = Future()
+            virtual_cluster.world.after(3, delay.resolve, None)
+            await delay
+        return await query_progress(coordinator, client, name)
+
+    query_progress = Coordinator.query_progress
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        monkeypatch.setattr(Coordinator, "query_progress", query_slowly)
+        with pytest.raises(corgi.CorgiError):
+            await mq.groups.reset("g", "t", "earliest", timeout="500ms")
+        await asyncio.sleep(10)
+        assert await consume(mq) == []
 
 
 async def test_timed_out_reset_does_not_undo_a_later_deletion(virtual_cluster, monkeypatch, queues):

@@ -155,6 +155,7 @@ class GroupChanges:
         """
         if token and (name, token) in self._resets:
             return
+        deadline = self._host.clock.now() + timeout_s
         offsets = [
             (self._router.to_write(topic, partition).group, topic, partition, offset)
             for topic, partition, offset in wanted
@@ -190,6 +191,8 @@ class GroupChanges:
         self._check_not_frozen([topic for _, topic, _, _ in offsets])
         _check_unlocked(partitions.all())
         _check_in_range(units, partitions.all())
+        if self._host.clock.now() > deadline:  # the client has given up, and may have changed the offsets since
+            raise CorgiError("timeout", f"the reset of {name!r} did not begin in time")
         barred = [unit for _, unit, _ in units] + [(key.topic, key.partition, 0) for _, key, _ in sets]
         if not group.bar(barred):  # a reset continues after its timeout, and must not undo a later one
             raise CorgiError("unsettled", f"partitions of {name!r} are being assigned or reset")

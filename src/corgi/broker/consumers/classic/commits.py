@@ -320,6 +320,8 @@ class ClassicCommits:
         fail with "unknown-member" or "member-epoch-over".
         """
         term = await self._terms.attend(name, client)
+        if not member:
+            term.check_no_reset(name)
         native = term.groups.get(name) if member and epoch >= 0 else None
         if native is not None:
             native.check_member(member, epoch)
