@@ -151,7 +151,7 @@ class GroupChanges:
     ) -> None:
         """Set a group's checkpoints. Owners lose the units and get them back afterwards.
 
-        Raises the errors of ``Coordinator.group``, "group-not-empty", "unsettled", or one for an unknown partition.
+        Raises "group-not-empty", "unsettled", "timeout", or an error of ``Coordinator.group`` or an unknown partition.
         """
         if token and (name, token) in self._resets:
             return
