@@ -13,7 +13,7 @@ from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.protocol import encode_subscription
 from corgi.broker.service.futures import Future
 from corgi.client.admin import groups
-from corgi.kafka.errors import Code, group_code_of
+from corgi.kafka.errors import Code, group_code_of, offset_fetch_code_of
 from corgi.state import dedup
 from corgi.wire.group_messages import ResetGroup
 from fake_connection import Connection
@@ -159,9 +159,18 @@ async def fetch_offsets(services, topic):
     return [0]
 
 
-@pytest.mark.parametrize("kafka_request", [join, commit, delete_offset, fetch_offsets])
+@pytest.mark.parametrize(
+    ("kafka_request", "code_of", "retry"),
+    [
+        (join, group_code_of, Code.COORDINATOR_NOT_AVAILABLE),
+        (commit, group_code_of, Code.COORDINATOR_NOT_AVAILABLE),
+        (delete_offset, group_code_of, Code.COORDINATOR_NOT_AVAILABLE),
+        (fetch_offsets, offset_fetch_code_of, Code.COORDINATOR_LOAD_IN_PROGRESS),
+    ],
+    ids=["join", "commit", "delete", "fetch"],
+)
 async def test_kafka_client_waits_until_a_timed_out_reset_has_ended(
-    virtual_cluster, monkeypatch, queues, kafka_request
+    virtual_cluster, monkeypatch, queues, kafka_request, code_of, retry
 ):
     async def send():
         node = virtual_cluster.nodes.process_of(1).node
@@ -170,11 +179,11 @@ async def test_kafka_client_waits_until_a_timed_out_reset_has_ended(
         node.driver.start(kafka_request(node.services, topic)).when_done(answered.set_result)
         outcome = await answered
         [error] = [outcome.error.kind.number] if outcome.error else outcome.result()
-        return group_code_of(error)
+        return code_of(error)
 
     async with await consumed_topic(virtual_cluster, queues) as mq:
         await time_out_between_rounds(mq, virtual_cluster, monkeypatch, "earliest")
-        assert await send() == Code.COORDINATOR_NOT_AVAILABLE
+        assert await send() == retry
         await asyncio.sleep(10)
         assert await send() == Code.NONE
 
