@@ -188,18 +188,52 @@ async def test_kafka_client_waits_until_a_timed_out_reset_has_ended(
         assert await send() == Code.NONE
 
 
-async def test_reset_that_times_out_before_its_first_write_has_no_effect(virtual_cluster, monkeypatch, queues):
+def slow_down_next_query(cluster, monkeypatch, delay_s):
     async def query_slowly(coordinator, client, name):
         if client is None:
             monkeypatch.setattr(Coordinator, "query_progress", query_progress)
             delay = Future()
-            virtual_cluster.world.after(3, delay.resolve, None)
+            cluster.world.after(delay_s, delay.resolve, None)
             await delay
         return await query_progress(coordinator, client, name)
 
     query_progress = Coordinator.query_progress
+    monkeypatch.setattr(Coordinator, "query_progress", query_slowly)
+
+
+async def test_resent_reset_does_not_undo_a_later_reset(virtual_cluster, monkeypatch, queues):
     async with await consumed_topic(virtual_cluster, queues) as mq:
-        monkeypatch.setattr(Coordinator, "query_progress", query_slowly)
+        slow_down_next_query(virtual_cluster, monkeypatch, 8)
+        resolve_offsets = mq.groups._resolve_offsets
+
+        async def resolve_before_an_outage(*arguments):
+            monkeypatch.setattr(mq.groups, "_resolve_offsets", resolve_offsets)
+            offsets = await resolve_offsets(*arguments)
+            virtual_cluster.outage(6)
+            return offsets
+
+        monkeypatch.setattr(mq.groups, "_resolve_offsets", resolve_before_an_outage)
+        with pytest.raises(corgi.CorgiError):
+            await mq.groups.reset("g", "t", "latest")
+        await mq.groups.reset("g", "t", "earliest")
+        await asyncio.sleep(10)
+        assert len(await consume(mq)) == 4
+
+
+async def test_slow_reset_succeeds_after_a_reset_of_another_topic(virtual_cluster, monkeypatch, queues):
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        await mq.topics.create("other", partitions=1, queues=queues)
+        slow_down_next_query(virtual_cluster, monkeypatch, 2)
+        slow = asyncio.create_task(mq.groups.reset("g", "t", "earliest"))
+        await asyncio.sleep(0.5)
+        await mq.groups.reset("g", "other", "latest")
+        await slow
+        assert len(await consume(mq)) == 4
+
+
+async def test_reset_that_times_out_before_its_first_write_has_no_effect(virtual_cluster, monkeypatch, queues):
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        slow_down_next_query(virtual_cluster, monkeypatch, 3)
         with pytest.raises(corgi.CorgiError):
             await mq.groups.reset("g", "t", "earliest", timeout="500ms")
         await asyncio.sleep(10)

@@ -151,11 +151,12 @@ class GroupChanges:
     ) -> None:
         """Set a group's checkpoints. Owners lose the units and get them back afterwards.
 
-        Raises "group-not-empty", "unsettled", "timeout", or an error of ``Coordinator.group`` or an unknown partition.
+        Raises "group-not-empty", "unsettled", "timeout", and the errors of ``Coordinator.group`` and of the router.
         """
         if token and (name, token) in self._resets:
             return
         deadline = self._host.clock.now() + timeout_s
+        earlier = [one for one in self._resets if one[0] == name]
         offsets = [
             (self._router.to_write(topic, partition).group, topic, partition, offset)
             for topic, partition, offset in wanted
@@ -193,6 +194,8 @@ class GroupChanges:
         _check_in_range(units, partitions.all())
         if self._host.clock.now() > deadline:  # the client has given up, and may have changed the offsets since
             raise CorgiError("timeout", f"the reset of {name!r} did not begin in time")
+        if earlier != [one for one in self._resets if one[0] == name]:  # a client that still waits sends it again
+            raise CorgiError("unsettled", f"another reset of {name!r} has overtaken this one")
         barred = [unit for _, unit, _ in units] + [(key.topic, key.partition, 0) for _, key, _ in sets]
         if not group.bar(barred):  # a reset continues after its timeout, and must not undo a later one
             raise CorgiError("unsettled", f"partitions of {name!r} are being assigned or reset")
