@@ -716,6 +716,14 @@ async def check_level_8(mq, prefix):
     assert (await mq.queues.stats(f"{prefix}-continued", group="audit")).ready == 1
 
 
+async def write_level_9(mq, prefix):
+    """Write the records of level 9, which has none yet."""
+
+
+async def check_level_9(mq, prefix):
+    """Check and use what ``write_level_9`` stored."""
+
+
 WRITERS = {
     2: write_level_2,
     3: write_level_3,
@@ -724,6 +732,7 @@ WRITERS = {
     6: write_level_6,
     7: write_level_7,
     8: write_level_8,
+    9: write_level_9,
 }
 CHECKS = {
     2: check_level_2,
@@ -733,4 +742,5 @@ CHECKS = {
     6: check_level_6,
     7: check_level_7,
     8: check_level_8,
+    9: check_level_9,
 }

@@ -17,7 +17,7 @@ from corgi.base.limits import LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
-NEWEST = Level(8)  # tools/release.py raises it
+NEWEST = Level(9)  # tools/release.py raises it
 
 # Level 2, release 0.2.0
 LOG_TIME = Level(2)  # log time can be set back
@@ -130,6 +130,8 @@ RESERVE_REPORTS = Level(8)  # full nodes report what their reserves admit, so th
 FIRST_VALUES = Level(8)  # every node knows the request that stores the first message of a key
 BATCH_CANCELLATION = Level(8)  # one request cancels a batch's jobs, which the results topic keeps for a cancelled batch
 SHARE_STARTS = Level(8)  # a share group's start records the partition count, which identifies added partitions
+
+# Level 9, release 0.9.0
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}
