@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 import corgi
+from corgi.base.errors import NOT_LEADER, OK
 from corgi.broker.consumers import changes
 from corgi.broker.consumers.classic.commits import Committer, Entry
 from corgi.broker.consumers.classic.member import Join
@@ -13,7 +14,6 @@ from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.protocol import encode_subscription
 from corgi.broker.service.futures import Future
 from corgi.client.admin import groups
-from corgi.kafka.errors import Code, group_code_of, offset_fetch_code_of
 from corgi.state import dedup
 from corgi.wire.group_messages import ResetGroup
 from fake_connection import Connection
@@ -140,52 +140,65 @@ async def test_timed_out_reset_holds_its_partitions_after_another_reset_ends(vir
         assert len(await consume(mq)) == 4
 
 
-async def join(services, topic):
+async def join(services, client, topic):
     protocols = (("range", encode_subscription(["t"])),)
     request = Join("", "", "kafka", "host", 60_000, 60_000, "consumer", protocols, takes_ids=False)
-    return [(await services.classic.join(Connection(), "g", request)).error]
+    return [(await services.classic.join(client, "g", request)).error]
 
 
-def commit(services, topic):
-    return services.classic_commits.commit(Connection(), NON_MEMBER, [Entry(topic, 1, 1, -1, "")], 5)
+def commit(services, client, topic):
+    return services.classic_commits.commit(client, NON_MEMBER, [Entry(topic, 1, 1, -1, "")], 5)
 
 
-def delete_offset(services, topic):
-    return services.classic_commits.forget(Connection(), NON_MEMBER, [(topic, 1, 0)], 5)
+def delete_offset(services, client, topic):
+    return services.classic_commits.forget(client, NON_MEMBER, [(topic, 1, 0)], 5)
 
 
-async def fetch_offsets(services, topic):
-    await services.classic_commits.fetch(Connection(), "g", None, 5)
-    return [0]
+async def fetch_offsets(services, client, topic):
+    await services.classic_commits.fetch(client, "g", None, 5)
+    return [OK]
 
 
-@pytest.mark.parametrize(
-    ("kafka_request", "code_of", "retry"),
-    [
-        (join, group_code_of, Code.COORDINATOR_NOT_AVAILABLE),
-        (commit, group_code_of, Code.COORDINATOR_NOT_AVAILABLE),
-        (delete_offset, group_code_of, Code.COORDINATOR_NOT_AVAILABLE),
-        (fetch_offsets, offset_fetch_code_of, Code.COORDINATOR_LOAD_IN_PROGRESS),
-    ],
-    ids=["join", "commit", "delete", "fetch"],
-)
-async def test_kafka_client_waits_until_a_timed_out_reset_has_ended(
-    virtual_cluster, monkeypatch, queues, kafka_request, code_of, retry
+async def send_during_reset(mq, cluster, monkeypatch, kafka_request, client):
+    """Start a request while a reset that has timed out still runs. Return the node and the request's future."""
+    topic = (await mq.topics.describe("t")).id
+    await time_out_between_rounds(mq, cluster, monkeypatch, "earliest")
+    node = cluster.nodes.process_of(1).node
+    request = node.driver.start(kafka_request(node.services, client, topic))
+    await asyncio.sleep(1)
+    assert not request.done
+    return node, request
+
+
+@pytest.mark.parametrize("kafka_request", [join, commit, delete_offset, fetch_offsets])
+async def test_kafka_request_waits_until_a_timed_out_reset_has_ended(
+    virtual_cluster, monkeypatch, queues, kafka_request
 ):
-    async def send():
-        node = virtual_cluster.nodes.process_of(1).node
-        topic = (await mq.topics.describe("t")).id
-        answered = asyncio.get_running_loop().create_future()
-        node.driver.start(kafka_request(node.services, topic)).when_done(answered.set_result)
-        outcome = await answered
-        [error] = [outcome.error.kind.number] if outcome.error else outcome.result()
-        return code_of(error)
-
     async with await consumed_topic(virtual_cluster, queues) as mq:
-        await time_out_between_rounds(mq, virtual_cluster, monkeypatch, "earliest")
-        assert await send() == retry
+        _, request = await send_during_reset(mq, virtual_cluster, monkeypatch, kafka_request, Connection())
         await asyncio.sleep(10)
-        assert await send() == Code.NONE
+        assert request.result() == [OK]
+
+
+@pytest.mark.parametrize(("disconnects", "offset"), [(False, 1), (True, 0)])
+async def test_waiting_commit_follows_the_reset_unless_its_client_has_gone(
+    virtual_cluster, monkeypatch, queues, disconnects, offset
+):
+    client = Connection()
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        node, _ = await send_during_reset(mq, virtual_cluster, monkeypatch, commit, client)
+        client.closed = disconnects
+        await asyncio.sleep(10)
+        fetch = node.driver.start(node.services.classic_commits.fetch(Connection(), "g", None, 5))
+        await asyncio.sleep(1)
+        assert max([found.offset for found in fetch.result().values()], default=0) == offset
+
+
+async def test_waiting_request_ends_with_the_term_of_its_coordinator(virtual_cluster, monkeypatch, queues):
+    async with await consumed_topic(virtual_cluster, queues) as mq:
+        node, request = await send_during_reset(mq, virtual_cluster, monkeypatch, commit, Connection())
+        node.services.terms.discard()
+        assert request.result() == [NOT_LEADER]
 
 
 def slow_down_next_query(cluster, monkeypatch, delay_s):

@@ -9,7 +9,7 @@ Every reason for a refusal is checked before the first write. ``deletions`` orde
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
 from itertools import chain, islice
@@ -200,18 +200,30 @@ class GroupChanges:
         if not group.bar(barred):  # a reset continues after its timeout, and must not undo a later one
             raise CorgiError("unsettled", f"partitions of {name!r} are being assigned or reset")
         commands: list[Future[Any]] = []
+        writes = chain(
+            (partial(self._move, term, commands, timeout_s, token, one) for one in _reset_moves(group, places, units)),
+            (partial(self._reset_set, commands, timeout_s, token, one) for one in sets),
+        )
+        rounds = self._host.driver.start(self._write_rounds(group, barred, writes, commands, token))
+        rounds.when_done(lambda _: term.reset_ended(name))  # a ``finally`` block must not resume other coroutines
+        await rounds
+
+    async def _write_rounds(
+        self,
+        group: ConsumerGroup,
+        barred: Sequence[Unit],
+        writes: Iterator[Callable[[], int]],
+        commands: list[Future[Any]],
+        token: str,
+    ) -> None:
+        """Call the ``writes`` of a reset, which add to ``commands``. Free the ``barred`` units however that ends."""
         with self._coordinator.holding(group):
             try:
-                moves = _reset_moves(group, places, units)
-                writes = chain(
-                    (partial(self._move, term, commands, timeout_s, token, move) for move in moves),
-                    (partial(self._reset_set, commands, timeout_s, token, one) for one in sets),
-                )
                 while part := list(islice(writes, ROUND_UNITS_MAX)):
                     await stepwise(self._host, in_steps(part, call))
                     await _all_applied(commands)
                     commands.clear()
-                self._resets.append((name, token))
+                self._resets.append((group.name, token))
             finally:
                 group.unbar(barred)
 

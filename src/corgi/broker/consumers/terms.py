@@ -89,6 +89,7 @@ class Term:
         self.dirty: dict[str, None] = {}
         self.asking: dict[str, list[Future[ConsumerGroup]]] = {}  # heartbeats that wait until the owners are known
         self.joining: dict[str, list[Future[ConsumerGroup]]] = {}  # heartbeats that wait until the record is saved
+        self.after_resets: dict[str, Future[None]] = {}  # awaited by the requests that a reset holds up
         self.serial = max(ballot << 24, last_serial)
 
     def refusal(self) -> CorgiError | None:
@@ -101,10 +102,15 @@ class Term:
             text = f"the slices or protocol of {name!r} cannot change while Paxos group {min(self.unseen)} is stalled"
             raise CorgiError("no-quorum", text)
 
-    def check_no_reset(self, name: str) -> None:
-        """Raise "unsettled" while a reset of the consumer group runs, which can outlast its request."""
-        if (native := self.groups.get(name)) is not None and native.barred:
-            raise CorgiError("unsettled", f"the consumer group {name!r} is being reset")
+    def is_resetting(self, name: str) -> bool:
+        """Return whether a reset of the consumer group runs, which can outlast its request."""
+        native = self.groups.get(name)
+        return native is not None and bool(native.barred)
+
+    def reset_ended(self, name: str) -> None:
+        """Resume the requests that wait for the consumer group's resets, unless another one still runs."""
+        if name in self.after_resets and not self.is_resetting(name):
+            self.after_resets.pop(name).resolve(None)
 
     def subscribed_topics(self, name: str) -> set[str]:
         """Return the topics of a group's native, KIP-848 and classic members."""
@@ -213,6 +219,19 @@ class Terms(Service):
             await self._wait_for_turn(term, client)
         if self._host.groups[term.group].machine.consumer_groups.is_fenced(name):
             raise CorgiError("not-leader", f"the consumer group {name!r} is being deleted")
+        return term
+
+    async def attend_after_resets(self, name: str, client: ClientSession) -> Term:
+        """Like ``attend``, but also wait until no reset of the group runs. Requests resume in their order.
+
+        A refusal would not do, since Kafka's admin clients do not repeat their requests. Each round of a reset has a
+        timeout, so the wait needs none.
+        """
+        term = await self.attend(name, client)
+        while term.is_resetting(name):
+            with self._host.driver.while_connected(client), self._host.driver.only_while(term.refusal):
+                await term.after_resets.setdefault(name, Future())
+            term = await self.attend(name, client)
         return term
 
     def check_not_fenced(self, name: str) -> None:
@@ -389,6 +408,9 @@ class Terms(Service):
         term.ended = True
         for waiting in term.waiting:
             waiting.turn.resolve(None)
+        while term.after_resets:
+            _, resumed = term.after_resets.popitem()
+            resumed.resolve(None)
         for callback in self.when_ended:
             self._host.scopes.bind(callback)(term)  # the others must run even if it fails
         if term.fence.deposed:

@@ -8,7 +8,7 @@ cursor then has no owner. Unlike native checkpoints, these offsets may move back
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from corgi.base.command import CommandKind, encode_data
@@ -199,7 +199,7 @@ class ClassicCommits:
         "member-epoch-over" or "rebalancing".
         """
         try:
-            resolver = self._resolver(await self._terms.attend(who.group, client), who)
+            resolver = self._resolver(await self._attend(client, who.group, who.member), who)
         except InvariantError:
             raise
         except CorgiError as error:
@@ -220,10 +220,14 @@ class ClassicCommits:
                 break
         return resolver.ownerships
 
+    def _attend(self, client: ClientSession, name: str, member: str) -> Awaitable[Term]:
+        """Wait for the group's term. A non-member also waits for resets, since no owner epoch fences it."""
+        if member:
+            return self._terms.attend(name, client)
+        return self._terms.attend_after_resets(name, client)
+
     def _resolver(self, term: Term, who: Committer) -> _Resolver:
         """Raises CorgiError if the committer may commit nothing."""
-        if not who.member:
-            term.check_no_reset(who.group)
         coordinated = self._groups.find(term, who.group)
         native = term.groups.get(who.group) if coordinated is None and who.member else None
         if native is not None:
@@ -319,9 +323,7 @@ class ClassicCommits:
         Partitions that do not exist are left out. If the client gives its ``member`` and ``epoch``, the request may
         fail with "unknown-member" or "member-epoch-over".
         """
-        term = await self._terms.attend(name, client)
-        if not member:
-            term.check_no_reset(name)
+        term = await self._attend(client, name, member)
         native = term.groups.get(name) if member and epoch >= 0 else None
         if native is not None:
             native.check_member(member, epoch)

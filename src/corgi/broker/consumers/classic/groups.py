@@ -56,9 +56,8 @@ class ClassicGroups(Service):
 
     async def join(self, client: ClientSession, name: str, request: Join) -> Joined:
         """Wait for the rebalance. Like the other requests, it raises CorgiError for a refusal outside the group."""
-        term = await self._terms.attend(name, client)
+        term = await self._terms.attend_after_resets(name, client)
         _check(request)
-        term.check_no_reset(name)
         coordinated = self.find(term, name)
         topics = [topic for _, subscription in request.protocols[:1] for topic in topics_wanted(subscription)]
         if (conflict := self._shares.conflict(term, name, topics)) is not None:
