@@ -124,3 +124,39 @@ def test_the_jobs_of_a_client_that_left_are_gone() -> None:
     schedule.remove(parked)  # type: ignore[arg-type]
     assert served == ["x"]
     assert schedule.clients_parked == 0
+
+
+class FruitlessJob(Job):
+    """Spends no budget. It wakes ``partner``, or without one it reports more work."""
+
+    def __init__(self, schedule, name, served):
+        super().__init__(Client(), name, served)
+        self.schedule = schedule
+        self.partner = None
+
+    def run(self, turn):
+        self.served.append(self.name)
+        assert len(self.served) <= 2 * limits.BACKLOG_TURN_BATCHES, "the iteration does not end"
+        if self.partner is not None:
+            self.schedule.wake(self.partner)
+        return self.partner is None
+
+
+def test_job_that_reports_more_work_without_progress_fails_alone():
+    failures, served = [], []
+    schedule = Schedule(lambda job, error: failures.append((job.name, getattr(error, "code", error))))
+    schedule.wake(FruitlessJob(schedule, "stuck", served))
+    schedule.wake(Job(Client(), "healthy", served, 2))
+    schedule.run(0.0)
+    assert failures == [("stuck", "invariant-failed")]
+    assert served == ["stuck", "healthy", "healthy"]
+    assert schedule.next_deadline(0.0) is None
+
+
+def test_jobs_that_only_wake_each_other_spend_the_budget():
+    schedule, served = Schedule(), []
+    first, second = FruitlessJob(schedule, "first", served), FruitlessJob(schedule, "second", served)
+    first.partner, second.partner = second, first
+    schedule.wake(first)
+    schedule.run(0.0)
+    assert len(served) == limits.BACKLOG_TURN_BATCHES

@@ -4,7 +4,8 @@ Control batches are filtered out for all readers. Read-committed readers also sk
 stable offset. The attributes and producer id are read from the batch itself, which must be loaded to be served anyway,
 so the index stores only the aborted ranges.
 
-Invariant: ``next_offset`` moves past filtered batches, so a reader always makes progress.
+Invariant: ``next_offset`` moves past filtered batches and past the gaps that deleted ones have left, so a reader always
+makes progress.
 """
 
 from __future__ import annotations
@@ -65,7 +66,11 @@ def gather_for_reader(
     slot = -1
     while i < log.count and read.cost < batches_max:
         entry = log.entry(i)
-        if entry.base_offset >= end or (read.lengths and read.size + entry.length > bytes_max):
+        if entry.base_offset >= end:
+            if read.offset < end:  # the batches in between have been deleted
+                read.offset = end
+            break
+        if read.lengths and read.size + entry.length > bytes_max:
             break
         source = values.part_of(group, log, entry, read.offset) if entry.chunk else entry
         if source.slot != slot:

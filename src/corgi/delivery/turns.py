@@ -6,6 +6,9 @@ busy tail readers do not starve lagging ones. A lane serves clients round-robin,
 Remaining work continues in the next iteration.
 
 Backpressure: a client that does not read its output is parked with its jobs. Nothing is read for it until it drains.
+
+Invariant: every run of a job spends budget, so an iteration always ends. A job pays for its own progress. One that
+reports more work without any progress fails, and the schedule charges the other runs that achieve nothing.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
+from corgi.base.errors import InvariantError
 from corgi.base.limits import CLIENT_OUTPUT_LOW
 from corgi.base.ports import ClientSession
 from corgi.base.wake import NO_WAKE
@@ -53,7 +57,7 @@ class Job(Protocol):
         ...
 
     def run(self, turn: Turn) -> bool:
-        """Serve one chunk. Return True if more can be served immediately."""
+        """Serve one chunk, and spend at least one batch for any progress. Return True if more can follow at once."""
         ...
 
     def parked(self) -> None:
@@ -171,11 +175,16 @@ class Schedule:
                 self._park(job)
                 continue
             job.queued = False
+            batches_before = turn.batches
             try:
                 if job.run(turn):
+                    if turn.batches == batches_before:
+                        raise InvariantError(f"a {type(job).__name__} reports more work, but has made no progress")
                     self.wake(job)
             except Exception as error:  # noqa: BLE001 - passed on
                 self._failed(job, error)
+            if turn.batches == batches_before:
+                turn.batches -= 1
 
     def _park(self, job: Job) -> None:
         job.parked()

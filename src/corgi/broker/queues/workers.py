@@ -290,13 +290,25 @@ class Worker:
             self._size += (picked.size / len(sent) - self._size) / 2
             turn.spend(len(picked.lengths) + FRAME_BATCHES, picked.size)
             unordered = self.at.dispatch.in_flight.unordered_keys_of(sent)
-            taken = Taken(self.attachment.number, tuple(picked.lengths), attempts, orphans, (), unordered)
+            crashes = self.at.crashes.of(orphans) if orphans else ()
+            taken = Taken(self.attachment.number, tuple(picked.lengths), attempts, orphans, (), unordered, crashes)
             self.client.push(taken, picked.buffers)
+        else:
+            turn.spend(FRAME_BATCHES, 0)  # the messages are being read, or were expired or deleted
 
 
 def awaits_reports(work: GroupConsumers) -> bool:
     """Return whether this leader has yet to learn which jobs the workers of an earlier one hold."""
     return bool(work.absent) or any(isinstance(report.taker, Worker) for report in work.dispatch.handover.reports)
+
+
+def is_waiting_suspect(consumers: GroupConsumers, offset: Offset) -> bool:
+    """Return whether a worker holds this suspect, and has not started it. Such a start is reported in advance."""
+    tried = consumers.dispatch.settled.tries.get(offset)
+    if tried is None or not tried.suspect:
+        return False
+    taker = consumers.dispatch.in_flight.taker_of(offset)
+    return isinstance(taker, Worker) and offset not in taker.started
 
 
 def continuing_jobs(consumers: GroupConsumers) -> dict[Offset, Worker]:
