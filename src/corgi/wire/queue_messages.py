@@ -29,6 +29,7 @@ from corgi.wire.queue_bounds import (
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_batches, check_partition, check_range
 
 Continuing = tuple[Offset, int, bool]  # a job's offset, the ms since its start, and whether it was cancelled
+Crashes = tuple[Offset, int, int]  # a job's offset, the workers that died while it ran, and its longest such run in ms
 
 
 class Work(WireRequest, frozen=True, array_like=True, gc=False):
@@ -492,7 +493,8 @@ class Taken(WireMessage, frozen=True, array_like=True, gc=False):
     """Pushes batches in the payload to a worker. All their records are leased to it.
 
     ``tries`` has (offset, failed attempts) for messages that have failed. ``orphans`` are the suspects: their previous
-    worker died. A worker reports each of them as ``begun`` before it starts it.
+    worker died. A worker reports each of them as ``begun`` before it starts it. ``crashes`` describes those
+    that were running then. It is None from a node that does not count crashes.
     ``settled`` lists messages of this worker that a request with ``SettleMessages.holder`` has released.
 
     Messages without a key, and those in ``unordered``, are leased one by one: they may run at the same time as other
@@ -506,6 +508,7 @@ class Taken(WireMessage, frozen=True, array_like=True, gc=False):
     orphans: tuple[Offset, ...] = ()
     settled: tuple[Offset, ...] = ()
     unordered: tuple[Offset, ...] = ()
+    crashes: tuple[Crashes, ...] | None = None
 
 
 class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):

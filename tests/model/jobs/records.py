@@ -51,8 +51,14 @@ class View(msgspec.Struct):
     examined: bool = False  # by a filter
     reopened: bool = False
     suspect: bool = False  # a worker that may have had it has died
+    crashes: int = 0  # the workers that have died while they ran it
     listed_as_retrying: bool = False  # in the latest listing, which reveals whether that worker did have it
     overtaken_by: dict[int, int] = {}  # how often each other job has started in this step, while this one had no turn
+
+    @property
+    def may_run_alone(self):
+        """Whether it may be kept apart from other suspects. Failures are no reason, before the last attempt."""
+        return self.suspect and (self.crashes >= 2 or self.attempts + 1 >= ATTEMPTS)
 
 
 class Job(msgspec.Struct):

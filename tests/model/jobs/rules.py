@@ -346,8 +346,8 @@ class JobModel(State, kw_only=True):
         is_limit_exact = self.partitions == 1 and not self.consumers(name)  # prefetched jobs count too
         if group.concurrency and running and not is_limit_exact:
             return False
-        if any(one.suspect for one in running):  # suspects may run one at a time, and the others may wait in slots
-            return False
+        if any(one.suspect for one in running) and any(one.may_run_alone for _, one in self.views(name)):
+            return False  # suspects may run one at a time, and the others may wait in slots
         if job.key is None or group.key_concurrency > 1:
             return True
         queue = [one for other, one in self.unsettled(name) if other.key == job.key]
@@ -474,6 +474,7 @@ class JobModel(State, kw_only=True):
         group = self.workers[number].group
         for job, view in self.running(group):
             if view.holder == number:
+                view.crashes += killed
                 self.finish(job, group, "retry" if killed and self._counts_death(job) else "release")
         for _, view in self.waiting(group):
             view.suspect |= killed

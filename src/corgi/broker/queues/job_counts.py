@@ -17,7 +17,7 @@ from corgi.base.letter_topics import LetterTopic, letter_topics, slices_in_use, 
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
-from corgi.broker.queues.workers import continuing_jobs
+from corgi.broker.queues.workers import continuing_jobs, is_waiting_suspect
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.standby import is_primary_group
 from corgi.state.cursors import CursorKey
@@ -69,6 +69,8 @@ def count_unsettled(log: PartitionLog, settled: Settled, work: GroupConsumers | 
         if work is None
         else work.dispatch.in_flight.before(log.end)
     )
+    if work is not None and settled.tries:
+        leased = [offset for offset in leased if not is_waiting_suspect(work, Offset(offset))]
     running = [offset for offset in leased if offset >= log.start and not settled.has(offset)]
     waiting = settled.count_open(log.start, log.end) - len(running)
     redelivered = [tried for tried in map(settled.tries.get, leased) if tried is not None] if settled.tries else []

@@ -22,6 +22,7 @@ from corgi.base.ids import Ballot, GroupId, Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import Run, UnreadableRun
+from corgi.broker.queues.crashes import CrashHistory
 from corgi.broker.queues.dispatch.dispatcher import Dispatcher
 from corgi.broker.queues.dispatch.queue_state import Taker
 from corgi.broker.queues.dispatch.sources import Source, Unkeyed
@@ -80,6 +81,7 @@ class GroupConsumers:
         absent_from: When those timeouts start.
         confirmed: For each session, when this node was last known to be the leader.
         confirming: For each session, the requests that wait for the command that confirms it.
+        crashes: The jobs that were running when a worker died.
         leaving: Sessions whose removal from the settled set is being written.
         sessions: The number of workers in each session.
         pooled: The number of workers that take from all queues.
@@ -94,8 +96,8 @@ class GroupConsumers:
     """
 
     __slots__ = (
-        "absent", "absent_from", "awaits_filter", "confirmed", "confirming", "dispatch", "freed_after", "grace_s",
-        "idle", "leaving", "name", "part", "pooled", "reconfigured", "scope", "sessions", "shares", "timed",
+        "absent", "absent_from", "awaits_filter", "confirmed", "confirming", "crashes", "dispatch", "freed_after",
+        "grace_s", "idle", "leaving", "name", "part", "pooled", "reconfigured", "scope", "sessions", "shares", "timed",
         "was_scanned", "workers",
     )  # fmt: skip
 
@@ -110,6 +112,7 @@ class GroupConsumers:
         self.absent_from = float("inf")
         self.confirmed: dict[str, float] = {}
         self.confirming: dict[str, list[Callable[[int, str, float], None]]] = {}
+        self.crashes = CrashHistory()
         self.leaving: set[str] = set()
         self.sessions: Counter[str] = Counter()
         self.pooled = 0
@@ -215,6 +218,11 @@ class GroupConsumers:
         """Wake idle consumers for the work that a woken one has left."""
         if self.idle and self.dispatch.ready_count and not self.part.ended:
             self.wake_consumers()
+
+    def wake_idle_before(self, consumer: Consumer) -> None:
+        """Give the idle consumers the first turn at the messages that this one has returned."""
+        self.idle.pop(consumer, None)
+        self._wake_idle()
 
     def _wake_idle(self) -> None:
         ready = self.dispatch.ready_count

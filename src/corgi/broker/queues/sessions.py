@@ -34,7 +34,7 @@ from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.rules import may_work
 from corgi.broker.queues.settlement.leasing import PATIENCE_S, Leasing
 from corgi.broker.queues.transitions import State, transition
-from corgi.broker.queues.workers import Attachment, Worker
+from corgi.broker.queues.workers import Attachment, Worker, is_waiting_suspect
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP, in_steps
@@ -220,7 +220,12 @@ class WorkerSessions(Service):
         self._workers.get(worker.client, {}).pop(worker.attachment.number, None)
         worker.reattach(attachment)
         spent = worker.spent(message.spent, withdrawn=bool(message.withdrawn))
-        work.dispatch.returns.give_back(worker, frozenset(message.held), locked=False, spent=spent)
+        held = frozenset(message.held)
+        returned = worker.out.keys() - held if work.dispatch.settled.tries else ()
+        returns_suspect = any(is_waiting_suspect(work, offset) for offset in returned)
+        work.dispatch.returns.give_back(worker, held, locked=False, spent=spent)
+        if returns_suspect:  # it may have to run alone, and could not do so there
+            work.wake_idle_before(worker)
         if attachment.session in work.absent:  # its first request may have been delayed, and it has more by now
             work.dispatch.handover.keep(worker, message.held, message.held_unordered)
         self._revocations.attached(worker, withdrawn=bool(message.withdrawn))
@@ -299,6 +304,8 @@ class WorkerSessions(Service):
             return
         tries = work.dispatch.settled.tries
         started = worker.started.keys() & worker.out.keys()
+        running_ms = {offset: work.steady_ms() - worker.started[offset] for offset in started}
+        work.crashes.keep(tries)
         work.dispatch.returns.suspect(worker)
         again = []
         for offset in sorted(worker.out):
@@ -314,6 +321,7 @@ class WorkerSessions(Service):
                 self._lost[worker] = self._host.clock.now() + CHECK_S
                 return
             self._host.count("queue_workers_lost")
+            work.crashes.record(running_ms)
             self._remove(worker)
 
         if again:

@@ -29,7 +29,7 @@ class QueueStats(msgspec.Struct, frozen=True):
 
     Attributes:
         ready: Messages that wait for their first attempt, also behind others of their key, a pause or a limit.
-        running: Messages in flight, including those that workers have prefetched.
+        running: Messages in flight, including those that workers have prefetched, unless they are suspects.
         retrying: Messages that wait for redelivery after a failure, a postponement or the death of their consumer.
         delayed: The topic's pending timers.
         dead: Dead letters that have not been retried, replayed or dropped. With a `redrive_topic`, all unsettled

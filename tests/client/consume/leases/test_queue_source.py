@@ -258,7 +258,8 @@ async def test_a_suspect_whose_lease_lapses_during_the_report_does_not_start() -
     assert (outcomes, shell.isolation.running) == ([False], {})
 
 
-async def test_a_suspect_that_failed_twice_excludes_the_others_until_its_settlement_is_stored() -> None:
+async def test_a_suspect_that_crashed_twice_excludes_the_others_until_its_settlement_is_stored() -> None:
+    """These deliveries are those of an older node, so each failed attempt counts as a crash."""
     shell: Any = Shell()
     source = begin(shell)
     deliver_suspects(source, 2, 4, 1, 0)

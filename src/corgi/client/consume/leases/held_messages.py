@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Container, Iterable, Sequence
 from itertools import dropwhile, repeat
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
@@ -34,6 +34,16 @@ _offset_of, _timestamp_of, _key_of, _value_of, _headers_of = map(
 Lane = bytes | int  # names a message's queue: its key, or its offset if it has no line
 
 
+class CrashRecord(NamedTuple):
+    """How many workers have died while they ran a message, and the longest that it had run by then."""
+
+    times: int = 0
+    longest_s: float = 0.0
+
+
+NO_CRASHES = CrashRecord()
+
+
 class QueueMessage(Delivered[Any], gc=True):
     """A message of a queue. The garbage collector tracks it, since it and its partition refer to each other."""
 
@@ -45,6 +55,7 @@ class QueueMessage(Delivered[Any], gc=True):
     rejected: bool = False  # the leader was asked to dead-letter it
     committing: bool = False  # its handler has ended, and its results are being stored
     lapsed: bool = False  # it has started, and may since have been delivered to another consumer
+    crashes: CrashRecord = NO_CRASHES  # of a suspect
 
     @property
     def is_head(self) -> bool:
@@ -90,6 +101,7 @@ class HeldMessages(ABC):
             return
         tries, unordered, suspects = dict(delivery.tries), frozenset(delivery.unordered), frozenset(delivery.orphans)
         topic, partition, leased, lines = self.topic, self.work.spec.partition, self.open, self._lines
+        crashes = _crashes_in(delivery) if suspects else {}
         heads = []
         for record in records:
             offset, key, value = record.offset, record.key, record.value
@@ -101,6 +113,8 @@ class HeldMessages(ABC):
                 topic, partition, offset, record.timestamp, key, value, tuple(record.headers), attempt, self, None,
                 value, offset in suspects, False, lane,
             )  # fmt: skip
+            if offset in crashes:
+                message.crashes = crashes[offset]
             if lane in lines:
                 message.line = lines[lane]
                 message.line.append(message)
@@ -225,3 +239,10 @@ class HeldMessages(ABC):
 
     @abstractmethod
     def failed(self, error: CorgiError) -> None: ...
+
+
+def _crashes_in(delivery: Taken) -> dict[int, CrashRecord]:
+    """Return the crashes by offset. If the node does not count them, any failed attempt may have been one."""
+    if delivery.crashes is None:
+        return {offset: CrashRecord(attempts) for offset, attempts in delivery.tries}
+    return {offset: CrashRecord(times, longest_ms / 1000) for offset, times, longest_ms in delivery.crashes}

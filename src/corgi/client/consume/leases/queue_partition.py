@@ -358,6 +358,11 @@ class QueuePartition(HeldMessages):
         self._drop(message.with_followers())
         self.set_credit(self.credit)
 
+    def release_unstarted(self, heads: Iterable[QueueMessage]) -> None:
+        """Like ``release``, for several messages with one request."""
+        self._drop([message for head in heads for message in head.with_followers()])
+        self.set_credit(self.credit)
+
     def abandon(self, error: CorgiError) -> None:
         """Fail all watchers, because the attachment has ended."""
         self._report(list(self.watchers), error)

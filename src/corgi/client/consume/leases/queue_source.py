@@ -88,7 +88,7 @@ class QueueSource:
         self._group = group
         self._failures = failures
         self._listener = listener
-        self._suspects = Suspects(shell.core.queue_workers, failures.policy, self._offer_suspect)
+        self._suspects = Suspects(shell.loop, shell.core.queue_workers, failures.policy, self._offer_suspect)
         self._rejections = Rejections(shell, failures.policy.attempts)
         self._transactions = JobTransactions(shell)
         failures.reject_at_leader = self._reject
@@ -302,6 +302,7 @@ class QueueSource:
         self._shell.on_close.pop(self.close, None)
         if self._timer is not None:
             self._timer.cancel()
+        self._suspects.close()
         try:
             await self._failures.close()
             if self.error is None and not await self._wait_until(self._is_flushed, CLOSE_S):

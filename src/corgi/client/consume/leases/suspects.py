@@ -2,23 +2,37 @@
 
 Only a message that the leader knows to have started uses up an attempt when its consumer dies. A start is normally
 reported a little later, which a quick crash prevents. A suspect therefore starts only after the leader has confirmed
-the report. After two failed attempts, and on its last attempt, it runs while no other suspect runs in the same client.
-A poison message thus runs out of attempts, and its neighbours do not.
+the report. After two crashes, and on its last attempt, it runs while no other suspect runs in the same client. A poison
+message thus runs out of attempts, and its neighbours do not.
+
+One suspect may wait for the result of another, so isolation has two limits:
+
+- A suspect that has run much longer than before any of its crashes no longer keeps others from starting.
+- A suspect that cannot start returns to the leader, which delivers it to this worker or another one.
 """
 
 from __future__ import annotations
 
+import asyncio
+import logging
+from collections import defaultdict
 from collections.abc import Callable, Container
 from functools import partial
 from typing import cast
 
 from corgi.base.ids import Offset
+from corgi.client.consume.delivered import location
 from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.leases.queue_partition import QueuePartition
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.queue_workers import QueueWorkers
 
-ALONE_FROM_ATTEMPT = 3
+logger = logging.getLogger("corgi.client")
+ALONE_FROM_CRASHES = 2
+ISOLATION_FACTOR = 2  # a suspect is isolated for this multiple of its longest run before a crash,
+ISOLATION_MIN_S = 20.0  # within these limits
+ISOLATION_MAX_S = 600.0
+WAIT_S = 10.0  # the longest that a worker keeps a suspect that cannot start
 
 Confirmed = Callable[[bool], None]
 
@@ -26,20 +40,33 @@ Confirmed = Callable[[bool], None]
 class Suspects:
     """The suspects of one consumer. ``offer`` is called with one that had to wait, when it may be taken again."""
 
-    def __init__(self, workers: QueueWorkers, policy: RetryPolicy, offer: Callable[[QueueMessage], None]) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        workers: QueueWorkers,
+        policy: RetryPolicy,
+        offer: Callable[[QueueMessage], None],
+    ) -> None:
+        self._loop = loop
         self._workers = workers
         self._policy = policy
         self._offer = offer
         self._admitted: dict[int, QueueMessage] = {}  # by id()
+        self._waiting: dict[int, QueueMessage] = {}
         self._unconfirmed: dict[int, Confirmed] = {}
+        self._timer: asyncio.TimerHandle | None = None
 
     def admit(self, message: QueueMessage) -> bool:
         """Return whether a suspect may be taken now."""
-        alone = message.attempt >= ALONE_FROM_ATTEMPT or not self._policy.allows(message.attempt + 1)
-        if not self._workers.isolation.enter(id(message), partial(self._retry, message), alone=alone):
-            return False
-        self._admitted[id(message)] = message
-        return True
+        key, now = id(message), self._loop.time()
+        retry, alone = partial(self._retry, message), self._runs_alone(message)
+        if self._workers.isolation.enter(key, retry, now, now + ISOLATION_MAX_S, alone=alone):
+            self._admitted[key] = message
+            return True
+        self._waiting[key] = message
+        if self._timer is None:
+            self._timer = self._loop.call_later(WAIT_S, self._return_waiting)
+        return False
 
     def start(self, message: QueueMessage, then: Confirmed) -> None:
         """Report an admitted suspect to the leader. ``then`` receives whether it may start."""
@@ -48,6 +75,11 @@ class Suspects:
             self._report(message)
         else:
             then(False)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._stop_waiting()
 
     def attached(self, partition: QueuePartition) -> None:
         """Repeat the reports that the previous attachment has not confirmed."""
@@ -63,7 +95,7 @@ class Suspects:
         for key, message in list(self._admitted.items()):
             if message.held is partition and message.offset in offsets and not partition.has(message):
                 del self._admitted[key]
-                self._workers.isolation.leave(key)
+                self._workers.isolation.leave(key, self._loop.time())
                 if (then := self._unconfirmed.pop(key, None)) is not None:
                     then(False)
 
@@ -72,9 +104,33 @@ class Suspects:
         if self._admitted:
             self.left(partition, {one.offset for one in self._admitted.values()}.difference(partition.held()))
 
+    def _runs_alone(self, message: QueueMessage) -> bool:
+        return message.crashes.times >= ALONE_FROM_CRASHES or not self._policy.allows(message.attempt + 1)
+
     def _retry(self, message: QueueMessage) -> None:
+        self._waiting.pop(id(message), None)
         if message.held.has(message):
             self._offer(message)
+
+    def _return_waiting(self) -> None:
+        """Return the suspects that could not start. That uses no attempt."""
+        self._timer = None
+        by_partition: defaultdict[QueuePartition, list[QueueMessage]] = defaultdict(list)
+        for message in self._stop_waiting():
+            by_partition[message.held].append(message)
+        for partition, messages in by_partition.items():
+            logger.warning(
+                "%s and %d more waited for another suspect of a crash to finish; returning them to the queue",
+                location(messages[0]), len(messages) - 1,
+            )  # fmt: skip
+            partition.release_unstarted(messages)
+
+    def _stop_waiting(self) -> list[QueueMessage]:
+        """Remove the waiting suspects from the isolation, and return those that are still leased."""
+        waiting, self._waiting = self._waiting, {}
+        for key in waiting:
+            self._workers.isolation.stop_waiting(key)
+        return [message for message in waiting.values() if message.held.has(message)]
 
     def _report(self, message: QueueMessage) -> None:
         partition = cast("QueuePartition", message.held)
@@ -83,6 +139,11 @@ class Suspects:
         def answered(confirmed: bool) -> None:
             current = confirmed and partition.work.number == number
             if current and (then := self._unconfirmed.pop(id(message), None)) is not None:
+                self._workers.isolation.set_deadline(id(message), self._loop.time() + _isolation_s(message))
                 then(partition.start(message))
 
         self._workers.begun(partition.work, Offset(message.offset), answered)
+
+
+def _isolation_s(message: QueueMessage) -> float:
+    return min(max(ISOLATION_FACTOR * message.crashes.longest_s, ISOLATION_MIN_S), ISOLATION_MAX_S)

@@ -1,0 +1,36 @@
+"""How often each job was running when its worker died. The retry table does not tell a crash from a failure.
+
+This is in the leader's memory, like the reports of starts that it rests on. A new leader counts from zero. That delays
+the isolation of a poison message, but not beyond its last attempt, and the number of its attempts is in the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from corgi.base.ids import Offset
+from corgi.state.retry_table import RetryTable
+from corgi.wire.queue_messages import Crashes
+
+
+class CrashHistory:
+    """The crashes of one consumer group's jobs in one partition."""
+
+    __slots__ = ("_by_offset",)
+
+    def __init__(self) -> None:
+        self._by_offset: dict[Offset, Crashes] = {}
+
+    def record(self, running_ms: Mapping[Offset, int]) -> None:
+        """Count a crash for these jobs, which had run for this long."""
+        for offset, duration_ms in running_ms.items():
+            _, count, longest_ms = self._by_offset.get(offset, (offset, 0, 0))
+            self._by_offset[offset] = offset, count + 1, max(longest_ms, duration_ms)
+
+    def keep(self, retrying: RetryTable) -> None:
+        """Forget the jobs that are not in the table, which have been settled or reset."""
+        self._by_offset = {offset: one for offset, one in self._by_offset.items() if offset in retrying}
+
+    def of(self, offsets: Iterable[Offset]) -> tuple[Crashes, ...]:
+        """Return the entries of those jobs that have one."""
+        return tuple([self._by_offset[offset] for offset in offsets if offset in self._by_offset])

@@ -1,0 +1,118 @@
+"""Which suspects run alone, and for how long the others wait."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+import corgi
+from corgi.client.consume.leases import suspects
+
+pytestmark = pytest.mark.long
+OPTIONS = {"group": "g", "attempts": 10, "backoff": "10ms"}
+
+
+async def fill(mq, topic, *values):
+    await mq.topics.create(topic, queues=True, partitions=1)
+    await mq.publish_many(topic, [(value, value) for value in values])
+
+
+@contextlib.asynccontextmanager
+async def crashing_worker(mq, handler, topics, **options):
+    """Run a worker with a client of its own during the block, and then kill it."""
+    client = await corgi.connect(mq.servers)
+    run = asyncio.create_task(client.run(handler, topics, **OPTIONS | options))
+    yield
+    client._shell.kill()
+    run.cancel()
+    await asyncio.gather(run, return_exceptions=True)
+    await asyncio.sleep(15)  # until the leader has expired the session
+
+
+async def crash_during(mq, topics, *, failures=0, after_s=1, **options):
+    async def handle(message):
+        if message.attempt <= failures:
+            raise ConnectionError
+        await asyncio.Future()
+
+    async with crashing_worker(mq, handle, topics, **options):
+        await asyncio.sleep(after_s)
+
+
+async def most_at_once(mq, topic, duration_s=1, **options):
+    running, peak = set(), 0
+
+    async def handle(message):
+        nonlocal peak
+        running.add(message.offset)
+        peak = max(peak, len(running))
+        await asyncio.sleep(duration_s)
+        running.remove(message.offset)
+
+    await mq.run(handle, topic, until_idle=True, **OPTIONS | options)
+    return peak
+
+
+@pytest.mark.parametrize(("failures", "crashes", "expected"), [(1, 1, 3), (4, 1, 3), (0, 2, 1), (1, 2, 1)])
+async def test_only_crashes_make_a_job_run_alone(mq, name, failures, crashes, expected):
+    await fill(mq, name, b"a", b"b", b"c")
+    for _ in range(crashes):
+        await crash_during(mq, name, failures=failures)
+    assert await most_at_once(mq, name) == expected
+
+
+@pytest.mark.parametrize(("crashes", "attempts"), [(2, 10), (1, 2)])
+async def test_suspect_starts_although_another_one_waits_for_it(mq, name, crashes, attempts, caplog):
+    await fill(mq, name, b"parent", b"child")
+    for _ in range(crashes):
+        await crash_during(mq, name, attempts=attempts)
+    both, seen = asyncio.Barrier(2), []
+
+    async def handle(message):
+        seen.append(message.attempt)
+        await both.wait()
+
+    async with asyncio.timeout(suspects.ISOLATION_MIN_S + 2 * suspects.WAIT_S):
+        await mq.run(handle, name, until_idle=True, **OPTIONS | {"attempts": attempts})
+    assert seen == [crashes + 1] * 2, "waiting uses no attempt"
+    assert "waited for another suspect" in caplog.text
+
+
+async def test_waiting_suspect_is_counted_as_retrying_and_moves_to_another_worker(mq, name):
+    await fill(mq, name, b"a", b"b")
+    for after_s in (100, 1):
+        await crash_during(mq, name, after_s=after_s)
+    handled = []
+
+    async def hang(_):
+        await asyncio.Future()
+
+    async with crashing_worker(mq, hang, name):
+        await asyncio.sleep(1)
+        stats = await mq.queues.stats(name, group="g")
+        assert (stats.running, stats.retrying) == (1, 1)
+        async with crashing_worker(mq, handled.append, name):
+            await asyncio.sleep(3 * suspects.WAIT_S)
+    assert [message.attempt for message in handled] == [3]
+
+
+async def test_slow_poison_message_takes_no_neighbour_along(mq, name):
+    await fill(mq, name, b"poison", b"healthy")
+    slow_s, starts, crashed = 3 * suspects.ISOLATION_MIN_S, [], asyncio.Event()
+
+    async def handle(message):
+        starts.append(message.value)
+        await asyncio.sleep(slow_s if message.value == b"poison" else slow_s + 10)
+        if message.value == b"poison":
+            crashed.set()
+            await asyncio.Future()
+
+    for _ in range(3):
+        async with crashing_worker(mq, handle, name, attempts=3):
+            await crashed.wait()
+        crashed.clear()
+    await mq.run(handle, name, until_idle=True, **OPTIONS | {"attempts": 3})
+    assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"poison"]
+    assert starts.count(b"poison") == 3
