@@ -47,6 +47,7 @@ def ready(root: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     write_section(root, OPENING)
     monkeypatch.setattr(release, "_check_committed", lambda _: None)
     monkeypatch.setattr(release, "run_previous_manual", lambda _: None)
+    monkeypatch.setattr(release, "describe_changed_sentences", lambda _: "The changed sentences")
     return root
 
 
@@ -194,6 +195,31 @@ def test_previous_manual_runs_its_own_pages_against_new_code(root: Path, monkeyp
     record_releases(root, {"7.9.0": ("absent", 1)})
     with pytest.raises(ReleaseError, match="cannot be read"):
         release.run_previous_manual(root)
+
+
+@pytest.mark.integration("git")
+def test_sentences_are_compared_with_the_commit_of_the_last_release(root: Path) -> None:
+    page = root / "docs/reference/sdk.md"
+    page.parent.mkdir(parents=True, exist_ok=True)
+    page.write_text("# SDK\n\nIt waits.\n")
+    succeed("git", "init", cwd=root)
+    succeed("git", "add", "docs", cwd=root)
+    succeed("git", "-c", "user.name=Test", "-c", "user.email=test@example.com", "commit", "-m", "Release", cwd=root)
+    record_releases(root, {"7.9.0": ("HEAD", 1)})
+    assert release.describe_changed_sentences(root).startswith("No sentence")
+    page.write_text("# SDK\n\nIt fails.\n")
+    assert "  - It waits.\n  + It fails.\n" in release.describe_changed_sentences(root)
+    record_releases(root, {"7.9.0": ("absent", 1)})
+    with pytest.raises(ReleaseError, match="cannot be read"):
+        release.describe_changed_sentences(root)
+
+
+def test_finish_shows_the_changed_sentences(
+    ready: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(release, "_build_and_test", lambda *_: None)
+    release.finish(ready, DAY)
+    assert capsys.readouterr().out == "The changed sentences\n"
 
 
 def test_finish_dates_the_changelog_once(ready: Path, monkeypatch: pytest.MonkeyPatch) -> None:

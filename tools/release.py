@@ -3,7 +3,8 @@
 `start VERSION` sets the version everywhere, and opens its section in the changelog. It also closes the released feature
 level, and opens the next one unless VERSION is a patch release.
 `finish` checks the changelog, runs the previous release's manual, and builds and tests both wheels. It then puts them
-in dist, and dates the section.
+in dist, dates the section, and shows the manual's changed sentences.
+`changed-sentences` only shows how the reference and the guides' failure tables differ from the previous release's.
 `previous-manual` only runs the code blocks of the previous release's manual against this checkout.
 """
 
@@ -17,7 +18,7 @@ import tempfile
 from datetime import UTC, date, datetime
 from pathlib import Path
 
-from tools import feature_levels, previous_manual, required_actions
+from tools import changed_sentences, feature_levels, previous_manual, required_actions
 from tools.lock import ROOT
 
 # Each file that states the version, with the text before the number.
@@ -52,6 +53,7 @@ def main() -> int:
     today = datetime.now(UTC).date()
     steps.add_parser("finish").add_argument("--date", type=date.fromisoformat, default=today, help="default: today")
     steps.add_parser("previous-manual")
+    steps.add_parser("changed-sentences")
     arguments = parser.parse_args()
     try:
         if arguments.step == "start":
@@ -59,6 +61,8 @@ def main() -> int:
             print(f"The version is now {arguments.version}, unreleased.")
         elif arguments.step == "previous-manual":
             run_previous_manual(ROOT)
+        elif arguments.step == "changed-sentences":
+            print(describe_changed_sentences(ROOT))
         else:
             version = finish(ROOT, arguments.date)
             print(f"The wheels of {version} are in dist. Commit {CHANGELOG}, and tag that commit v{version}.")
@@ -107,12 +111,14 @@ def finish(root: Path, day: date) -> str:
     check_opening(section)
     check_actions(section)
     _check_committed(root)
+    sentences = describe_changed_sentences(root)
     run_previous_manual(root)
 
     with tempfile.TemporaryDirectory() as scratch:
         _build_and_test(root, Path(scratch))
         shutil.copytree(scratch, root / "dist", dirs_exist_ok=True)
     _write(root, CHANGELOG, _replace(section, "date", day.isoformat()))
+    print(sentences)  # last, so that the output of the tests does not bury them
     return version
 
 
@@ -170,10 +176,7 @@ def check_actions(section: re.Match[str]) -> None:
 def run_previous_manual(root: Path) -> None:
     """Run the code blocks of the last release's manual, as git has it, against the installed code."""
     version = last_release(root)
-    commit = previous_manual.commit_of(root, version)
-    if commit is None:
-        hint = f"add it to RELEASES in {previous_manual.RELEASE_SOURCES}"
-        raise ReleaseError(f"the commit of {version} is unknown", hint)
+    commit = _commit_of(root, version)
     with tempfile.TemporaryDirectory() as scratch:
         try:
             previous_manual.assemble(root, commit, Path(scratch))
@@ -183,6 +186,29 @@ def run_previous_manual(root: Path) -> None:
                 message, "fetch the whole history, or correct TESTS in tools/previous_manual.py"
             ) from None
         _run_tests(Path(scratch), *previous_manual.TESTS)
+
+
+def describe_changed_sentences(root: Path) -> str:
+    """Return the sentences of the reference and of the guides' failure tables that differ from the last release's."""
+    version = last_release(root)
+    try:
+        released = changed_sentences.pages_at(root, _commit_of(root, version))
+    except subprocess.CalledProcessError as error:
+        message = f"the manual of {version} cannot be read: {error.stderr.decode().strip()}"
+        raise ReleaseError(message, "fetch the whole history") from None
+    lines = list(changed_sentences.report(released, changed_sentences.pages_in(root)))
+    if not lines:
+        return f"No sentence of the reference or of a failure table has changed since {version}."
+    advice = f"Check that a program which relies on the sentences of {version} (-) still works with the new ones (+)."
+    return "\n".join([*lines, "", advice])
+
+
+def _commit_of(root: Path, version: str) -> str:
+    commit = previous_manual.commit_of(root, version)
+    if commit is None:
+        hint = f"add it to RELEASES in {previous_manual.RELEASE_SOURCES}"
+        raise ReleaseError(f"the commit of {version} is unknown", hint)
+    return commit
 
 
 def _check_committed(root: Path) -> None:
