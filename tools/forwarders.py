@@ -10,6 +10,8 @@ synchronous class defines it. The files are in ``client/blocking/generated``. ``
 | property                    | reads it in the caller's thread                    |
 | returns an `AsyncIterator`  | returns an `Iterator`                              |
 | returns a class with a twin | wraps the result                                   |
+
+Each forwarder passes the time limit that ``LIMITS`` gives it.
 """
 
 import ast
@@ -35,6 +37,19 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 OMITTED = re.compile(r".*\.(_.*|open_.*|topic_known|next_batch)|Nodes\.join|Timers\.start|Corgi\.run_in")
 # Items per thread switch, of the iterators that never wait for new messages. The others yield each item at once.
 CHUNK_SIZES = {"replay": 500, "unresolved": 100}
+
+# The time limit of a method, as an expression in `client/blocking/limits`. The first pattern that matches applies.
+# Otherwise a parameter `timeout` limits each request, or else the client's `request_timeout` does.
+LIMITS = {
+    r"(Subscription|GroupSubscription|QueueReader|Receiver)\.ready": "limits.UNLIMITED",
+    r".*\.close": "limits.CLOSING",
+    r".*\.(result|results|follow|request)": "limits.whole_call(timeout)",
+    r".*\.submit": "limits.one_publish(options.get('timeout'))",
+    r".*\.(publish_many|submit_batch)": "limits.evaluating(items, limits.PUBLISHES)",
+    r".*\.publish_nowait|Corgi\.(flush|ready|prepare|settle)|Prepared\..*": "limits.PUBLISHES",
+    r"(Corgi|Topic)\.(get|history)|Leases\.receive": "limits.long_poll(wait)",
+    r"DeadLetters\.(drop|replay|retry)": "limits.evaluating(select, limits.REQUESTS)",
+}
 
 
 class Twin(NamedTuple):
@@ -195,7 +210,8 @@ class Forwarders:
         if outer == "AsyncIterator":
             self._import("Iterator", "from collections.abc import Iterator")
             chunk_size = CHUNK_SIZES.get(function.name, 1)
-            return f"Iterator{subscript}", f"self._thread.iterate({self._direct_call(function)}, {chunk_size})"
+            arguments = f"{self._direct_call(function)}, {chunk_size}{self._limit(function)}"
+            return f"Iterator{subscript}", f"self._thread.iterate({arguments})"
         if outer in twins_by_name:
             module_name, _, wrapper = twins_by_name[outer].synchronous.rpartition(".")
             self._import(wrapper, f"from {module_name} import {wrapper}")
@@ -208,8 +224,19 @@ class Forwarders:
             return member
         runner = "call" if isinstance(function, ast.AsyncFunctionDef) else "call_sync"
         if not _arguments(function):
-            return f"self._thread.{runner}({member})"
-        return f"self._thread.{runner}(lambda: {self._direct_call(function)})"
+            return f"self._thread.{runner}({member}{self._limit(function)})"
+        return f"self._thread.{runner}(lambda: {self._direct_call(function)}{self._limit(function)})"
+
+    def _limit(self, function: Function) -> str:
+        """Return the argument that passes a method's limit, with its comma, or "" for the default limit."""
+        name = f"{self._twin.name}.{function.name}"
+        listed = [limit for pattern, limit in LIMITS.items() if re.fullmatch(pattern, name)]
+        if "timeout=timeout" in _arguments(function):
+            listed.append("limits.each_request(timeout)")
+        if not listed:
+            return ""
+        self._import("limits", f"from {BLOCKING} import limits")
+        return f", {listed[0]}"
 
     def _direct_call(self, function: Function) -> str:
         return f"self._{self._twin.attribute}.{function.name}({', '.join(_arguments(function))})"

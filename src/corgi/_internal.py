@@ -13,7 +13,9 @@ from corgi.client.admin.topics import feature_level, history_of
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import renew_login
 from corgi.client.arguments import Headers, as_bytes, as_datetime, between, seconds, seconds_in, topic_name
+from corgi.client.blocking import limits
 from corgi.client.blocking.bridge import call_asynchronous
+from corgi.client.blocking.calls import Call, CallAbandonedError, Calls, ThreadWaiter, Waiter
 from corgi.client.consume.handlers.supervision import handler_pool
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
@@ -24,7 +26,7 @@ from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.core.routing import Routing, TopicRoute
-from corgi.client.corgi import connect_with_fallback, connect_with_memory, routing_of
+from corgi.client.corgi import connect_with_fallback, connect_with_memory, options_of, routing_of
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.publish.first_values import publish_first
 from corgi.client.publish.job_options import job_headers
@@ -46,6 +48,9 @@ __all__ = [
     "DECODER_LOCK",
     "HOT_MAX",
     "RETRY_OF",
+    "Call",
+    "CallAbandonedError",
+    "Calls",
     "Draft",
     "Fate",
     "Headers",
@@ -56,7 +61,9 @@ __all__ = [
     "QueueClients",
     "Reason",
     "Routing",
+    "ThreadWaiter",
     "TopicRoute",
+    "Waiter",
     "allows_attempt",
     "as_bytes",
     "as_datetime",
@@ -83,8 +90,10 @@ __all__ = [
     "job_headers",
     "jobs_of_task",
     "keep_running",
+    "limits",
     "oauth",
     "open_lender",
+    "options_of",
     "prepared_messages_of",
     "provider_timeout_s",
     "publish_first",

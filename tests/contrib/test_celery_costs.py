@@ -31,9 +31,9 @@ def costs(backend, monkeypatch):
     """Count the visits to the client's thread, the reads by key, and the writes that need no read."""
     counts, wait_for, ask = Counter(), jobs.ProcessClient.wait_for, Client.ask
 
-    def visit(*arguments):
+    def visit(*arguments, **options):
         counts["visits"] += 1
-        return wait_for(*arguments)
+        return wait_for(*arguments, **options)
 
     def request(core, message, *arguments, **options):
         if kind := {LookUpKey: "reads", PublishFirst: "first values"}.get(type(message)):

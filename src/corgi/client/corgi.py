@@ -451,6 +451,10 @@ def routing_of(mq: Corgi) -> Routing:
     return mq._shell.core.routing
 
 
+def options_of(client: Corgi | Connecting) -> ClientOptions:
+    return client._shell.options if isinstance(client, Corgi) else client._options
+
+
 async def connect_with_fallback(connecting: Connecting, known: Routing) -> Corgi:
     """Connect, or if the given addresses are unreachable, connect to the nodes that another client has discovered."""
     addresses = tuple(known.addresses.values())

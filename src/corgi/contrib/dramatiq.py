@@ -20,6 +20,7 @@ from dramatiq.results.backend import DEFAULT_TIMEOUT, Missing
 from dramatiq.results.errors import ResultFailure, ResultMissing, ResultTimeout
 
 from corgi import Corgi, CorgiError, Received
+from corgi._internal import CallAbandonedError, limits
 from corgi.contrib.jobs import (
     GROUP,
     ProcessClient,
@@ -55,6 +56,14 @@ RESULTS_S = 600  # Dramatiq's default result_ttl; the topic's retention grows wi
 
 class ClusterUnavailable(FrameworkError, ConnectionClosed):
     """A failure that may pass. After `enqueue`, the message may or may not be stored."""
+
+
+class ResultUnavailable(ClusterUnavailable, ResultTimeout):
+    """The timeout of `get_result` has passed without an answer from the cluster."""
+
+
+class QueueUnavailable(ClusterUnavailable, QueueJoinTimeout):
+    """The timeout of `join` has passed without an answer from the cluster."""
 
 
 class RequestRefused(FrameworkError, BrokerError):
@@ -113,7 +122,9 @@ class CorgiBroker(Broker):
             "delay": delay / 1000 if delay and delay > 0 else None,
         }
         with _translated():
-            wait_for(self._client(), lambda connection: publish_task(connection, topic, body, **options))
+            wait_for(
+                self._client(), lambda connection: publish_task(connection, topic, body, **options), limits.PUBLISHES
+            )
         self.emit_after("enqueue", message, delay)
         return message
 
@@ -163,12 +174,15 @@ class CorgiBroker(Broker):
     def join(self, queue_name: str, *, timeout: int | None = None) -> None:
         """Wait until a queue has no waiting, running or delayed messages. Meant for tests."""
         topic, deadline = self._topic(queue_name), time.monotonic() + (timeout or 0) / 1000
+
+        def read_stats(mq: Corgi) -> Awaitable[Any]:
+            return creating(lambda: mq.queues.stats(topic, group=GROUP), lambda: ensure_task_queue(mq, topic))
+
         empty = 0
         while empty < 2:  # a message that moves from one count to another can be missed once
-            stats = _call(
-                self._client,
-                lambda mq: creating(lambda: mq.queues.stats(topic, group=GROUP), lambda: ensure_task_queue(mq, topic)),
-            )
+            limit = limits.REQUESTS if timeout is None else limits.answered_within(deadline - time.monotonic())
+            with _timing_out(QueueUnavailable):
+                stats = _call(self._client, read_stats, limit)
             empty = 0 if stats.ready + stats.running + stats.retrying + stats.delayed else empty + 1
             if not empty:
                 if timeout is not None and time.monotonic() >= deadline:
@@ -283,19 +297,20 @@ class CorgiBackend(private.Backend):
         if not block:
             return super().get_result(message)
         wait_s = (DEFAULT_TIMEOUT if timeout is None else timeout) / 1000
-        result = self._read_result(self.build_message_key(message), wait_s)
+        with _timing_out(ResultUnavailable):
+            result = self._read_result(self.build_message_key(message), wait_s, limits.answered_within(wait_s))
         if result is Missing:
             raise ResultTimeout(message)
         unwrap: Any = self.unwrap_result  # untyped in Dramatiq
         return unwrap(result)
 
-    def _read_result(self, key: str, wait_s: float = 0) -> Any:
-        value = _call(self._client, lambda mq: self._results.get(mq, key, wait_s=wait_s))
+    def _read_result(self, key: str, wait_s: float = 0, limit: limits.Limit = limits.REQUESTS) -> Any:
+        value = _call(self._client, lambda mq: self._results.get(mq, key, wait_s=wait_s), limit)
         return Missing if value is None else self.encoder.decode(value)
 
     def _put_result(self, key: str, result: Any, ttl_ms: int) -> None:
         value = self.encoder.encode(result)
-        _call(self._client, lambda mq: self._results.put(mq, key, value, expires_s=ttl_ms / 1000))
+        _call(self._client, lambda mq: self._results.put(mq, key, value, expires_s=ttl_ms / 1000), limits.PUBLISHES)
 
 
 class _Result(Enum):
@@ -394,9 +409,22 @@ def _withdrawn(arguments: tuple[object, ...]) -> bool:
     return bool(arguments) and isinstance(arguments[0], _Delivery) and arguments[0].withdrawn
 
 
-def _call(client: Callable[[], ProcessClient], action: Callable[[Corgi], Awaitable[T]]) -> T:
+def _call(
+    client: Callable[[], ProcessClient], action: Callable[[Corgi], Awaitable[T]], limit: limits.Limit = limits.REQUESTS
+) -> T:
     with _translated():
-        return call(client(), action)
+        return call(client(), action, limit)
+
+
+@contextmanager
+def _timing_out(kind: type[ClusterUnavailable]) -> Iterator[None]:
+    """Report a call that was given up at its caller's timeout both as an outage and as that timeout."""
+    try:
+        yield
+    except ClusterUnavailable as error:
+        if isinstance(error.__cause__, CallAbandonedError):
+            raise kind(error) from error.__cause__
+        raise
 
 
 @contextmanager

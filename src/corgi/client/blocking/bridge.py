@@ -6,11 +6,14 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from corgi.client.blocking.generated.corgi import CorgiForwarders
+from corgi.client.blocking.limits import REQUESTS, Limit
 from corgi.client.corgi import Corgi
 
 T = TypeVar("T")
 
 
-def call_asynchronous(mq: CorgiForwarders, function: Callable[[Corgi], Coroutine[Any, Any, T]]) -> T:
+def call_asynchronous(
+    mq: CorgiForwarders, function: Callable[[Corgi], Coroutine[Any, Any, T]], limit: Limit = REQUESTS
+) -> T:
     """Run a coroutine function in the thread of a synchronous client, and wait for its result."""
-    return mq._thread.call(lambda: function(mq._mq))
+    return mq._thread.call(lambda: function(mq._mq), limit)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Generic, Self, TypeVar
 
+from corgi.client.blocking import limits
 from corgi.client.blocking.generated.group_subscription import GroupSubscriptionForwarders
 from corgi.client.blocking.generated.queue_reader import QueueReaderForwarders
 from corgi.client.blocking.generated.subscription import SubscriptionForwarders
@@ -49,7 +50,7 @@ class Subscription(SubscriptionForwarders[V], _ClosingIterator):
         while True:
             for message in self._messages:
                 return message
-            batch = self._thread.call(self._subscription.next_batch)
+            batch = self._thread.call(self._subscription.next_batch, limits.UNLIMITED)
             if batch is None:
                 raise StopIteration
             self._messages = iter(batch)
@@ -59,7 +60,7 @@ class Subscription(SubscriptionForwarders[V], _ClosingIterator):
         rest = list(self._messages)
         if rest:
             yield rest
-        while (batch := self._thread.call(self._subscription.next_batch)) is not None:
+        while (batch := self._thread.call(self._subscription.next_batch, limits.UNLIMITED)) is not None:
             if batch:
                 yield batch
 
@@ -69,7 +70,7 @@ class QueueReader(QueueReaderForwarders[V], _ClosingIterator):
 
     def __next__(self) -> BlockingDelivered[V]:
         try:
-            return blocking_copy(self._thread.call(self._reader.__anext__), self._thread.call_sync)
+            return blocking_copy(self._thread.call(self._reader.__anext__, limits.UNLIMITED), self._thread.call_sync)
         except StopAsyncIteration:
             raise StopIteration from None
 
@@ -105,14 +106,14 @@ class GroupSubscription(GroupSubscriptionForwarders[V], _ClosingIterator):
 
     def __next__(self) -> BlockingDelivered[V]:
         try:
-            message = self._thread.call(self._subscription.__anext__)
+            message = self._thread.call(self._subscription.__anext__, limits.UNLIMITED)
         except StopAsyncIteration:
             raise StopIteration from None
         return blocking_copy(message, self._thread.call_sync)
 
     def batches(self) -> Iterator[Batch[V]]:
         """Yield batches of messages, each from one partition and in order."""
-        while (batch := self._thread.call(self._next_batch)) is not None:
+        while (batch := self._thread.call(self._next_batch, limits.UNLIMITED)) is not None:
             yield Batch(self._thread, batch)
 
     async def _next_batch(self) -> AsyncBatch[V] | None:

@@ -5,7 +5,7 @@
         for message in mq.subscribe("orders", start="earliest"):
             ...
 
-Any thread may call the methods. After `os.fork()` the child must connect again, because it does not inherit the
+Any thread may call the methods. After a fork the child must connect again, because it does not inherit the
 loop's thread: every method of an inherited client raises `closed`. In a prefork server, connect in the worker.
 """
 
@@ -22,6 +22,8 @@ from typing import Any, Self, TypeVar, Unpack, overload
 from corgi.base.errors import CorgiError
 from corgi.client import corgi as asynchronous
 from corgi.client.arguments import Compression, Duration, Headers, Read, StartAt, Time
+from corgi.client.blocking import limits
+from corgi.client.blocking.calls import CallAbandonedError
 from corgi.client.blocking.consuming import GroupSubscription, QueueReader, Subscription
 from corgi.client.blocking.generated.corgi import CorgiForwarders
 from corgi.client.blocking.generated.dead_letters import DeadLetters
@@ -87,7 +89,8 @@ class Topic(TopicForwarders[V]):
     def publish(self, value: V | None, *, deliver_at: Time, **options: Unpack[DelayedPublishOptions]) -> Timer: ...
     def publish(self, value: V | None, **options: Any) -> Receipt | Timer:
         """Like `corgi.Topic.publish`."""
-        outcome: Receipt | AsyncTimer = self._thread.call(lambda: self._topic.publish(value, **options))
+        limit = limits.one_publish(options.get("timeout"))
+        outcome: Receipt | AsyncTimer = self._thread.call(lambda: self._topic.publish(value, **options), limit)
         return Timer(self._thread, outcome) if isinstance(outcome, AsyncTimer) else outcome
 
     @overload
@@ -118,7 +121,7 @@ class Topic(TopicForwarders[V]):
     ) -> RunStatistics:
         """Like `Corgi.run` of this module, with decoded values."""
         merged = {**options, "group": group, "concurrency": concurrency}
-        return self._thread.call(lambda: run_in_threads(self._topic.run, handler, stop, merged))
+        return self._thread.call(lambda: run_in_threads(self._topic.run, handler, stop, merged), limits.UNLIMITED)
 
     def run_batches(
         self,
@@ -133,9 +136,11 @@ class Topic(TopicForwarders[V]):
         **options: Unpack[BatchOptions],
     ) -> RunStatistics:
         """Like `Corgi.run_batches` of this module, with decoded values."""
-        limits = {"batch": batch, "batch_wait": batch_wait, "several_per_key": several_per_key}
-        merged = {**options, **limits, "group": group, "concurrency": concurrency}
-        return self._thread.call(lambda: run_in_threads(self._topic.run_batches, handler, stop, merged))
+        batching = {"batch": batch, "batch_wait": batch_wait, "several_per_key": several_per_key}
+        merged = {**options, **batching, "group": group, "concurrency": concurrency}
+        return self._thread.call(
+            lambda: run_in_threads(self._topic.run_batches, handler, stop, merged), limits.UNLIMITED
+        )
 
     def result(self, value: V | None, *, key: Key = None, headers: Headers | None = None) -> Message[bytes]:
         return self._topic.result(value, key=key, headers=headers)
@@ -154,6 +159,7 @@ class Corgi(CorgiForwarders):
 
     def __init__(self, thread: LoopThread, mq: asynchronous.Corgi) -> None:
         super().__init__(thread, mq)
+        thread.calls.options = asynchronous.options_of(mq)
         self.topics = Topics(thread, mq.topics)
         self.groups = Groups(thread, mq.groups)
         self.queues = Queues(thread, mq.queues)
@@ -177,12 +183,13 @@ class Corgi(CorgiForwarders):
     ) -> Timer: ...
     def publish(self, topic: str, value: Value, **options: Any) -> Receipt | Timer:
         """Like `corgi.Corgi.publish`."""
-        outcome: Receipt | AsyncTimer = self._thread.call(lambda: self._mq.publish(topic, value, **options))
+        limit = limits.one_publish(options.get("timeout"))
+        outcome: Receipt | AsyncTimer = self._thread.call(lambda: self._mq.publish(topic, value, **options), limit)
         return Timer(self._thread, outcome) if isinstance(outcome, AsyncTimer) else outcome
 
     def atomic(self, name: str = "", *, timeout: Duration = "60s") -> Atomic:
         """Start a transaction: `with mq.atomic() as tx`."""
-        return Atomic(self._thread, self._mq.atomic(name, timeout=timeout))
+        return Atomic(self._thread, self._mq.atomic(name, timeout=timeout), timeout)
 
     @overload
     def subscribe(
@@ -236,7 +243,7 @@ class Corgi(CorgiForwarders):
             SystemExit: If a handler calls `sys.exit()`. Its message is redelivered.
         """
         merged = {**options, "topic": topic, "group": group, "concurrency": concurrency}
-        return self._thread.call(lambda: run_in_threads(self._mq.run, handler, stop, merged))
+        return self._thread.call(lambda: run_in_threads(self._mq.run, handler, stop, merged), limits.UNLIMITED)
 
     def run_batches(
         self,
@@ -252,9 +259,9 @@ class Corgi(CorgiForwarders):
         **options: Unpack[BatchOptions],
     ) -> RunStatistics:
         """Like `run`, but call a plain function with lists of messages, as `corgi.Corgi.run_batches` does."""
-        limits = {"batch": batch, "batch_wait": batch_wait, "several_per_key": several_per_key}
-        merged = {**options, **limits, "group": group, "concurrency": concurrency}
-        return self._thread.call(lambda: run_in_threads(self._mq.run_batches, handler, stop, merged | {"topic": topic}))
+        batching = {"batch": batch, "batch_wait": batch_wait, "several_per_key": several_per_key}
+        merged = {**options, **batching, "topic": topic, "group": group, "concurrency": concurrency}
+        return self._thread.call(lambda: run_in_threads(self._mq.run_batches, handler, stop, merged), limits.UNLIMITED)
 
     def events(
         self,
@@ -266,7 +273,9 @@ class Corgi(CorgiForwarders):
     ) -> Iterator[tuple[TracePlace, TraceEvent]]:
         """Like `corgi.Corgi.events`."""
         events = self._mq.events(topic, kinds=kinds, start=start, follow=follow)
-        return self._thread.iterate(events, 1 if follow else 500)
+        if follow:
+            return self._thread.iterate(events, 1, limits.UNLIMITED)
+        return self._thread.iterate(events, 500)
 
     def dead_letters(self, topic: str, *, group: str) -> DeadLetters:
         """Like `corgi.Corgi.dead_letters`."""
@@ -287,7 +296,7 @@ class Corgi(CorgiForwarders):
         try:
             yield
         finally:
-            self._thread.call(lambda: answering.__aexit__(None, None, None))
+            self._thread.call(lambda: answering.__aexit__(None, None, None), limits.CLOSING)
 
     def topic(self, name: str, type_: type[V], *, format: Format = "json", codec: Codec[V] | None = None) -> Topic[V]:
         """Like `corgi.Corgi.topic`, but `type_` is required."""
@@ -310,11 +319,23 @@ class Corgi(CorgiForwarders):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Close the client. If the block raised, do not wait, and log the messages that were dropped."""
-        if not self._thread.loop.is_closed():
+
+        async def close() -> None:
             try:
-                self._thread.call(lambda: self._mq.__aexit__(kind, error, trace))
+                await self._mq.__aexit__(kind, error, trace)
             finally:
-                self._thread.close()
+                self._thread.stop()  # also if the caller has given up
+
+        if self._thread.loop.is_closed():
+            return
+        try:
+            self._thread.call(close, limits.FLUSH_AND_CLOSE)
+        except CallAbandonedError:
+            raise
+        except BaseException:
+            self._thread.close()
+            raise
+        self._thread.close()
 
 
 def connect(
@@ -354,8 +375,12 @@ def connect(
         name=name,
     )
     thread = LoopThread()
+    thread.calls.options = asynchronous.options_of(connecting)
     try:
-        return Corgi(thread, thread.call(lambda: _awaited(connecting)))
+        return Corgi(thread, thread.call(lambda: _awaited(connecting), limits.CONNECTING))
+    except CallAbandonedError:  # the thread is stuck, and the caller's time is over
+        thread.stop()
+        raise
     except BaseException:
         thread.close()
         raise

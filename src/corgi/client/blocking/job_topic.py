@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TypeVar, Unpack
 
+from corgi.client.blocking import limits
 from corgi.client.blocking.generated.job_topic import JobTopicForwarders
 from corgi.client.blocking.run import run_in_threads
 from corgi.client.consume.handlers.runner import BlockingHandler, RunStatistics
@@ -28,4 +29,4 @@ class JobTopic(JobTopicForwarders[V, R]):
     ) -> RunStatistics:
         """Like `Corgi.run` of this module with `results=True`, with decoded values and encoded results."""
         merged = {**options, "group": group, "concurrency": concurrency}
-        return self._thread.call(lambda: run_in_threads(self._topic.run, handler, stop, merged))
+        return self._thread.call(lambda: run_in_threads(self._topic.run, handler, stop, merged), limits.UNLIMITED)

@@ -1,66 +1,44 @@
-"""An event loop in a background thread, for the synchronous API.
-
-Invariant: every call returns or raises, even if the loop ends during the call.
-"""
+"""An event loop in a background thread, for the synchronous API. ``calls`` states what each call guarantees."""
 
 from __future__ import annotations
 
 import asyncio
 import atexit
-import concurrent.futures
-import os
 import threading
 import weakref
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import suppress
+from typing import TypeVar
 
-from corgi.base.errors import CorgiError
-from corgi.client.consume.handlers.threads import ExitRequest
+from corgi.client.blocking.calls import Calls, ThreadWaiter
+from corgi.client.blocking.limits import CLOSING, REQUESTS, Limit
+from corgi.client.transport.shell import FINISH_TIMEOUT_S
 
 T = TypeVar("T")
 
 
 class LoopThread:
-    """An event loop that runs in a daemon thread until it is closed or the program exits."""
+    """An event loop that runs in a daemon thread until it is closed or the program exits.
+
+    The default limits of its calls are infinite until a client sets ``calls.options``.
+    """
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
-        self._process = os.getpid()
-        self._calls = threading.Lock()  # guards against new calls while the loop ends
-        self._ended = False
+        self.calls = Calls(self.loop, ThreadWaiter, "closed")
         self._thread = threading.Thread(target=self._run, name="corgi-client", daemon=True)
         self._thread.start()
         _running.add(self)
 
-    def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine on the loop and wait for it. An interrupt cancels it. Raises "closed" if the loop ends."""
-        self.check_process()
-        if threading.current_thread() is self._thread:
-            raise CorgiError("closed", "the client cannot be called from its own event loop thread")
-        with self._calls:
-            if self._ended:
-                raise CorgiError("closed", "the client is closed")
-            future = asyncio.run_coroutine_threadsafe(_carrying_exit(make), self.loop)
-        try:
-            return future.result()
-        except concurrent.futures.CancelledError:
-            raise CorgiError("closed", "the client was closed during the call") from None
-        except ExitRequest as request:
-            raise request.error from None
-        except BaseException:
-            future.cancel()
-            raise
+    def call(self, make: Callable[[], Awaitable[T]], limit: Limit = REQUESTS) -> T:
+        """Run a coroutine on the loop and wait for it, as ``Calls.run`` does."""
+        return self.calls.run(make, limit)
 
-    def check_process(self) -> None:
-        """Raise "closed" in a forked child, which does not inherit the thread."""
-        if self._process != os.getpid():
-            raise CorgiError("closed", "this client belongs to the parent process", hint="connect after forking")
-
-    def call_sync(self, function: Callable[[], T]) -> T:
+    def call_sync(self, function: Callable[[], T], limit: Limit = REQUESTS) -> T:
         """Call a plain function in the loop's thread and return its result."""
-        return self.call(lambda: _called(function))
+        return self.calls.run(lambda: _called(function), limit)
 
-    def iterate(self, items: AsyncIterator[T], chunk_size: int) -> Iterator[T]:
+    def iterate(self, items: AsyncIterator[T], chunk_size: int, limit: Limit = REQUESTS) -> Iterator[T]:
         """Iterate over an asynchronous iterator, with one thread switch per chunk."""
 
         async def next_chunk() -> list[T]:
@@ -71,37 +49,45 @@ class LoopThread:
                     break
             return chunk
 
-        while chunk := self.call(next_chunk):
+        while chunk := self.call(next_chunk, limit):
             yield from chunk
 
-    def close(self) -> None:
-        """Stop the loop and cancel its tasks."""
-        if self._process == os.getpid():
-            with self._calls:
-                if not self._ended:
-                    self.loop.call_soon_threadsafe(self.loop.stop)
+    def stop(self) -> None:
+        """Have the loop stop and cancel its tasks, without waiting."""
+        if not self.calls.is_inherited:
+            with suppress(RuntimeError):  # the loop is closed
+                self.loop.call_soon_threadsafe(self._stop)
+
+    def close(self, limit: Limit = CLOSING) -> None:
+        """Like ``stop``, and wait for the thread's end, unless it is stuck."""
+        self.stop()
+        if self.calls.wait_for_end(limit):
             self._thread.join()
 
+    def _stop(self) -> None:
+        if not self.calls.is_refusing:  # a second stop would interrupt the cleanup
+            self.calls.is_refusing = True
+            self.loop.stop()
+
     def _run(self) -> None:
+        self.calls.begin()
         try:
             self.loop.run_forever()
         finally:
-            with self._calls:
-                self._ended = True
+            self._clean_up()
+
+    def _clean_up(self) -> None:
+        self.calls.is_refusing = True
+        try:
             self.loop.run_until_complete(_cancel_all())
             self.loop.run_until_complete(self.loop.shutdown_asyncgens())
             self.loop.close()
+        finally:
+            self.calls.end()
 
 
 async def _called(function: Callable[[], T]) -> T:
     return function()
-
-
-async def _carrying_exit(make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    try:
-        return await make()
-    except (SystemExit, KeyboardInterrupt) as error:
-        raise ExitRequest(error) from None
 
 
 async def _cancel_all() -> None:
@@ -118,4 +104,4 @@ _running: weakref.WeakSet[LoopThread] = weakref.WeakSet()
 def _end_all() -> None:
     """At exit, let unclosed clients flush their pending messages."""
     for thread in list(_running):
-        thread.close()
+        thread.close(Limit(stall=FINISH_TIMEOUT_S))

@@ -5,6 +5,8 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Self
 
+from corgi.client.arguments import Duration
+from corgi.client.blocking import limits
 from corgi.client.blocking.generated.prepared import PreparedForwarders
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.messages import Receipt
@@ -31,7 +33,7 @@ class Pending:
         """Wait for the receipt. Raises `CorgiError` if the publish failed."""
         if self._pending.done:
             return self._pending.result()
-        return self._thread.call(self._wait)
+        return self._thread.call(self._wait, limits.PUBLISHES)
 
     async def _wait(self) -> Receipt:
         return await self._pending
@@ -40,9 +42,10 @@ class Pending:
 class Atomic:
     """The synchronous form of `corgi.Atomic`, used as `with mq.atomic() as tx`."""
 
-    def __init__(self, thread: LoopThread, block: AsyncAtomic) -> None:
+    def __init__(self, thread: LoopThread, block: AsyncAtomic, timeout: Duration) -> None:
         self._thread = thread
         self._block = block
+        self._limit = limits.each_request(timeout)
         self.publish = block.publish
         self.checkpoint = block.checkpoint
 
@@ -51,13 +54,13 @@ class Atomic:
         return self._block.receipt
 
     def __enter__(self) -> Self:
-        self._thread.call(self._block.__aenter__)
+        self._thread.call(self._block.__aenter__, self._limit)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._thread.call(lambda: self._block.__aexit__(kind, error, trace))
+        self._thread.call(lambda: self._block.__aexit__(kind, error, trace), self._limit)
 
 
 class Prepared(PreparedForwarders):

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from types import TracebackType
 from typing import Self, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration
+from corgi.client.blocking import limits
+from corgi.client.blocking.calls import CallAbandonedError
 from corgi.client.blocking.generated.receiver import ReceiverForwarders
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.received import Received
@@ -25,12 +26,14 @@ class Receiver(ReceiverForwarders[V]):
     def __init__(self, thread: LoopThread, receiver: AsyncReceiver[V]) -> None:
         super().__init__(thread, receiver)
         self._pump = receiver._pump
-        thread.call(receiver.__aenter__)
+        thread.call(receiver.__aenter__, limits.UNLIMITED)
 
     def receive(self, limit: int = 1, timeout: Duration | None = None) -> list[Received[V]]:
         """Return up to `limit` messages as soon as there is one, or an empty list after `timeout`."""
-        self._thread.check_process()
+        self._thread.calls.check_process()
         timeout_s = receive_timeout(limit, timeout)
+        if timeout_s is None and not self._pump.inbox:
+            self._thread.calls.check_thread()
         deadline = time.monotonic() + (timeout_s or 0)
         while not (messages := self._pump.take(limit, timeout_s)):
             if timeout_s is not None and (timeout_s := deadline - time.monotonic()) <= 0:
@@ -43,8 +46,14 @@ class Receiver(ReceiverForwarders[V]):
 
     def close(self) -> None:
         """Store the pending settlements, and return all unsettled messages without counting an attempt."""
-        with suppress(CorgiError):  # the client is closed
-            self._thread.call(self._receiver.close)
+        if self._thread.calls.is_inherited:
+            return
+        try:
+            self._thread.call(self._receiver.close, limits.CLOSING)
+        except CallAbandonedError:
+            raise
+        except CorgiError:  # the client is closed
+            pass
         self._pump.inbox.close()
 
     def __iter__(self) -> Iterator[Received[V]]:

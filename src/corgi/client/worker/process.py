@@ -35,6 +35,7 @@ import msgspec
 from corgi.base.errors import Code, CorgiError
 from corgi.base.exit_codes import Exit
 from corgi.client.blocking import corgi as blocking
+from corgi.client.blocking.limits import UNLIMITED
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.handlers.supervision import SupervisedRun
 from corgi.client.consume.handlers.threads import DaemonPool
@@ -128,7 +129,7 @@ class Process:
             code = self._ended(None)
         self._stop_runs()
         if not thread.loop.is_closed():  # the function may have closed the client
-            thread.call(lambda: self._close(mq))
+            thread.call(lambda: self._close(mq), UNLIMITED)
         return code
 
     def _ended(self, error: BaseException | None) -> Exit:

@@ -13,16 +13,17 @@ from functools import partial
 from typing import Any, ClassVar, TypeVar
 
 from celery import maybe_signature, signals, states
-from celery.exceptions import BackendError, ChordError, SoftTimeLimitExceeded, TimeoutError
+from celery.exceptions import BackendError, ChordError, SoftTimeLimitExceeded
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.time import get_exponential_backoff_interval
 
 from corgi import Corgi, CorgiError
+from corgi._internal import limits
 from corgi.contrib import jobs
 from corgi.contrib.celery.chords import Chords, Header
 from corgi.contrib.celery.dependents import fail_chord_body
-from corgi.contrib.celery.errors import ResultNotRead, ResultNotStored, is_transient
-from corgi.contrib.celery.outages import patience_s, reachable
+from corgi.contrib.celery.errors import ResultNotRead, ResultNotStored, is_transient, timed_out
+from corgi.contrib.celery.outages import patience_s, reachable, request_limit
 from corgi.contrib.celery.settings import Cluster, masked
 from corgi.contrib.celery.watch import Watch
 from corgi.contrib.private import celery as private
@@ -35,6 +36,7 @@ PARENTS_SHARE = 0.1  # of the time of a wait, for reading the states of a large 
 UNAVAILABLE_S = 2.0  # how long a call outside a task waits for a node
 
 _key_being_stored: ContextVar[bytes | None] = ContextVar("corgi_key_being_stored", default=None)
+_read_deadline: ContextVar[float] = ContextVar("corgi_read_deadline", default=math.inf)  # of the enclosing wait
 
 
 class CorgiBackend(private.Backend):
@@ -109,14 +111,14 @@ class CorgiBackend(private.Backend):
 
     def mget(self, keys: list[bytes]) -> list[bytes | None]:
         results = self._results
+        values: list[bytes | None] = []
 
         async def read(mq: Corgi) -> list[bytes | None]:
-            values: list[bytes | None] = []
             for at in range(0, len(keys), READS_AT_ONCE):
-                values += await asyncio.gather(*[results.get(mq, key) for key in keys[at : at + READS_AT_ONCE]])
+                values.extend(await asyncio.gather(*[results.get(mq, key) for key in keys[at : at + READS_AT_ONCE]]))
             return values
 
-        return self._read(read)
+        return self._read(read, progress=values.__len__)
 
     def set(self, key: bytes, value: str | bytes, expires_s: float | None = None) -> None:
         results = self._results
@@ -156,6 +158,7 @@ class CorgiBackend(private.Backend):
         propagate: bool = True,
     ) -> Any:
         next_check = 0.0
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
 
         def check_parents() -> None:
             """Call Celery's callback, which raises the error of a failed parent. It reads the parents one by one."""
@@ -163,6 +166,7 @@ class CorgiBackend(private.Backend):
             if on_interval is None or (started := time.monotonic()) < next_check:
                 return
             keys = [self.get_key_for_task(task_id) for task_id in _unfinished(result.parent)] if propagate else []
+            token = _read_deadline.set(deadline)
             try:
                 self._read_ahead = dict(zip(keys, self.mget(keys), strict=True)) if len(keys) > 1 else {}
                 next_check = started + (time.monotonic() - started) / PARENTS_SHARE
@@ -172,6 +176,7 @@ class CorgiBackend(private.Backend):
                     raise
             finally:
                 self._read_ahead = {}
+                _read_deadline.reset(token)
 
         meta = self.wait_for(result.id, timeout, interval, no_ack, check_parents, on_message)
         private.cache_outcome(result, meta)
@@ -208,7 +213,7 @@ class CorgiBackend(private.Backend):
         waiting = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         interval_s = interval or INTERVAL_S
-        with closing(Watch(self._cluster.client, self._results, list(waiting))) as watch:
+        with closing(Watch(self._cluster.client, self._results, list(waiting), deadline)) as watch:
             first_wait_s = 0 if max_iterations else min(interval_s, deadline - time.monotonic())
             changes = watch.current(history=on_message is not None, wait_s=first_wait_s)
             while True:
@@ -227,7 +232,7 @@ class CorgiBackend(private.Backend):
                     on_interval()
                 left = deadline - time.monotonic()
                 if left <= 0:
-                    raise TimeoutError("The operation timed out.")
+                    raise timed_out()
                 changes = watch.next(min(left, interval_s))
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
@@ -334,24 +339,30 @@ class CorgiBackend(private.Backend):
         found: T = shared.get(key) or shared.setdefault(key, kind(*arguments))
         return found
 
-    def _read(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
-        return self._call(function, ResultNotRead)
+    def _read(self, function: Callable[[Corgi], Awaitable[T]], progress: Callable[[], object] = lambda: None) -> T:
+        if (deadline := _read_deadline.get()) < math.inf:
+            return self._call(function, ResultNotRead, limits.answered_within(deadline - time.monotonic(), progress))
+        return self._call(function, ResultNotRead, limits.REQUESTS)
 
     def _write(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
-        return self._call(function, ResultNotStored)
+        return self._call(function, ResultNotStored, limits.PUBLISHES)
 
     def _store_chord(self, function: Callable[[Corgi], Awaitable[T]], *, finished: bool = False) -> T:
         return self._persist(lambda: self._write(function), finished=finished)
 
-    def _call(self, function: Callable[[Corgi], Awaitable[T]], failure: Callable[..., Exception]) -> T:
+    def _call(
+        self, function: Callable[[Corgi], Awaitable[T]], failure: Callable[..., Exception], limit: limits.Limit
+    ) -> T:
         client = self._cluster.client
         wait_s = max(patience_s(self._cluster.publish_timeout_s), UNAVAILABLE_S)
 
         async def call() -> T:
             return await function(await reachable(client, wait_s))
 
+        if limit.progress is None:  # otherwise the deadline of a wait applies
+            limit = request_limit(wait_s, limit)
         try:
-            return client.wait_for(call)
+            return client.wait_for(call, limit=limit)
         except CorgiError as error:
             raise failure(*error.args) from None
 

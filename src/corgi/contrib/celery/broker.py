@@ -21,12 +21,13 @@ from typing import Any, TypeVar
 from celery import current_task
 
 from corgi import Corgi, CorgiError
+from corgi._internal import CallAbandonedError, limits
 from corgi.base.end_notices import default_topic
 from corgi.base.job_headers import FOLLOW_UP
 from corgi.base.origin_headers import TIMER
 from corgi.contrib import jobs
 from corgi.contrib.celery import bodies, records
-from corgi.contrib.celery.outages import History, history_of, patience_s, reachable
+from corgi.contrib.celery.outages import History, history_of, patience_s, reachable, request_limit
 from corgi.contrib.celery.publications import Publications
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.revocations import Revocations, revoked_by
@@ -95,7 +96,7 @@ class Broker:
         async def call() -> T:
             return await function(await self.connected(wait_s))
 
-        return self.client.wait_for(call)
+        return self.client.wait_for(call, limit=request_limit(wait_s, limits.REQUESTS))
 
     async def connected(self, wait_s: float) -> Corgi:
         """Return the client once a node is connected, and forget the routes of a cluster that has been replaced."""
@@ -218,9 +219,9 @@ class Broker:
                 raise CorgiError("timeout", f"no answer within {timeout_s:g} s; the message {fate}") from None
 
         try:
-            self.client.wait_for(attempt)
-        except CorgiError:
-            self.publications.interrupt(publication)
+            self.client.wait_for(attempt, limit=limits.whole_call(timeout_s))
+        except CorgiError as error:
+            self.publications.interrupt(publication, may_be_running=isinstance(error, CallAbandonedError))
             raise
 
     def _destinations(

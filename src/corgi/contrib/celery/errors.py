@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import kombu.exceptions
-from celery.exceptions import BackendGetMetaError, BackendStoreError
+from celery.exceptions import BackendGetMetaError, BackendStoreError, TimeoutError
 
 from corgi import CorgiError
 from corgi.contrib import jobs
@@ -38,6 +38,12 @@ class ResultNotRead(_WithCode, BackendGetMetaError):  # type: ignore[misc]
 
 class ResultNotStored(_WithCode, BackendStoreError):  # type: ignore[misc]
     """The result backend could not be written."""
+
+
+def timed_out() -> Exception:
+    """Return the error of a wait for a result, with the text of Celery's own backends."""
+    error: Exception = TimeoutError("The operation timed out.")
+    return error
 
 
 def is_transient(error: BaseException) -> bool:

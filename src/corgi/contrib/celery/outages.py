@@ -8,6 +8,7 @@ import time
 from celery import current_task
 
 from corgi import Corgi, CorgiError
+from corgi._internal import limits
 from corgi.contrib import jobs
 
 RECONNECT_S = 0.5  # how long a call outside a task waits for a node; Celery's default policy makes five such calls
@@ -24,6 +25,16 @@ def history_of(mq: Corgi) -> History:
 def patience_s(in_task_s: float) -> float:
     """Return how long the calling thread waits for a node. A web request must fail soon, but a task can wait."""
     return in_task_s if current_task and not current_task.request.is_eager else RECONNECT_S
+
+
+def connecting_limit(client: jobs.ProcessClient, wait_s: float) -> limits.Limit:
+    """Return the limit of a call that only waits for `reachable`."""
+    return limits.whole_call(max(wait_s, client.connection.client_options.connect_timeout_s))
+
+
+def request_limit(wait_s: float, limit: limits.Limit) -> limits.Limit:
+    """Return the limit of a call that waits for `reachable`, and then sends requests within `limit`."""
+    return limit._replace(total=wait_s)
 
 
 async def reachable(client: jobs.ProcessClient, wait_s: float) -> Corgi:

@@ -59,10 +59,10 @@ class Publications:
             return earlier
         return Publication(message)
 
-    def interrupt(self, publication: Publication) -> None:
-        """Keep a publication whose attempt has failed, if it has sent anything."""
+    def interrupt(self, publication: Publication, *, may_be_running: bool) -> None:
+        """Keep a publication whose attempt has failed, if it has sent anything or may still do so."""
         now = publication.changed_at = time.monotonic()
-        if not publication.sends:
+        if not (publication.sends or may_be_running):
             return
         for key, old in list(self._interrupted.items()):
             if old.changed_at < now - KEPT_S and all(send.done() for send in old.sends.values()):

@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from corgi import TLS, CorgiError, Endpoint
-from corgi._internal import between, session_milliseconds
+from corgi._internal import between, limits, session_milliseconds
 from corgi.contrib import jobs
 from corgi.contrib.jobs.tokens import hashable_token
 from corgi.integration import ATTEMPTS_MAX, resolve, seconds
@@ -128,7 +128,7 @@ class Cluster:
         """Connect briefly, so that this process and its future children know the other nodes. Raises CorgiError."""
         options = {"token": self.token if callable(self.token) else None, "connect_timeout": CONNECT_TIMEOUT_S}
         with closing(jobs.ProcessClient(self._url, options)) as client:
-            client.wait_for(client.connected)
+            client.wait_for(client.connected, limit=limits.CONNECTING)
 
     def queue(self, name: str) -> str:
         """Return the topic of a durable queue."""

@@ -16,7 +16,7 @@ from corgi import CorgiError, __version__
 from corgi.contrib.celery.broker import Broker, broker_of
 from corgi.contrib.celery.channel import EXCHANGE_TYPES, Channel
 from corgi.contrib.celery.errors import ClusterUnavailable, translated
-from corgi.contrib.celery.outages import History, patience_s
+from corgi.contrib.celery.outages import History, connecting_limit, patience_s
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.settings import Cluster, masked, without_secrets
 from corgi.contrib.celery.sources import Waker
@@ -93,7 +93,7 @@ class Transport(base.Transport):  # type: ignore[misc]
         broker = self.broker
         wait_s = patience_s(broker.cluster.publish_timeout_s)
         try:
-            broker.client.wait_for(lambda: broker.connected(wait_s))
+            broker.client.wait_for(lambda: broker.connected(wait_s), limit=connecting_limit(broker.client, wait_s))
         except CorgiError as error:
             raise translated(error) from None
         self._history = broker.history

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from corgi import Corgi, CorgiError, Message
+from corgi._internal import CallAbandonedError, limits
 from corgi.contrib import jobs
-from corgi.contrib.celery.errors import ResultNotRead
+from corgi.contrib.celery.errors import ResultNotRead, timed_out
 from corgi.contrib.celery.outages import RECONNECT_S, History, history_of, reachable
 
 AT_ONCE = 256  # concurrent requests; further keys take turns
@@ -21,9 +23,15 @@ Change = tuple[bytes, bytes]  # a key and its value
 
 
 class Watch:
-    """Reports the current value of each key, and then every new value. It waits through an outage."""
+    """Reports the current value of each key, and then every new value. It waits through an outage.
 
-    def __init__(self, client: jobs.ProcessClient, store: jobs.ResultStore, keys: list[bytes]) -> None:
+    After the deadline, a call continues only while the cluster keeps answering, and otherwise raises Celery's
+    `TimeoutError`. So many results that are already stored can be read, however short the timeout is.
+    """
+
+    def __init__(self, client: jobs.ProcessClient, store: jobs.ResultStore, keys: list[bytes], deadline: float) -> None:
+        self._deadline = deadline
+        self._answers = 0
         self._client = client
         self._store = store
         self._offsets = dict.fromkeys(keys, -1)  # of the last record seen, for the keys that are still wanted
@@ -56,8 +64,11 @@ class Watch:
                 self._client.post(self._cancel)
 
     def _call(self, function: Callable[[], Awaitable[list[Change]]]) -> list[Change]:
+        limit = limits.answered_within(self._deadline - time.monotonic(), lambda: self._answers)
         try:
-            return self._client.wait_for(function)
+            return self._client.wait_for(function, limit=limit)
+        except CallAbandonedError as error:
+            raise timed_out() from error
         except CorgiError as error:
             raise ResultNotRead(*error.args) from None
 
@@ -72,7 +83,9 @@ class Watch:
 
     async def _current(self, history: bool, wait_s: float) -> list[Change]:
         try:
-            await self._read_all(await self._connected(), history, wait_s)
+            mq = await self._connected()
+            self._answers += 1
+            await self._read_all(mq, history, min(wait_s, self._deadline - time.monotonic()))
         except CorgiError as error:
             if not jobs.is_transient(error):  # otherwise `_follow` reads the values
                 raise
@@ -83,8 +96,10 @@ class Watch:
             if history:
                 while messages := await self._store.changes(mq, key, self._offsets[key]):
                     self._note(key, messages)
+                    self._answers += 1
             elif (message := await self._store.newest(mq, key, wait_s=wait_s)) is not None:
                 self._note(key, [message])
+            self._answers += 1
 
         first, *rest = self._offsets
         await read(first, None if rest or wait_s <= 0 else wait_s)  # creates the topic

@@ -17,7 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, transaction
 from django.utils import timezone
 
 from corgi import Corgi, CorgiError
-from corgi._internal import Draft, history_of, prepared_messages_of
+from corgi._internal import Draft, history_of, limits, prepared_messages_of
 from corgi.base import levels
 from corgi.contrib.django.framework import BaseTaskBackend, base, exceptions, signals
 from corgi.contrib.django.outbox.delays import DUE_AT
@@ -144,7 +144,7 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         value = encode(record)
         try:
             with _translated():
-                call(self.client(), lambda mq: self._results.put(mq, record["id"], value))
+                call(self.client(), lambda mq: self._results.put(mq, record["id"], value), limits.PUBLISHES)
         except BackendError as error:
             if error.code != "record-too-large" or record.get("args") is None:
                 raise
@@ -163,7 +163,7 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
             await publish_task(connection, topic, body, headers=headers, priority=level, deliver_at=due_ms)
 
         with _translated():
-            wait_for(self.client(), send)
+            wait_for(self.client(), send, limits.PUBLISHES)
         signals.task_enqueued.send(type(self), task_result=result)
 
     def _add_to_outbox(self, outbox: Outbox, topic: str, result: Any) -> None:

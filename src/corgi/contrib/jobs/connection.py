@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, connect
-from corgi._internal import connect_with_memory
+from corgi._internal import connect_with_memory, options_of
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
@@ -48,6 +48,7 @@ class Connection:
     def __init__(self, url: str | None, options: dict[str, Any]) -> None:
         self.options = options
         self._connect = connect(url, **options)
+        self.client_options = options_of(self._connect)
         self._dialing: asyncio.Task[Corgi] | None = None
         self._aborting: asyncio.Task[None] | None = None
 

@@ -1,7 +1,8 @@
 """One lazily connected client per process and cluster, for synchronous frameworks that fork.
 
 Invariant: a forked child never uses, closes or frees its parent's clients. It shares their sockets and their epoll
-instance, so that would end the parent's sessions.
+instance, so that would end the parent's sessions. Each use compares the process ID, because not every fork runs
+Python's hooks: uWSGI forks in C.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ import atexit
 import logging
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
-from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from contextlib import closing, suppress
+from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError
+from corgi._internal import Call, CallAbandonedError, Calls, ThreadWaiter, Waiter, limits
 from corgi.contrib.jobs import threads
 from corgi.contrib.jobs.connection import Connection
 from corgi.contrib.jobs.tokens import hashable_token
@@ -22,6 +24,7 @@ from corgi.contrib.jobs.tokens import hashable_token
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
 CLOSE_S = 5.0  # how long a process that exits waits for its pending acknowledgements and messages
+START_S_MIN = 1.0  # how long a caller waits for a new thread, if `connect_timeout` is shorter
 
 _clients: dict[Hashable, ProcessClient] = {}
 _inherited: list[ProcessClient] = []
@@ -41,6 +44,7 @@ def client_for(url: str | None, **options: Any) -> ProcessClient:
     if client is None or client.closed:
         created = ProcessClient(url, options)
         if client is not None:
+            _keep_if_inherited(client)
             _clients.pop(key, None)
         client = _clients.setdefault(key, created)
         if client is not created:  # another thread was faster
@@ -54,46 +58,60 @@ class ProcessClient:
     Attributes:
         green: Whether gevent is in use. The SDK's locks then belong to the client's thread, so even its thread-safe
             methods must be called through `post`.
-        closed: Whether the client was closed, or was inherited from the parent process.
         connection: The client, for code that runs in its thread.
         shared: State that an adapter keeps per client.
     """
 
     def __init__(self, url: str | None, options: dict[str, Any]) -> None:
         self.green = threads.uses_gevent()
-        self.closed = False
         self.shared: dict[Hashable, Any] = {}
         self.connection = Connection(url, options)
-        self._waiter: Callable[[], Any] = threads.GreenletWaiter if self.green else threads.ThreadWaiter
+        self._is_closing = False
+        self._new_waiter: Callable[[], Waiter] = threads.GreenletWaiter if self.green else ThreadWaiter
         self._tasks: set[asyncio.Task[Any]] = set()
         self._to_finish: set[asyncio.Task[Any]] = set()
-        self._stopped: list[threads.Waiter] = []
-        started: _Call[asyncio.AbstractEventLoop] = _Call(self._waiter())
-        threads.start_thread(lambda: self._run(started), green=self.green)
-        self._loop = started.outcome(None)
+        self._loop, self._calls = self._start_thread()
 
-    def call(self, function: Callable[[Corgi], Awaitable[T]], timeout_s: float | None = None) -> T:
+    @property
+    def closed(self) -> bool:
+        """Whether the client was closed, has lost its thread, or was inherited from the parent process."""
+        return self._is_closing or self._calls.is_refusing or self._calls.is_inherited
+
+    def call(
+        self,
+        function: Callable[[Corgi], Awaitable[T]],
+        timeout_s: float | None = None,
+        *,
+        limit: limits.Limit = limits.UNLIMITED,
+    ) -> T:
         """Run a coroutine function with the connected client, and wait for its result. An interrupt cancels it.
 
+        Args:
+            function: The coroutine function.
+            timeout_s: The time after which to give up in any case.
+            limit: When to give up without `timeout_s`. Workers wait without a limit.
+
         Raises:
-            CorgiError: An error of the function or of connecting, `timeout` after `timeout_s`, or `closed`.
+            CorgiError: An error of the function or of connecting, `timeout`, `closed`, or
+                `invalid-argument` in the client's own thread.
         """
 
         async def connected() -> T:
             return await function(await self.connection.client())
 
-        return self.wait_for(connected, timeout_s)
+        return self.wait_for(connected, timeout_s, limit=limit)
 
-    def wait_for(self, function: Callable[[], Awaitable[T]], timeout_s: float | None = None) -> T:
+    def wait_for(
+        self,
+        function: Callable[[], Awaitable[T]],
+        timeout_s: float | None = None,
+        *,
+        limit: limits.Limit = limits.UNLIMITED,
+    ) -> T:
         """Like `call`, but do not connect first."""
-        call: _Call[T] = _Call(self._waiter())
-        self.post(self._start, call, function)
-        try:
-            return call.outcome(timeout_s)
-        finally:
-            if not call.done:
-                with suppress(CorgiError):
-                    self.post(call.cancel)
+        if self._is_closing:
+            raise _closed()
+        return self._calls.run(function, limit if timeout_s is None else limits.at_most(timeout_s))
 
     def post(self, function: Callable[..., object], *arguments: object) -> None:
         """Call a plain function in the client's thread, without waiting. Calls keep their order."""
@@ -101,15 +119,28 @@ class ProcessClient:
             with suppress(RuntimeError):  # the loop has just been closed
                 self._loop.call_soon_threadsafe(function, *arguments)
                 return
-        raise CorgiError("closed", "the client is closed, or belongs to the parent process")
+        raise _closed()
+
+    def stop(self) -> None:
+        """Like `close`, without waiting."""
+        with suppress(CorgiError):  # it is closed already
+            self.post(self._stop)
+        self._is_closing = True
 
     def close(self) -> None:
         """Wait briefly for pending messages and acknowledgements, then disconnect and end the thread."""
         if not self.closed:
-            waiter = self._waiter()
-            self.post(self._stop, waiter)
-            self.closed = True
-            waiter.wait(CLOSE_S + 1)
+            self.stop()
+            self._calls.wait_for_end(limits.answered_within(CLOSE_S))
+
+    def _start_thread(self) -> tuple[asyncio.AbstractEventLoop, Calls]:
+        started: Call[tuple[asyncio.AbstractEventLoop, Calls]] = Call(self._new_waiter())
+        with closing(started.waiter):
+            threads.start_thread(lambda: self._run(started), green=self.green)
+            if not started.waiter.wait(max(self.connection.client_options.connect_timeout_s, START_S_MIN)):
+                started.is_abandoned = True
+                raise CallAbandonedError("timeout", "the client's thread has not started; nothing was sent")
+        return started.outcome()
 
     # In the client's thread
 
@@ -125,26 +156,30 @@ class ProcessClient:
             task.add_done_callback(tasks.discard)
         return task
 
-    def _run(self, started: _Call[asyncio.AbstractEventLoop]) -> None:
+    def _run(self, started: Call[tuple[asyncio.AbstractEventLoop, Calls]]) -> None:
         try:
             loop = threads.new_event_loop(green=self.green)
         except Exception as error:  # noqa: BLE001 - raised in the caller
             started.finish(None, error)
             return
-        started.finish(loop, None)
+        # A framework would repeat a call that raises "closed", and so block this thread again.
+        calls = Calls(loop, self._new_waiter, own_thread_code="invalid-argument")
+        calls.options = self.connection.client_options
+        calls.begin()
+        started.finish((loop, calls), None)
         try:
-            loop.run_forever()
-            loop.run_until_complete(self._disconnect())
-            loop.run_until_complete(loop.shutdown_asyncgens())
+            if not started.is_abandoned:
+                loop.run_forever()
+                loop.run_until_complete(self._disconnect())
+                loop.run_until_complete(loop.shutdown_asyncgens())
         finally:
             loop.close()
-            for waiter in self._stopped:
-                waiter.wake()
+            calls.end()
 
-    def _stop(self, waiter: threads.Waiter) -> None:
-        if not self._stopped:
+    def _stop(self) -> None:
+        if not self._calls.is_refusing:  # a second stop would interrupt `_disconnect`
+            self._calls.is_refusing = True
             self._loop.stop()
-        self._stopped.append(waiter)
 
     async def _disconnect(self) -> None:
         try:
@@ -159,53 +194,20 @@ class ProcessClient:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    def _start(self, call: _Call[T], function: Callable[[], Awaitable[T]]) -> None:
-        call.task = self._loop.create_task(self._serve(call, function))
-        self._tasks.add(call.task)
 
-    async def _serve(self, call: _Call[T], function: Callable[[], Awaitable[T]]) -> None:
-        try:
-            call.finish(await function(), None)
-        except asyncio.CancelledError:
-            call.finish(None, CorgiError("closed", "the client was closed during the call"))
-        except Exception as error:  # noqa: BLE001 - raised in the caller
-            call.finish(None, error)
-        finally:
-            self._tasks.discard(call.task)
+def _closed() -> CorgiError:
+    return CorgiError("closed", "the client is closed, or belongs to the parent process")
 
 
-class _Call(Generic[T]):
-    """The outcome of a call, on its way from the client's thread to the caller."""
-
-    __slots__ = ("_error", "_result", "_waiter", "done", "task")
-
-    def __init__(self, waiter: threads.Waiter) -> None:
-        self.task: asyncio.Task[None] | None = None
-        self.done = False
-        self._waiter = waiter
-        self._result: Any = None
-        self._error: Exception | None = None
-
-    def finish(self, result: T | None, error: Exception | None) -> None:
-        self._result, self._error, self.done = result, error, True
-        self._waiter.wake()
-
-    def cancel(self) -> None:
-        if self.task is not None:
-            self.task.get_loop().call_soon(self.task.cancel)  # after its first step, so that it cleans up
-
-    def outcome(self, timeout_s: float | None) -> T:
-        if not self._waiter.wait(timeout_s):
-            raise CorgiError("timeout", f"no answer from the cluster within {timeout_s:g} s")
-        if self._error is not None:
-            raise self._error
-        result: T = self._result
-        return result
+def _keep_if_inherited(client: ProcessClient) -> None:
+    if client._calls.is_inherited:
+        _inherited.append(client)
 
 
 def _forget_inherited() -> None:
+    """Drop the parent's clients at once where a fork allows it, since a later process may get the parent's ID."""
     for client in _clients.values():
-        client.closed = True
+        client._is_closing = True
         _inherited.append(client)
     _clients.clear()
 
@@ -214,7 +216,9 @@ def _forget_inherited() -> None:
 def close_clients() -> None:
     """Close this process's clients. This runs at exit; the next use of `client_for` connects again."""
     while _clients:
-        _clients.popitem()[1].close()
+        _, client = _clients.popitem()
+        _keep_if_inherited(client)
+        client.close()
 
 
 if hasattr(os, "register_at_fork"):

@@ -6,26 +6,15 @@ greenlet would see a running event loop, which breaks ``asyncio.run`` and Django
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import importlib
 import importlib.util
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 from corgi import CorgiError
-
-
-class Waiter(Protocol):
-    """A single wake-up, from any thread, for the thread or greenlet that created it."""
-
-    def wake(self) -> None: ...
-
-    def wait(self, timeout_s: float | None) -> bool:
-        """Return whether `wake` was called before the timeout."""
-        ...
 
 
 def uses_gevent() -> bool:
@@ -56,20 +45,6 @@ def new_event_loop(*, green: bool) -> asyncio.AbstractEventLoop:
     return loop
 
 
-class ThreadWaiter:
-    """A `Waiter` that blocks a thread. Signal handlers still run."""
-
-    __slots__ = ("_lock", "wake")
-
-    def __init__(self) -> None:
-        self._lock = _thread.allocate_lock()
-        self._lock.acquire()
-        self.wake: Callable[[], None] = self._lock.release
-
-    def wait(self, timeout_s: float | None) -> bool:
-        return self._lock.acquire(timeout=-1 if timeout_s is None else timeout_s)
-
-
 class GreenletWaiter:
     """A `Waiter` that blocks only the calling greenlet."""
 
@@ -85,8 +60,8 @@ class GreenletWaiter:
             watcher.send()
 
     def wait(self, timeout_s: float | None) -> bool:
-        try:
-            return bool(self._event.wait(timeout_s))
-        finally:
-            watcher, self._watcher = self._watcher, None
-            watcher.stop()
+        return bool(self._event.wait(timeout_s))
+
+    def close(self) -> None:
+        watcher, self._watcher = self._watcher, None
+        watcher.stop()

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, Received, Receiver
+from corgi._internal import limits
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S, Connection, is_transient
 from corgi.contrib.jobs.lifecycle import follow_up_headers, job_id, retry_headers, start
@@ -103,20 +104,25 @@ def is_ended_task(task_id: object) -> bool:
     return notice.header("id") == str(task_id).encode(errors="backslashreplace")
 
 
-def wait_for(client: ProcessClient, function: Callable[[Connection], Awaitable[T]]) -> T:
-    """Run a coroutine function in the client's thread, on behalf of the calling thread's task if it has one."""
+def wait_for(client: ProcessClient, function: Callable[[Connection], Awaitable[T]], limit: limits.Limit) -> T:
+    """Run a coroutine function in the client's thread. On behalf of the calling thread's task, it has no limit."""
     message = current_task.get()
 
     async def run() -> T:
         current_task.set(message)
         return await function(client.connection)
 
-    return client.wait_for(run)
+    return client.wait_for(run, limit=limit_outside_task(limit))
 
 
-def call(client: ProcessClient, action: Callable[[Corgi], Awaitable[T]]) -> T:
+def call(client: ProcessClient, action: Callable[[Corgi], Awaitable[T]], limit: limits.Limit = limits.REQUESTS) -> T:
     """The blocking form of `request`."""
-    return wait_for(client, lambda connection: request(connection, action))
+    return wait_for(client, lambda connection: request(connection, action), limit)
+
+
+def limit_outside_task(limit: limits.Limit) -> limits.Limit:
+    """Return a limit, unless the calling thread runs a task. A task waits for as long as it takes."""
+    return limit if current_task.get() is None else limits.UNLIMITED
 
 
 async def _create_queues(mq: Corgi, topics: Sequence[str]) -> Sequence[str]:

@@ -31,6 +31,7 @@ RETRY_S_MAX = 5.0
 RELEASE_S = 60.0  # between rounds of attempts to send the refused messages
 RELEASE_STEP_S = 1.0  # between the parts of a round
 CLOSE_S = 5.0  # for sending the last messages
+DISCONNECT_S = 0.5  # for closing the client, if the messages have used up CLOSE_S
 WARNING_INTERVAL_S = 60.0
 LANES_MAX = 500  # including those that wait for a retry
 RUNS_MAX = 32  # in memory at once
@@ -74,6 +75,7 @@ class Relay:
 
     async def close(self) -> None:
         """Send the committed rows, for up to ``CLOSE_S``. Then end the current transaction, and disconnect."""
+        deadline = self._loop.time() + CLOSE_S
         try:
             await asyncio.wait_for(self.flush(), CLOSE_S)
         except TimeoutError:
@@ -81,7 +83,9 @@ class Relay:
         finally:
             self._task.cancel()
         await asyncio.wait([self._task, self._transaction or self._task], timeout=CLOSE_S)
-        await self._connection.close()
+        with suppress(TimeoutError):  # this drops the unconfirmed messages, whose rows remain
+            async with asyncio.timeout_at(max(deadline, self._loop.time() + DISCONNECT_S)):
+                await self._connection.close()
 
     async def _run(self) -> None:
         pause_s = RETRY_S_MIN

@@ -7,16 +7,17 @@ them with a blocking call of the client, which also works under gevent.
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from corgi import CorgiError
+from corgi._internal import CallAbandonedError, limits
 from corgi.contrib.jobs import ProcessClient
-from corgi.contrib.stored_outbox.relay import Relay
+from corgi.contrib.stored_outbox.relay import CLOSE_S, Relay, logger
 from corgi.contrib.stored_outbox.runs import EnsureTopic
 from corgi.contrib.stored_outbox.statements import Statements
 
@@ -30,42 +31,60 @@ class ThreadedRelay:
     def __init__(
         self, client: ProcessClient, begin: Begin, producer: str, ensure_topic: EnsureTopic | None = None
     ) -> None:
-        async def start() -> Relay:
-            return Relay(client.connection, self._transact, producer, ensure_topic)
-
         self._client = client
         self._begin = begin
-        self._pid = os.getpid()  # a forked child has neither of the threads
         self._requests: asyncio.Queue[tuple[Callable[[Statements], Any], asyncio.Future[Any]]] = asyncio.Queue()
-        self._relay = client.wait_for(start)
+        self._relay: Relay | None = None
+        self._new_relay = partial(Relay, client.connection, self._transact, producer, ensure_topic)
+        client.post(self._started)  # a commit must not wait for that thread
         threading.Thread(target=self._serve, name="corgi-stored-outbox", daemon=True).start()
 
     def expect(self) -> None:
-        if not self._relay.expected.is_set() and self._pid == os.getpid():
-            with suppress(CorgiError):  # it has just been closed
-                self._client.post(self._relay.expected.set)
+        if self._relay is None or not self._relay.expected.is_set():
+            with suppress(CorgiError):  # the client is closed, or belongs to the parent process
+                self._client.post(self._expect)
 
     def flush(self, timeout_s: float) -> bool:
         """Like ``Relay.flush``. Return False if the time is over."""
         try:
-            self._client.wait_for(lambda: asyncio.wait_for(self._relay.flush(), timeout_s))
-        except TimeoutError:
+            self._client.wait_for(
+                lambda: asyncio.wait_for(self._started().flush(), timeout_s), limit=limits.whole_call(timeout_s)
+            )
+        except (TimeoutError, CallAbandonedError):
             return False
         return True
 
     def close(self) -> None:
         """Close the relay and its client."""
-        if self._pid != os.getpid():
+        if self._client.closed:
             return
         try:
-            self._client.wait_for(self._relay.close)
+            self._client.wait_for(self._close_relay, limit=limits.Limit(stall=CLOSE_S, cleans_up=True))
+        except CallAbandonedError as error:
+            logger.warning("the outbox has closed early; the next relay sends the remaining rows: %s", error.message)
+            self._client.stop()
         finally:
             self._client.close()
+
+    # In the client's thread
+
+    def _started(self) -> Relay:
+        if self._relay is None:
+            self._relay = self._new_relay()
+        return self._relay
+
+    def _expect(self) -> None:
+        self._started().expected.set()
+
+    async def _close_relay(self) -> None:
+        await self._started().close()
 
     async def _transact(self, work: Callable[[Statements], T]) -> T:
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._requests.put_nowait((work, result))
         return await asyncio.shield(result)
+
+    # In the relay's own thread
 
     def _serve(self) -> None:
         with suppress(CorgiError):  # the client is closed

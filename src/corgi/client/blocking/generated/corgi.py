@@ -12,6 +12,7 @@ from corgi.client.admin.lateness import Lateness
 from corgi.client.admin.mirrors import MirroredTopic
 from corgi.client.admin.users import Identity
 from corgi.client.arguments import Acks, Duration, Headers, Read, Time
+from corgi.client.blocking import limits
 from corgi.client.blocking.consuming import QueueReader
 from corgi.client.blocking.generated.job_batch import JobBatch
 from corgi.client.blocking.generated.submitted_job import SubmittedJob
@@ -335,7 +336,7 @@ class CorgiForwarders:
         Raises:
             CorgiError: `unknown-topic`, or `invalid-argument` for a topic of another kind.
         """
-        return self._thread.call(lambda: self._mq.get(topic, key, after=after, wait=wait))
+        return self._thread.call(lambda: self._mq.get(topic, key, after=after, wait=wait), limits.long_poll(wait))
 
     def history(
         self, topic: str, key: str | bytes, *, after: int = -1, limit: int = 1000, wait: Duration | None = None
@@ -345,7 +346,9 @@ class CorgiForwarders:
         Args:
             limit: The maximum number of messages. To continue, pass the last one's offset as `after`.
         """
-        return self._thread.call(lambda: self._mq.history(topic, key, after=after, limit=limit, wait=wait))
+        return self._thread.call(
+            lambda: self._mq.history(topic, key, after=after, limit=limit, wait=wait), limits.long_poll(wait)
+        )
 
     def replay(
         self,
@@ -402,7 +405,12 @@ class CorgiForwarders:
             CorgiError: As for `publish`, or `invalid-argument` for a topic without results. `duplicate` if
                 `timer_id` belongs to a message that was not submitted.
         """
-        return SubmittedJob(self._thread, self._thread.call(lambda: self._mq.submit(topic, value, **options)))
+        return SubmittedJob(
+            self._thread,
+            self._thread.call(
+                lambda: self._mq.submit(topic, value, **options), limits.one_publish(options.get("timeout"))
+            ),
+        )
 
     def job(self, id: str) -> SubmittedJob[bytes]:
         """Resume a submitted job, in any process. This sends no request.
@@ -430,7 +438,9 @@ class CorgiForwarders:
             JobFailed: The job has ended without a result.
             CorgiError: `no-worker` if no worker is attached after half a second, `timeout`, or as for `submit`.
         """
-        return self._thread.call(lambda: self._mq.request(topic, value, timeout=timeout, **options))
+        return self._thread.call(
+            lambda: self._mq.request(topic, value, timeout=timeout, **options), limits.whole_call(timeout)
+        )
 
     def submit_batch(
         self,
@@ -465,7 +475,8 @@ class CorgiForwarders:
             self._thread.call(
                 lambda: self._mq.submit_batch(
                     topic, items, then=then, priority=priority, dedup_id=dedup_id, dedup_for=dedup_for
-                )
+                ),
+                limits.evaluating(items, limits.PUBLISHES),
             ),
         )
 
@@ -527,7 +538,8 @@ class CorgiForwarders:
                     id=id,
                     check_after=check_after,
                     checks=checks,
-                )
+                ),
+                limits.PUBLISHES,
             ),
         )
 
@@ -545,7 +557,7 @@ class CorgiForwarders:
         Raises:
             CorgiError: `invalid-argument` if it is a transaction and not a prepared message.
         """
-        self._thread.call(lambda: self._mq.settle(prepared, commit=commit))
+        self._thread.call(lambda: self._mq.settle(prepared, commit=commit), limits.PUBLISHES)
 
     def publish_nowait(
         self,
@@ -582,7 +594,8 @@ class CorgiForwarders:
                     acks=acks,
                     priority=priority,
                     expires=expires,
-                )
+                ),
+                limits.PUBLISHES,
             ),
         )
 
@@ -606,12 +619,14 @@ class CorgiForwarders:
         Raises:
             CorgiError: `unknown-topic`, or `invalid-argument` if `items` is not an iterable of items.
         """
-        return self._thread.call(lambda: self._mq.publish_many(topic, items, acks=acks))
+        return self._thread.call(
+            lambda: self._mq.publish_many(topic, items, acks=acks), limits.evaluating(items, limits.PUBLISHES)
+        )
 
     def flush(self) -> None:
         """Wait until every message published so far has an outcome. Errors are raised by the receipts, not here."""
-        self._thread.call(self._mq.flush)
+        self._thread.call(self._mq.flush, limits.PUBLISHES)
 
     def ready(self) -> None:
         """Wait until the buffer has space, so that `publish_nowait` accepts messages again."""
-        self._thread.call(self._mq.ready)
+        self._thread.call(self._mq.ready, limits.PUBLISHES)

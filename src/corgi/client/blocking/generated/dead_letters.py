@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from corgi.client.admin.dead_letters import Backlog, DeadLetter, Resolution, Selection
 from corgi.client.admin.dead_letters import DeadLetters as AsyncDeadLetters
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.pages import Page
 
@@ -41,7 +42,7 @@ class DeadLetters:
 
     def drop(self, select: Selection | None = None) -> Resolution:
         """Resolve letters without handling them."""
-        return self._thread.call(lambda: self._letters.drop(select))
+        return self._thread.call(lambda: self._letters.drop(select), limits.evaluating(select, limits.REQUESTS))
 
     def replay(self, select: Selection | None = None, *, unverified: bool = False) -> Resolution:
         """Publish each letter to its topic again. Letters that the topic does not accept remain.
@@ -52,8 +53,10 @@ class DeadLetters:
             select: Returns whether to replay a letter.
             unverified: If the original is gone, trust the letter and publish its content.
         """
-        return self._thread.call(lambda: self._letters.replay(select, unverified=unverified))
+        return self._thread.call(
+            lambda: self._letters.replay(select, unverified=unverified), limits.evaluating(select, limits.REQUESTS)
+        )
 
     def retry(self, select: Selection | None = None) -> Resolution:
         """Have only this group handle the original messages again. Letters that it would not receive remain."""
-        return self._thread.call(lambda: self._letters.retry(select))
+        return self._thread.call(lambda: self._letters.retry(select), limits.evaluating(select, limits.REQUESTS))

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Generic
 
 from corgi.client.arguments import Time
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.group_subscription import GroupStatistics, V
 from corgi.client.consume.group_subscription import GroupSubscription as AsyncGroupSubscription
@@ -20,7 +21,7 @@ class GroupSubscriptionForwarders(Generic[V]):
 
     def ready(self) -> None:
         """Wait until this consumer has joined and streams its partitions. Later messages then reach the group."""
-        self._thread.call(self._subscription.ready)
+        self._thread.call(self._subscription.ready, limits.UNLIMITED)
 
     def seek(self, at: Time | str, *, partition: int | None = None, topic: str | None = None) -> None:
         """Move to another position, abandon the unsettled messages, and commit the position.
@@ -57,4 +58,4 @@ class GroupSubscriptionForwarders(Generic[V]):
 
     def close(self) -> None:
         """Commit the offsets, leave the group and end the iteration."""
-        self._thread.call(self._subscription.close)
+        self._thread.call(self._subscription.close, limits.CLOSING)

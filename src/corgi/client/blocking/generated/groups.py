@@ -9,6 +9,7 @@ from corgi.base.filters import FilterRules, StoredRules
 from corgi.client.admin.groups import OLDEST_MAX, GroupDescription, GroupSummary, OldestMessage, ResetTo
 from corgi.client.admin.groups import Groups as AsyncGroups
 from corgi.client.arguments import Duration
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 
 
@@ -25,7 +26,7 @@ class Groups:
         Args:
             timeout: How long to wait for the cluster's answer.
         """
-        return self._thread.call(lambda: self._groups.list(timeout=timeout))
+        return self._thread.call(lambda: self._groups.list(timeout=timeout), limits.each_request(timeout))
 
     def describe(self, name: str, *, timeout: Duration = "10s") -> GroupDescription:
         """Return a group's members, committed offsets, lag and delivery sessions.
@@ -37,7 +38,7 @@ class Groups:
         Raises:
             CorgiError: "unknown-group".
         """
-        return self._thread.call(lambda: self._groups.describe(name, timeout=timeout))
+        return self._thread.call(lambda: self._groups.describe(name, timeout=timeout), limits.each_request(timeout))
 
     def oldest(
         self, group: str | GroupDescription, *, limit: int = OLDEST_MAX, known: Iterable[OldestMessage] = ()
@@ -79,7 +80,10 @@ class Groups:
             CorgiError: "unknown-group", "unknown-topic", "unknown-partition", "offset-out-of-range" or
                 "group-not-empty". After "timeout" or "outcome-unknown", the reset may still take effect.
         """
-        return self._thread.call(lambda: self._groups.reset(name, topic, to, partitions=partitions, timeout=timeout))
+        return self._thread.call(
+            lambda: self._groups.reset(name, topic, to, partitions=partitions, timeout=timeout),
+            limits.each_request(timeout),
+        )
 
     def delete(self, name: str, *, timeout: Duration = "10s") -> None:
         """Delete a group that has no members, along with its committed offsets and its filters.
@@ -91,7 +95,7 @@ class Groups:
         Raises:
             CorgiError: "unknown-group" or "group-not-empty". After "outcome-unknown", offsets may have been deleted.
         """
-        self._thread.call(lambda: self._groups.delete(name, timeout=timeout))
+        self._thread.call(lambda: self._groups.delete(name, timeout=timeout), limits.each_request(timeout))
 
     def set_filter(self, name: str, topic: str, filter: FilterRules, *, timeout: Duration = "10s") -> None:
         """Give a group only the messages of a topic whose headers match, and replace any filter that it has there.
@@ -111,7 +115,9 @@ class Groups:
             CorgiError: "invalid-argument", "unknown-topic", "topic-mirrored", or "unsupported-version" below feature
                 level 7.
         """
-        self._thread.call(lambda: self._groups.set_filter(name, topic, filter, timeout=timeout))
+        self._thread.call(
+            lambda: self._groups.set_filter(name, topic, filter, timeout=timeout), limits.each_request(timeout)
+        )
 
     def remove_filter(self, name: str, topic: str, *, timeout: Duration = "10s") -> None:
         """Give a group all further messages of a topic. This succeeds also if it has no filter there.
@@ -124,7 +130,9 @@ class Groups:
         Raises:
             CorgiError: "unknown-topic", "topic-mirrored", or "unsupported-version" below feature level 7.
         """
-        self._thread.call(lambda: self._groups.remove_filter(name, topic, timeout=timeout))
+        self._thread.call(
+            lambda: self._groups.remove_filter(name, topic, timeout=timeout), limits.each_request(timeout)
+        )
 
     def get_filter(self, name: str, topic: str, *, timeout: Duration = "10s") -> StoredRules | None:
         """Return a group's filter in a topic, with a list of values for each header, or None if it has none.
@@ -137,7 +145,9 @@ class Groups:
         Raises:
             CorgiError: "unknown-topic".
         """
-        return self._thread.call(lambda: self._groups.get_filter(name, topic, timeout=timeout))
+        return self._thread.call(
+            lambda: self._groups.get_filter(name, topic, timeout=timeout), limits.each_request(timeout)
+        )
 
     def filters(self, name: str, *, timeout: Duration = "10s") -> dict[str, StoredRules]:
         """Return all filters of a group, by topic.
@@ -146,4 +156,4 @@ class Groups:
             name: The consumer group.
             timeout: How long to wait for the cluster.
         """
-        return self._thread.call(lambda: self._groups.filters(name, timeout=timeout))
+        return self._thread.call(lambda: self._groups.filters(name, timeout=timeout), limits.each_request(timeout))

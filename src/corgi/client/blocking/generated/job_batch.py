@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Generic
 
 from corgi.client.arguments import Duration
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.results.batch_format import BatchResult
 from corgi.client.results.batches import JobBatch as AsyncJobBatch
@@ -22,7 +23,7 @@ class JobBatch(Generic[R]):
 
     def result(self, timeout: Duration | None = "1m") -> BatchResult:
         """Wait until all jobs have ended and the callback is published. The rest is as for `SubmittedJob.result`."""
-        return self._thread.call(lambda: self._batch.result(timeout))
+        return self._thread.call(lambda: self._batch.result(timeout), limits.whole_call(timeout))
 
     def cancel(self, *, jobs: bool = False) -> bool:
         """Drop the callback, with the right to publish. Return False if the batch has ended.
@@ -56,7 +57,7 @@ class JobBatch(Generic[R]):
             JobFailed: The batch itself has ended without a result, or its result has expired.
             CorgiError: `timeout`, after which you can call this again, or `codec`.
         """
-        return self._thread.call(lambda: self._batch.results(timeout))
+        return self._thread.call(lambda: self._batch.results(timeout), limits.whole_call(timeout))
 
     @property
     def jobs(self) -> list[str] | None:
@@ -86,4 +87,4 @@ class JobBatch(Generic[R]):
         Raises:
             CorgiError: `timeout`, during iteration.
         """
-        return self._thread.iterate(self._batch.follow(timeout), 1)
+        return self._thread.iterate(self._batch.follow(timeout), 1, limits.whole_call(timeout))

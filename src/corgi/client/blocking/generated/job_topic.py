@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Generic, Unpack
 
 from corgi.client.arguments import Duration
+from corgi.client.blocking import limits
 from corgi.client.blocking.generated.job_batch import JobBatch
 from corgi.client.blocking.generated.submitted_job import SubmittedJob
 from corgi.client.blocking.loop_thread import LoopThread
@@ -25,7 +26,10 @@ class JobTopicForwarders(Generic[V, R]):
 
     def submit(self, value: V, **options: Unpack[SubmitOptions]) -> SubmittedJob[R]:
         """Like `Corgi.submit`. Also raises `codec` if the value cannot be encoded."""
-        return SubmittedJob(self._thread, self._thread.call(lambda: self._topic.submit(value, **options)))
+        return SubmittedJob(
+            self._thread,
+            self._thread.call(lambda: self._topic.submit(value, **options), limits.one_publish(options.get("timeout"))),
+        )
 
     def job(self, id: str) -> SubmittedJob[R]:
         """Like `Corgi.job`, with a decoded result."""
@@ -33,7 +37,9 @@ class JobTopicForwarders(Generic[V, R]):
 
     def request(self, value: V, *, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
         """Like `Corgi.request`, with a decoded result."""
-        return self._thread.call(lambda: self._topic.request(value, timeout=timeout, **options))
+        return self._thread.call(
+            lambda: self._topic.request(value, timeout=timeout, **options), limits.whole_call(timeout)
+        )
 
     def submit_batch(
         self,
@@ -50,7 +56,8 @@ class JobTopicForwarders(Generic[V, R]):
             self._thread.call(
                 lambda: self._topic.submit_batch(
                     items, then=then, priority=priority, dedup_id=dedup_id, dedup_for=dedup_for
-                )
+                ),
+                limits.evaluating(items, limits.PUBLISHES),
             ),
         )
 

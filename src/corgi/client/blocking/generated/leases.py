@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.leases.receipts import Leased, Verdict
 from corgi.client.consume.retry_policy import ATTEMPTS
@@ -51,7 +52,8 @@ class Leases:
         return self._thread.call(
             lambda: self._leases.receive(
                 topic, group=group, limit=limit, wait=wait, lease=lease, attempts=attempts, key=key
-            )
+            ),
+            limits.long_poll(wait),
         )
 
     def settle(self, topic: str, verdicts: Sequence[Verdict]) -> list[CorgiError | None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.messages import Receipt
 from corgi.client.publish.prepared import Prepared as AsyncPrepared
@@ -24,7 +25,7 @@ class PreparedForwarders:
             CorgiError: `transaction-aborted` if it was rolled back, or `unknown-transaction` if it ended more than a
                 minute ago.
         """
-        return self._thread.call(self._prepared.commit)
+        return self._thread.call(self._prepared.commit, limits.PUBLISHES)
 
     def rollback(self) -> None:
         """Discard the message. It is safe to call this again.
@@ -32,4 +33,4 @@ class PreparedForwarders:
         Raises:
             CorgiError: `transaction-ended` if it was committed.
         """
-        self._thread.call(self._prepared.rollback)
+        self._thread.call(self._prepared.rollback, limits.PUBLISHES)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Generic
 
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.queue_reader import QueueReader as AsyncQueueReader
 from corgi.client.consume.queue_reader import V
@@ -22,8 +23,8 @@ class QueueReaderForwarders(Generic[V]):
         Raises:
             CorgiError: `unknown-topic`, or `invalid-argument` if the topic has no queues.
         """
-        self._thread.call(self._reader.ready)
+        self._thread.call(self._reader.ready, limits.UNLIMITED)
 
     def close(self) -> None:
         """Flush the acknowledgements and release the queue to other consumers."""
-        self._thread.call(self._reader.close)
+        self._thread.call(self._reader.close, limits.CLOSING)

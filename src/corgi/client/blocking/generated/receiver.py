@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Generic
 
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.receiver import Receiver as AsyncReceiver
 from corgi.client.consume.receiver import V
@@ -56,4 +57,4 @@ class ReceiverForwarders(Generic[V]):
         Raises:
             CorgiError: As for `receive`.
         """
-        self._thread.call(self._receiver.ready)
+        self._thread.call(self._receiver.ready, limits.UNLIMITED)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Generic
 
 from corgi.client.arguments import Duration
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.results.job import JobStatus, R
 from corgi.client.results.job import SubmittedJob as AsyncSubmittedJob
@@ -38,7 +39,7 @@ class SubmittedJob(Generic[R]):
             JobFailed: The job has ended without a result, or its result has expired.
             CorgiError: `timeout`, after which the job continues and you can wait again, or `codec`.
         """
-        return self._thread.call(lambda: self._job.result(timeout))
+        return self._thread.call(lambda: self._job.result(timeout), limits.whole_call(timeout))
 
     def status(self) -> JobStatus:
         """Return the job's current state and progress, without waiting for it to end."""
@@ -53,7 +54,7 @@ class SubmittedJob(Generic[R]):
         Raises:
             CorgiError: `timeout`, during iteration.
         """
-        return self._thread.iterate(self._job.follow(timeout), 1)
+        return self._thread.iterate(self._job.follow(timeout), 1, limits.whole_call(timeout))
 
     def cancel(self) -> bool:
         """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Generic
 
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.subscription import Subscription as AsyncSubscription
 from corgi.client.consume.subscription import SubscriptionStatistics, V
@@ -18,7 +19,7 @@ class SubscriptionForwarders(Generic[V]):
 
     def ready(self) -> None:
         """Wait until every partition is attached. Later messages are delivered even with `start="latest"`."""
-        self._thread.call(self._subscription.ready)
+        self._thread.call(self._subscription.ready, limits.UNLIMITED)
 
     def statistics(self) -> SubscriptionStatistics:
         """Return the current positions, lag and counters."""
@@ -26,4 +27,4 @@ class SubscriptionForwarders(Generic[V]):
 
     def close(self) -> None:
         """End the subscription and any iteration over it."""
-        self._thread.call_sync(self._subscription.close)
+        self._thread.call_sync(self._subscription.close, limits.CLOSING)

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterable, Iterable, Iterator
 from typing import Generic, Unpack
 
 from corgi.client.arguments import Acks, Duration, Headers, Read, Time
+from corgi.client.blocking import limits
 from corgi.client.blocking.consuming import QueueReader
 from corgi.client.blocking.job_topic import JobTopic
 from corgi.client.blocking.loop_thread import LoopThread
@@ -54,7 +55,8 @@ class TopicForwarders(Generic[V]):
                     acks=acks,
                     priority=priority,
                     expires=expires,
-                )
+                ),
+                limits.PUBLISHES,
             ),
         )
 
@@ -65,7 +67,9 @@ class TopicForwarders(Generic[V]):
         acks: Acks = "quorum",
     ) -> Outcomes:
         """Like `Corgi.publish_many`. An invalid value raises `codec`, after the values before it were published."""
-        return self._thread.call(lambda: self._topic.publish_many(items, acks=acks))
+        return self._thread.call(
+            lambda: self._topic.publish_many(items, acks=acks), limits.evaluating(items, limits.PUBLISHES)
+        )
 
     def queue(self, key: Key, *, group: str, **options: Unpack[QueueOptions]) -> QueueReader[V]:
         """Like `Corgi.queue`. A message with an invalid value is dead-lettered."""
@@ -73,7 +77,7 @@ class TopicForwarders(Generic[V]):
 
     def get(self, key: str | bytes, *, after: int = -1, wait: Duration | None = None) -> Message[V] | None:
         """Like `Corgi.get`, with a decoded value."""
-        return self._thread.call(lambda: self._topic.get(key, after=after, wait=wait))
+        return self._thread.call(lambda: self._topic.get(key, after=after, wait=wait), limits.long_poll(wait))
 
     def receiver(self, *, group: str, **options: Unpack[ReceiverOptions]) -> Receiver[V]:
         """Like `Corgi.receiver`, with decoded values. A message with an invalid value is dead-lettered."""

@@ -10,6 +10,7 @@ from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.admin.topics import Fetched, _Messages
 from corgi.client.admin.topics import Topics as AsyncTopics
 from corgi.client.arguments import Duration, Time
+from corgi.client.blocking import limits
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.messages import NodeDescription, TopicDescription
 
@@ -66,7 +67,8 @@ class Topics:
                 results=results,
                 timeout=timeout,
                 **config,
-            )
+            ),
+            limits.each_request(timeout),
         )
 
     def list(self, *, system: bool = False) -> list[TopicDescription]:
@@ -163,7 +165,10 @@ class Topics:
         Raises:
             CorgiError: "unknown-topic" or "invalid-argument".
         """
-        return self._thread.call(lambda: self._topics.alter(name, partitions=partitions, timeout=timeout, **config))
+        return self._thread.call(
+            lambda: self._topics.alter(name, partitions=partitions, timeout=timeout, **config),
+            limits.each_request(timeout),
+        )
 
     def delete(self, name: str, *, timeout: Duration = "10s") -> None:
         """Delete a topic and all its messages. The results and batches of its jobs are deleted with it.
@@ -175,7 +180,7 @@ class Topics:
         Raises:
             CorgiError: "unknown-topic".
         """
-        self._thread.call(lambda: self._topics.delete(name, timeout=timeout))
+        self._thread.call(lambda: self._topics.delete(name, timeout=timeout), limits.each_request(timeout))
 
     def free_dedup_id(
         self, name: str, dedup_id: str, *, key: str | bytes | None = None, partition: int | None = None
@@ -214,7 +219,7 @@ class Topics:
         Raises:
             CorgiError: "unknown-topic", "unknown-partition", or "offset-out-of-range" for an offset past the end.
         """
-        return self._thread.call(lambda: self._topics.trim(name, before, timeout=timeout))
+        return self._thread.call(lambda: self._topics.trim(name, before, timeout=timeout), limits.each_request(timeout))
 
     def nodes(self) -> Sequence[NodeDescription]:
         """Return the nodes of the cluster, sorted by id."""

@@ -15,11 +15,11 @@ from zlib import crc32
 from django.db import Error, connections, transaction
 
 from corgi import Corgi, CorgiError
-from corgi._internal import Draft
+from corgi._internal import Draft, limits
 from corgi.contrib.django.outbox.statements import Statements
 from corgi.contrib.jobs import ProcessClient, is_transient
 from corgi.contrib.jobs.connection import RETRY_S
-from corgi.contrib.jobs.workers import call, current_task
+from corgi.contrib.jobs.workers import call, current_task, limit_outside_task
 from corgi.contrib.outbox import messages
 from corgi.contrib.outbox.rows import Row, row_for
 
@@ -90,7 +90,7 @@ class Outbox:
         message_ids = [row.message_id for row in rows]
         self.statements.add(rows)
         try:
-            self.client().wait_for(prepare)
+            self.client().wait_for(prepare, limit=limit_outside_task(limits.PUBLISHES))
         except BaseException:
             self.statements.remove(message_ids)
             raise
@@ -104,6 +104,7 @@ class Outbox:
 
         try:
             if rows := self.statements.existing(message_ids):
-                self.statements.delete(self.client().call(lambda mq: commit(mq, rows)))
+                sent = self.client().call(lambda mq: commit(mq, rows), limit=limits.PUBLISHES)
+                self.statements.delete(sent)
         except (CorgiError, Error) as error:
             logger.warning("a task is left to the outbox relay of a worker: %s", error)

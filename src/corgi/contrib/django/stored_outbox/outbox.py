@@ -61,7 +61,7 @@ class StoredOutbox:
         """Return the relay of this process, which runs from the first call until the process exits."""
         client = self._client()
         key = STORED_APP, self.producer
-        with client.shared.setdefault(STORED_APP, threading.Lock()):
+        with client.shared.setdefault(STORED_APP, threading.RLock()):  # a signal handler may enter again
             if key not in client.shared:
                 client.shared[key] = ThreadedRelay(client, self._begin, self.producer, self._ensure_topic)
         relay: ThreadedRelay = client.shared[key]
