@@ -245,6 +245,19 @@ def test_publish_flushes_only_where_a_query_would(shop):
         assert shop.agreed() == ["apple", "pear"]
 
 
+@drivers(SQLITE)
+def test_publish_holds_back_an_unfinished_object(shop):
+    engine = shop.engine()
+    with shop.outbox(engine) as outbox:
+        with Session(engine) as session, session.begin():
+            session.add_all([unfinished := Order(), Order(item="pear")])
+            outbox.publish(session, shop.topic, "apple")
+            outbox.publish(session, shop.topic, "pear")
+            assert list(session.new) == [unfinished]
+            unfinished.item = "apple"
+        assert shop.agreed() == ["apple", "pear"]
+
+
 @drivers(PSYCOPG)
 def test_relay_on_a_lagging_replica_discards_nothing(shop, servers, postgresql):
     engine = shop.engine()

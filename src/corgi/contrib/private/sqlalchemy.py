@@ -2,20 +2,84 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import ExitStack
+from operator import attrgetter
 from typing import Any
 
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy import event
+from sqlalchemy.orm import InstanceState, Session, UOWTransaction, scoped_session
 
 from corgi.contrib.private.checks import require
+
+State = InstanceState[Any]
+Selection = Callable[[Session], set[State]]
+TESTED = "2.0.30 to 2.1"
 
 
 def check() -> None:
     """Raise CorgiError "unsupported-version" if an attribute of ``Session`` is missing."""
-    require("SQLAlchemy", Session, "_autoflush", tested="2.0.30 to 2.1")
+    session = Session()
+    require("SQLAlchemy", session, "_autoflush", "_flushing", "_new", "_deleted", tested=TESTED)
+    require("SQLAlchemy", session.identity_map, "_modified", tested=TESTED)
 
 
-def autoflush(session: Session | scoped_session[Any]) -> None:
-    """Flush a session if a query would: unless autoflush is off, or the caller is an event handler of a flush."""
-    current: Session = session() if isinstance(session, scoped_session) else session
-    if hasattr(current, "_autoflush"):  # an application's wrapper needs only ``connection`` and ``commit``
-        current._autoflush()
+def autoflush(session: Session | scoped_session[Any], unfinished: Selection, held_back: Selection) -> None:
+    """Flush a session if a query would: unless autoflush is off, or the caller is an event handler of a flush.
+
+    If it has ``unfinished`` objects, those of ``held_back`` are left for a later flush. They are selected after the
+    application's ``before_flush`` handlers, which may complete an object.
+    """
+    given: Session = session() if isinstance(session, scoped_session) else session
+    if not hasattr(given, "_autoflush"):  # an application's wrapper needs only ``connection`` and ``commit``
+        return
+    current = getattr(given._autoflush, "__self__", None)  # the session behind a proxy
+    with ExitStack() as listeners:
+        if isinstance(current, Session) and current.autoflush and not current._flushing and unfinished(current):
+            _Hidden(current, held_back).listen(listeners)
+        given._autoflush()
+
+
+class _Hidden:
+    """Objects that are taken out of a session's lists of changes during one flush.
+
+    ``Session.flush(objects)`` would not do: it is deprecated, and also writes the children of those objects.
+    """
+
+    def __init__(self, session: Session, select: Selection) -> None:
+        self.session = session
+        self.select = select
+        self.new: dict[State, object] = {}
+        self.deleted: dict[State, object] = {}
+        self.modified: set[State] = set()
+
+    def listen(self, listeners: ExitStack) -> None:
+        """Hide the objects when the flush begins. Restore them when ``listeners`` closes, or for a rollback."""
+        for name, listener in (("before_flush", self.hide), ("after_rollback", self.restore)):
+            event.listen(self.session, name, listener)
+            listeners.callback(event.remove, self.session, name, listener)
+        listeners.callback(self.restore, self.session)
+
+    def hide(self, session: Session, flush: UOWTransaction, _objects: object) -> None:
+        held = self.select(session)
+        pending = sorted(held & session._new.keys(), key=attrgetter("insert_order"))
+        self.new = {state: session._new.pop(state) for state in pending}
+        self.deleted = {state: session._deleted.pop(state) for state in held & session._deleted.keys()}
+        self.modified = held & session.identity_map._modified
+        session.identity_map._modified.difference_update(held)
+        register = flush.register_object
+
+        def register_unless_held(state: State, *arguments: Any, **options: Any) -> bool:
+            return state not in held and register(state, *arguments, **options)
+
+        vars(flush)["register_object"] = register_unless_held  # a parent registers its children
+
+    def restore(self, session: Session) -> None:
+        for state, instance in self.new.items():
+            session._new[state] = instance
+            state.insert_order = len(session._new)
+        session._deleted.update(self.deleted)
+        session.identity_map._modified.update(self.modified)
+        self.new = {}
+        self.deleted = {}
+        self.modified = set()

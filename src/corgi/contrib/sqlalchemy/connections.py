@@ -15,6 +15,7 @@ from sqlalchemy.exc import DBAPIError
 
 from corgi.contrib.outbox.identity import MYSQL
 from corgi.contrib.private.sqlalchemy import autoflush
+from corgi.contrib.sqlalchemy.unfinished import held_back, unfinished
 
 if TYPE_CHECKING:  # SQLAlchemy's asyncio module needs greenlet, which is optional
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
@@ -27,7 +28,7 @@ def flushed_connection(transaction: sa.Connection | Session | scoped_session[Any
     """Return a transaction's connection. A session first writes its changes, whose row locks order the messages."""
     if isinstance(transaction, sa.Connection):
         return transaction
-    autoflush(transaction)
+    autoflush(transaction, unfinished, held_back)
     return transaction.connection()
 
 
@@ -40,7 +41,7 @@ async def flushed_async_connection(
     if isinstance(transaction, AsyncConnection):
         return transaction
     session: AsyncSession = transaction() if isinstance(transaction, async_scoped_session) else transaction
-    await session.run_sync(autoflush)
+    await session.run_sync(autoflush, unfinished, held_back)
     return await session.connection()
 
 

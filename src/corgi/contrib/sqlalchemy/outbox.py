@@ -21,6 +21,7 @@ from corgi._internal import (
     CHECK_MS_MIN,
     Draft,
     call_asynchronous,
+    limits,
     prepared_messages_of,
     retrieve_exception,
     seconds,
@@ -87,8 +88,8 @@ class Outbox:
 
     def close(self) -> None:
         """Send the committed messages, for up to 5 s, and stop the relay. Another relay sends any that remain."""
-        with suppress(CorgiError):  # the client was closed first
-            call_asynchronous(self._mq, lambda _: self._sender.close())
+        with suppress(CorgiError):  # the client was closed first, or its thread is stuck
+            call_asynchronous(self._mq, lambda _: self._sender.close(), limits.Limit(stall=CLOSE_S, cleans_up=True))
 
     def __enter__(self) -> Self:
         self.start()
@@ -108,7 +109,7 @@ class Outbox:
 
         Args:
             transaction: The connection or the ORM session that runs the transaction. A session is flushed first, as
-                for a query.
+                for a query, except for new objects that lack a required column, and their dependants.
             topic: The name of the topic.
             value: Bytes, text, or None to delete the key from a compacted topic.
             **options: `key`, `headers`, `partition` and `priority`, as for `Corgi.publish`.
@@ -124,7 +125,7 @@ class Outbox:
         draft, row = call_asynchronous(self._mq, lambda mq: self._sender.draft(mq, identity, topic, value, options))
         self._statements.add(connection, row)
         try:
-            call_asynchronous(self._mq, lambda mq: self._sender.prepare(mq, draft, row))
+            call_asynchronous(self._mq, lambda mq: self._sender.prepare(mq, draft, row), limits.PUBLISHES)
         except BaseException:
             self._statements.remove(connection, [row.message_id])
             raise
