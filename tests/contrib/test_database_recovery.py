@@ -46,6 +46,18 @@ async def handle(servers, database, topic, *, last, start="earliest"):
     return values
 
 
+async def force_commit(servers, database, topic):
+    """Leave the mark of a forced commit at the topic's first message."""
+
+    def commit_and_fail(connection, _messages):
+        connection.connection.dbapi_connection.commit()
+        raise ValueError("bad")
+
+    async with corgi.connect(servers, request_timeout=PATIENCE_S) as mq:
+        with pytest.raises(CorgiError, match="only partly written"):
+            await database.run(mq, commit_and_fail, topic, group=topic, start="earliest")
+
+
 async def test_offset_of_lost_messages_is_refused_until_it_is_set(tmp_path, engine):
     database, survivor = Database(engine), tmp_path / "survivor"
     async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
@@ -84,6 +96,8 @@ async def test_restored_cluster_continues_from_the_offsets_of_the_original(tmp_p
             await publish(servers, topic, b"kept")
             await handle(servers, database, topic, last=b"kept")
             await publish(servers, topic, b"backlog")
+        await publish(servers, "forced", b"partly written")
+        await force_commit(servers, database, "forced")
         await command("backup", str(backup), "--cluster", servers)
         for topic in topics[1:]:
             await publish(servers, topic, b"lost")
@@ -97,6 +111,8 @@ async def test_restored_cluster_continues_from_the_offsets_of_the_original(tmp_p
             await publish(servers, topic, b"new")
 
         assert await handle(servers, database, "idle", last=b"new", start="latest") == [b"backlog", b"new"]
+        with pytest.raises(CorgiError, match="only partly written"):
+            await handle(servers, database, "forced", last=b"partly written")
         assert await handle(servers, database, "given", last=b"new", start={0: 2}) == [b"new"]
         with pytest.raises(CorgiError, match="set_offset") as refusal:
             await handle(servers, database, "refused", last=b"new")
@@ -153,6 +169,21 @@ async def test_restore_loses_a_later_dead_letter_of_a_passed_message(tmp_path, e
         assert await letters() == []
         database.set_offset("t", "t", 0, 1)  # the committed offset in the backup
         assert await handle(servers, database, "t", last=b"new") == [b"bad", b"new"]
+
+
+@pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
+async def test_forced_commit_stops_the_run_in_a_cluster_that_continues_its_topic(engine):
+    database = Database(engine)
+    async with Broker(groups=1) as source, Broker(groups=1) as standby, Broker(groups=1) as unrelated:
+        await publish(source.servers, "t", b"partly written", b"next")
+        await force_commit(source.servers, database, "t")
+        await promote(source, standby, "t")
+        with pytest.raises(CorgiError, match="only partly written"):
+            await handle(standby.servers, database, "t", last=b"next")
+        await publish(unrelated.servers, "t", b"other")
+        assert await handle(unrelated.servers, database, "t", last=b"other") == [b"other"]
+        database.set_offset("t", "t", 0, 1)
+        assert await handle(standby.servers, database, "t", last=b"next") == [b"next"]
 
 
 async def recreate(servers, topic, *values):

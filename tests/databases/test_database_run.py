@@ -6,6 +6,7 @@ import asyncio
 import os
 import random
 import signal
+import sqlite3
 import sys
 import threading
 from collections.abc import AsyncIterator, Iterable
@@ -24,6 +25,7 @@ from effort import CAMPAIGN
 from waiting import PATIENCE_S, eventually, eventually_sync
 
 SQLITE, PSYCOPG, MYSQL = "sqlite+pysqlite", "postgresql+psycopg", "mysql+pymysql"
+PSYCOPG2 = "postgresql+psycopg2"
 SERVER_DRIVERS = [driver for driver in SYNC_DRIVERS if driver != SQLITE]
 POSTGRESQL_DRIVERS = [driver for driver in SYNC_DRIVERS if backend_of(driver) == "postgresql"]
 LEVELS = ("AUTOCOMMIT", "READ UNCOMMITTED", "SERIALIZABLE", "READ COMMITTED", "REPEATABLE READ")
@@ -421,6 +423,101 @@ async def test_locked_or_read_only_row_uses_no_attempt(shop, setting):
 
     await shop.consume(book_and(update_once), batch=1)
     assert len(calls) == 2
+
+
+# The statements with which another session takes a lock, and those of a handler that times out behind it.
+SHORT_TIMEOUT = "SET LOCAL statement_timeout = 300"
+TIMED_UPDATE = "SET STATEMENT max_statement_time = 0.3 FOR UPDATE accounts SET balance = 2"
+LOCKS = {
+    "table": ("LOCK TABLE accounts", [SHORT_TIMEOUT, "SELECT * FROM accounts"]),
+    "advisory": ("SELECT pg_advisory_xact_lock(1)", [SHORT_TIMEOUT, "SELECT pg_advisory_xact_lock(1)"]),
+    "metadata": ("LOCK TABLES accounts WRITE", [TIMED_UPDATE]),
+    "row": ("UPDATE accounts SET balance = 1", [TIMED_UPDATE]),
+}
+
+
+@pytest.mark.parametrize(
+    ("driver", "lock"), [case(PSYCOPG, "table"), case(PSYCOPG2, "advisory"), *each([MYSQL], ["metadata", "row"])]
+)
+async def test_statement_timeout_behind_a_lock_uses_no_attempt(shop, driver, lock):
+    """The run has one connection, whose settings it must restore."""
+    locking, statements = LOCKS[lock]
+    setting = "SELECT @@lock_wait_timeout + @@innodb_lock_wait_timeout" if driver == MYSQL else "SHOW lock_timeout"
+    settings = []
+
+    def wait_twice(connection):
+        settings.append(connection.exec_driver_sql(setting).scalar())
+        if len(settings) <= 2:
+            with shop.observer.begin() as other:
+                other.exec_driver_sql(locking)
+                for statement in statements:
+                    connection.exec_driver_sql(statement)
+
+    await shop.consume(book_and(wait_twice), one_connection(shop), batch=1)
+    assert settings[2:] == shop.execute(setting)
+
+
+@pytest.mark.parametrize("driver", [case(SQLITE)])
+async def test_handler_never_commits_without_a_write_that_a_probe_has_refused(shop, tmp_path):
+    """The handler ignores errors, and would have waited for the lock but for the timeout before it."""
+    calls, archive = [], tmp_path / "archive.sqlite"
+    engine = one_connection(shop)
+    other_engine = sa.create_engine(f"sqlite:///{archive}", poolclass=sa.NullPool)
+    sa.event.listen(engine, "connect", lambda driver, _: driver.execute(f"ATTACH '{archive}' AS archive"))
+
+    def archive_message(connection):
+        calls.append(1)
+        if len(calls) == 1:
+            interrupt()
+        with other_engine.begin() as other, suppress(sa.exc.OperationalError):
+            if len(calls) == 2:
+                other.exec_driver_sql("BEGIN IMMEDIATE")
+            connection.exec_driver_sql("CREATE TABLE archive.archived (n int)")
+
+    await shop.consume(book_and(archive_message), engine, batch=1)
+    assert sa.inspect(other_engine).has_table("archived")
+
+
+def one_connection(shop: Shop) -> sa.Engine:
+    """Return an engine on which the partitions take turns, so that no probe meets the other partition's lock."""
+    return sa.create_engine(shop.url, poolclass=sa.StaticPool)
+
+
+def interrupt():
+    raise sa.exc.OperationalError("SELECT", None, sqlite3.OperationalError("interrupted"))
+
+
+@pytest.mark.parametrize(("driver", "counts"), each([SQLITE], [True, False]))
+async def test_other_statement_timeouts_count_unless_turned_off(shop, counts):
+    calls = []
+
+    def time_out_thrice(_connection):
+        calls.append(1)
+        if len(calls) <= 3:
+            interrupt()
+
+    options = {"batch": 1, "attempts": 2, "count_statement_timeouts": counts}
+    await shop.consume(book_and(time_out_thrice), one_connection(shop), dead=[BAD] if counts else [], **options)
+
+
+@pytest.mark.parametrize("driver", [case(PSYCOPG)])
+async def test_handler_timeout_behind_a_lock_uses_no_attempt(shop):
+    calls = []
+
+    def wait_once(connection, messages):
+        book(connection, messages)
+        calls.append(1)
+        if len(calls) == 1:
+            with shop.observer.connect() as other:
+                other.exec_driver_sql("LOCK TABLE accounts")
+                loop.call_soon_threadsafe(messages[0].extend, "1ms")
+                unlock = threading.Timer(1, other.rollback)
+                unlock.start()
+                connection.exec_driver_sql("SELECT * FROM accounts")
+                unlock.join()
+
+    loop = asyncio.get_running_loop()
+    await shop.consume(wait_once, batch=1, handler_timeout="1h")
 
 
 @pytest.mark.parametrize("driver", [case(driver) for driver in SERVER_DRIVERS])

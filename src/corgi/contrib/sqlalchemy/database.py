@@ -31,8 +31,9 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 from corgi import Corgi, CorgiError, Delivered, Topic
 from corgi._internal import between, handler_pool, retrieve_exception
 from corgi.contrib.sqlalchemy.handler_transaction import lent, own_transaction, transaction, watch
+from corgi.contrib.sqlalchemy.lock_waits import LockWaits, observe
 from corgi.contrib.sqlalchemy.offset_histories import OffsetHistories
-from corgi.contrib.sqlalchemy.sql_errors import blames_message, exceeds_packet_limit, is_transient
+from corgi.contrib.sqlalchemy.sql_errors import blames_message, exceeds_packet_limit, is_statement_timeout, is_transient
 from corgi.integration import (
     NAME_MAX,
     NOT_BEGUN,
@@ -55,6 +56,8 @@ NAME = (
 CONCURRENCY = 4
 CONCURRENCY_MAX = 512  # threads
 CLOSE_S = 5.0  # how long the end of a run waits for its own statements
+_MAYBE_LOCKED = "the transaction has timed out; repeating it to find out whether it waited for a lock"
+_LOCKED = "another database session holds a lock that the transaction needs; waiting for it uses no attempt"
 T = TypeVar("T")
 V = TypeVar("V")
 Handler = Callable[[sa.Connection, Sequence[Delivered[V]]], object]
@@ -97,6 +100,7 @@ class Database:
         if isinstance(engine.pool, sa.StaticPool):  # all threads would share one transaction
             self.concurrency = 1
         watch(engine)
+        observe(engine)
         self.table = sa.Table(
             table,
             sa.MetaData(),
@@ -184,6 +188,7 @@ class Database:
         backoff: Duration = "100ms",
         backoff_max: Duration = "30s",
         handler_timeout: Duration | None = None,
+        count_statement_timeouts: bool = True,
         session_timeout: Duration = "10s",
         rebalance_timeout: Duration = "30s",
         commit_interval: Duration = "100ms",
@@ -195,6 +200,7 @@ class Database:
         The handler's writes are committed together with the offset, after it returns. If it raises or rolls back, its
         messages are tried one by one. A message that fails `attempts` times is dead-lettered. Transient database
         errors, such as a lost connection or a deadlock, are retried without limit and do not count as attempts.
+        Neither does a timeout that a wait for a lock has caused.
 
         The arguments that are not listed here are those of `Corgi.run`.
 
@@ -206,6 +212,8 @@ class Database:
             batch: The maximum number of messages in one transaction.
             start: Where to start in partitions for which the database has no offset.
             handler_timeout: The time limit of a transaction. A late one is rolled back when its handler returns.
+            count_statement_timeouts: Whether a statement that times out without waiting for a lock uses an attempt.
+                If False, it is retried without limit, and holds up its partition.
 
         Returns:
             The totals of the run, after a graceful shutdown.
@@ -221,7 +229,7 @@ class Database:
                 f"the handler must be a plain function that takes a connection and messages, not {handler!r}",
             )
         typed = topic if isinstance(topic, Topic) else None
-        store = _Store(self, handler, typed)
+        store = _Store(self, handler, typed, count_statement_timeouts=count_statement_timeouts)
         try:
             await store.in_thread(self.create_table)
             return await mq.run_in(
@@ -257,13 +265,22 @@ class _Move(NamedTuple):
 class _Store:
     """The ``Store`` of one run."""
 
-    def __init__(self, database: Database, handler: Handler[Any], topic: Topic[Any] | None = None) -> None:
+    def __init__(
+        self,
+        database: Database,
+        handler: Handler[Any],
+        topic: Topic[Any] | None = None,
+        *,
+        count_statement_timeouts: bool = True,
+    ) -> None:
         self.concurrency = database.concurrency
         self._engine = database.engine
         self._table = database.table
         self._histories = database._histories
         self._handler = future_safe(handler)
         self._topic = topic
+        self._counts_statement_timeouts = count_statement_timeouts
+        self._probe_ends: dict[LocalUnit, int] = {}  # a transaction that starts below this offset is a probe
         self._pool = handler_pool(database.concurrency, "corgi-database")
         self._own_work: set[Future[Any]] = set()  # calls no handler, and continues if its caller is cancelled
 
@@ -296,6 +313,9 @@ class _Store:
     async def earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str, LocalUnit]]:
         return await self._bookkeeping(partial(self._earlier_offsets, unit))
 
+    async def check_unmarked(self, unit: LocalUnit) -> None:
+        await self._bookkeeping(partial(self._check_unmarked, unit))
+
     async def forget_owner(self, unit: LocalUnit) -> None:
         await self._bookkeeping(partial(self._forget_owner, unit))
 
@@ -310,6 +330,13 @@ class _Store:
             rows = connection.execute(wanted).all()
         offsets = {unit._replace(cluster=cluster, topic_id=topic_id): offset for cluster, topic_id, offset in rows}
         return [(offset, self._histories.read(earlier), earlier) for earlier, offset in offsets.items()]
+
+    def _check_unmarked(self, unit: LocalUnit) -> None:
+        t = self._table.c
+        with self._engine.connect() as connection:
+            offset = connection.scalar(sa.select(t.next_offset).where(self._row(unit), t.owner_epoch < 0))
+        if offset is not None:
+            raise _committed_early(unit, offset)
 
     def _forget_owner(self, unit: LocalUnit) -> None:
         lowest = sa.case((self._table.c.owner_epoch < 0, ~0), else_=0)
@@ -391,9 +418,10 @@ class _Store:
             raise
 
     def _transact(self, move: _Move, messages: Sequence[Delivered[bytes]], cancelled: threading.Event) -> None:
-        has_begun = False
+        has_begun = is_late = False
+        waits = LockWaits(is_probe=move.expected_offset < self._probe_ends.get(move.unit, NOT_BEGUN))
         try:
-            with transaction(self._engine) as connection:
+            with transaction(self._engine, waits) as connection:
                 self._update_expected(connection, move, owner_epoch=~move.owner_epoch)
                 if cancelled.is_set():
                     raise StoreTroubleError("the transaction was cancelled while it waited for a connection or a lock")
@@ -402,13 +430,29 @@ class _Store:
                     self._handler(connection, messages if self._topic is None else _decoded(self._topic, messages))
                     if not (connection.in_transaction() and self._complete(connection, move)):
                         raise InvalidRequestError("the handler rolled back the transaction; use begin_nested()")
-                if cancelled.is_set():
+                if waits.was_refused:
+                    raise StoreTroubleError(_LOCKED)
+                is_late = cancelled.is_set()
+                if is_late:
                     raise TimeoutError
         except Exception as error:
-            if has_begun and (blames_message(error) or exceeds_packet_limit(error, self._engine)):
-                self._claim(move.unit, move.owner_epoch)  # raises if the mark was committed
-                raise HandlerFailedError(error) from error
-            raise
+            if waits.was_refused:
+                self._probe_ends.pop(move.unit, None)
+                raise StoreTroubleError(_LOCKED) from error
+            if not (has_begun and self._blames_message(error)):
+                raise
+            may_be_locked = is_statement_timeout(error) or (is_late and waits.may_have_waited)
+            if may_be_locked and not waits.is_probe:
+                self._probe_ends[move.unit] = move.next_offset
+                if len(messages) == 1:  # the failure of a longer batch uses no attempt anyway
+                    raise StoreTroubleError(_MAYBE_LOCKED) from error
+            self._claim(move.unit, move.owner_epoch)  # raises if the mark was committed
+            raise HandlerFailedError(error) from error
+
+    def _blames_message(self, error: Exception) -> bool:
+        if is_statement_timeout(error) and not self._counts_statement_timeouts:
+            return False
+        return blames_message(error) or exceeds_packet_limit(error, self._engine)
 
     def _update_expected(self, connection: sa.Connection, move: _Move, **values: int) -> None:
         unit = move.unit

@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
+from corgi.contrib.sqlalchemy.lock_waits import LockWaits
 from corgi.contrib.sqlalchemy.sql_errors import is_consequence, is_lock_timeout, is_read_only
 from corgi.integration import StoreTroubleError
 
@@ -27,7 +28,7 @@ _last_errors: WeakKeyDictionary[sa.Connection, Exception | None] = WeakKeyDictio
 
 
 @contextmanager
-def transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
+def transaction(engine: sa.Engine, waits: LockWaits | None = None) -> Iterator[sa.Connection]:
     """Like `engine.begin()`, but with autocommit off until the connection returns to its pool."""
     with engine.connect() as connection:
         driver: Any = connection.connection.dbapi_connection
@@ -35,6 +36,8 @@ def transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
         try:
             _suspend_autocommit(connection, restore)
             with connection.begin():
+                if waits is not None:
+                    waits.begin(connection, restore)
                 yield connection
         except BaseException as error:
             restore.callback(driver.rollback)  # a failed COMMIT leaves SQLite's transaction open

@@ -49,7 +49,7 @@ def is_transient(error: Exception) -> bool:
 
 
 def blames_message(error: Exception) -> bool:
-    """Return whether an error of a handler, or of the commit of its writes, counts as an attempt."""
+    """Return whether an error of a handler, or of the commit of its writes, can count as an attempt."""
     codes = _codes(error)
     if codes & _TIMED_OUT and isinstance(error, DBAPIError):
         return not _ROW_LOCK_CONTEXT.search(str(error.orig))
@@ -74,6 +74,15 @@ def is_consequence(error: Exception) -> bool:
 
 def is_lock_timeout(error: Exception) -> bool:
     return bool(_codes(error) & {"55P03", 1205})
+
+
+def is_locked(error: Exception) -> bool:
+    """Like ``is_lock_timeout``, but also for SQLite's lock on a whole database."""
+    return is_lock_timeout(error) or "database is locked" in _codes(error)
+
+
+def is_statement_timeout(error: Exception) -> bool:
+    return bool(_codes(error) & _TIMED_OUT)
 
 
 def is_read_only(error: Exception) -> bool:

@@ -11,6 +11,7 @@ a promoted standby have another ID, and inherit the offset from the row of the c
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Protocol, runtime_checkable
 
 from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
@@ -20,6 +21,14 @@ from corgi.client.consume.store import NOT_BEGUN, EarlierOffset, HistoryStore, L
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import Cursors, CursorsReply
+
+
+@runtime_checkable
+class _MarkingStore(Protocol):
+    """A store that marks an offset whose batch was only partly committed. Such an offset is never inherited."""
+
+    async def check_unmarked(self, unit: LocalUnit) -> None:
+        """Raise CorgiError if the partition's offset has the mark."""
 
 
 class DatabaseHistory:
@@ -44,13 +53,17 @@ class DatabaseHistory:
         await self._store.set_offset_history(self._identity, self._current)
 
     async def inherited_offset(self) -> int:
-        """Return the offset in the cluster that this one continues, or NOT_BEGUN. Raises "cluster-replaced"."""
+        """Return the offset in the cluster that this one continues, or NOT_BEGUN.
+
+        Raises "cluster-replaced", and the store's error for a marked offset.
+        """
         if self._store is None or not (earlier := await self._store.earlier_offsets(self._identity)):
             return NOT_BEGUN
         cursors = await self._cursors()
         rows, is_same_topic = await self._of_this_topic(earlier, is_restored=cursors.restored)
         if not rows:
             return NOT_BEGUN
+        await self._check_unmarked(rows)
         committed = _committed(cursors)
         offsets = {row[0] for row in rows}
         latest = max(offsets)
@@ -65,6 +78,12 @@ class DatabaseHistory:
             return False
         await self._store.forget_owner(self._identity)
         return True
+
+    async def _check_unmarked(self, rows: Sequence[EarlierOffset]) -> None:
+        store: object = self._store
+        if isinstance(store, _MarkingStore):
+            for unit in [row[2] for row in rows if len(row) == 3]:
+                await store.check_unmarked(unit)
 
     async def _cursors(self) -> CursorsReply:
         return await ask_for(self._shell, Cursors(self._identity.group, (self._unit.key,)), CursorsReply)
