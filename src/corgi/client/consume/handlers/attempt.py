@@ -58,13 +58,14 @@ class Attempt:
         timeout: The running handler timeout, if there is one.
         revoked: Whether the lease was lost during this attempt.
         checked_at: When the worker last resumed or finished a handler.
-        has_resumed: Set whenever the worker resumes after a wait.
         progress: Stores a job's progress, in a run with results.
+        task: The worker's task, or None once the worker has ended.
+        is_task_exposed: Whether the application may have kept that task; see ``attempt_scope``.
     """
 
     __slots__ = (
         "_at_most_once", "_delay_max_s", "_failures", "_loop", "_timeout_s", "batch", "checked_at", "copies",
-        "copy", "has_resumed", "keeper", "lease", "message", "progress", "revoked", "timeout",
+        "copy", "is_task_exposed", "keeper", "lease", "message", "progress", "revoked", "task", "timeout",
     )  # fmt: skip
 
     def __init__(
@@ -85,8 +86,9 @@ class Attempt:
         self.timeout: asyncio.Timeout | None = None
         self.revoked = False
         self.checked_at = 0.0
-        self.has_resumed = False
         self.progress: Callable[[Delivered[Any], object], None] | None = None
+        self.task: Any = None
+        self.is_task_exposed = False
         self._loop: asyncio.AbstractEventLoop | None = loop
         self._timeout_s = timeout_s
         self._delay_max_s = delay_max_s
@@ -116,6 +118,7 @@ class Attempt:
         self._loop = None
         self._failures = None
         self.progress = None
+        self.task = None
 
     def settle(self, message: Delivered[Any], verdict: Decision) -> None:
         if verdict is ACKNOWLEDGE:

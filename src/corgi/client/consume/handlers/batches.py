@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease, abandon, was_interrupted
+from corgi.client.consume.handlers.attempt_scope import in_scope
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
 from corgi.client.consume.retry_policy import Rejected, reason_text
 from corgi.client.consume.source import BatchSource, Supply
@@ -103,14 +104,14 @@ class BatchRunner(HandlerRunner):
                 task.cancel()
 
     async def _work(self, attempt: Attempt) -> None:
-        task = self._workers[attempt]
-        while not self._is_ending():
+        task = attempt.task
+        while not (attempt.is_task_exposed or self._is_ending()):
             if attempt.checked_at > self._gate.open_until:
                 await self._gate.wait()
             async with self._filling:
                 attempt.batch, left_followers = await self._next_batch()
             if attempt.batch:
-                await self._attempt_batch(attempt)
+                await in_scope(attempt, self._context.copy(), self._attempt_batch(attempt).__await__())
             if left_followers:
                 self._due_at = -inf  # they have waited already
             if task.cancelling():

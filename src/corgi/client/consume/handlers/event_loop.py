@@ -59,10 +59,9 @@ class StartGate:
 
 
 class Stopwatch(Protocol):
-    """When a task last resumed, and that it did. The task may also reset both."""
+    """When a task last resumed. The task may also reset that."""
 
     checked_at: float
-    has_resumed: bool
 
 
 @types.coroutine
@@ -78,7 +77,6 @@ def observed(
     send, value = step, None
     while True:
         stopwatch.checked_at = clock()
-        stopwatch.has_resumed = True
         try:
             awaited = step(value)
         except StopIteration:

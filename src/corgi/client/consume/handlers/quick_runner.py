@@ -1,8 +1,8 @@
 """The runner for the usual worker of a topic with queues, which handles consecutive quick jobs as one run.
 
-A job is *quick* if its handler returns without waiting, failing or settling it. Nothing else has run on the event loop
-then, so the next ready job of the partition can start without the checks of the source and the runner. Any other job
-ends the run, and is finished like every job of ``HandlerRunner``.
+A job is *quick* if its handler returns without waiting, failing, settling it or keeping its task. Nothing else has run
+on the event loop then, so the next ready job of the partition can start without the checks of the source and the
+runner. Any other job ends the run, and is finished like every job of ``HandlerRunner``.
 
 One worker task can handle a whole delivery of quick jobs. If the handler can have runs, a large delivery therefore
 wakes one task, and the others only once a handler waits.
@@ -17,10 +17,13 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+from sys import getrefcount
 from typing import TYPE_CHECKING, Any
+from weakref import getweakrefcount
 
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.handlers.attempt import Attempt
+from corgi.client.consume.handlers.attempt_scope import FINISHED, in_scope
 from corgi.client.consume.handlers.runner import HandlerRunner, decoded_value
 from corgi.client.trace.context import current_trace, follow
 
@@ -59,35 +62,43 @@ class QuickRunner(HandlerRunner):
             count, self._deferred_wakeups = self._deferred_wakeups, 0
             super().notify(count)
 
-    async def _attempt(self, attempt: Attempt, message: Delivered[Any], task: asyncio.Task[None]) -> None:
+    async def _attempt(self, attempt: Attempt, message: Delivered[Any]) -> None:
         if self._deferred_wakeups and not self._is_check_scheduled:
             self._is_check_scheduled = True
             self._loop.call_soon(self._check_run, attempt)
         partition: QueuePartition = message.held
         if not (self._plain_await and partition.ready) or message._suspect or self._monitor.attempts:
-            await super()._attempt(attempt, message, task)
+            await super()._attempt(attempt, message)
             return
-        handler, decode, clock, is_cancelling = self._handler, self._decode, self._clock, task.cancelling
-        topic, number = message.topic, message.partition
+        handler, decode, clock, is_cancelling = self._handler, self._decode, self._clock, attempt.task.cancelling
+        topic, number, new_context = message.topic, message.partition, self._context.copy
         until = min(self._gate.open_until, partition.leased_until)
-        attempt.has_resumed = False
+        is_traced = current_trace() is not None
+        references = getrefcount(attempt.task) + getweakrefcount(attempt.task)
         error: BaseException | None = None
         for earlier, job in enumerate(partition.run_from(message, RUN_MAX)):  # noqa: B007 - read after the loop
             attempt.message = job
             copy = attempt.copy = Delivered(
                 topic, number, job.offset, job.timestamp, job.key, job.value, job.headers, job.attempt, attempt
             )
-            if copy.headers or current_trace() is not None:
-                follow(copy)
+            context = new_context()
+            if copy.headers or is_traced:
+                context.run(follow, copy)
             try:
                 if decode is not None:
-                    copy.value = decoded_value(decode, job)
-                await handler(copy)
+                    copy.value = context.run(decoded_value, decode, job)
+                steps = context.run(handler, copy).__await__()
+                awaited = context.run(next, steps, FINISHED)  # the first step of ``in_scope``, without its frames
+                if getrefcount(attempt.task) + getweakrefcount(attempt.task) != references:
+                    attempt.is_task_exposed = True
+                if awaited is not FINISHED:
+                    await in_scope(attempt, context, steps, awaited)
+                    break
             except BaseException as raised:  # noqa: BLE001 - whatever the application raises
-                attempt.copy = None
+                attempt.copy, attempt.is_task_exposed = None, True
                 error = self._handler_error(raised)
                 break
-            if attempt.has_resumed or copy.verdict is not None or clock() > until or is_cancelling():
+            if attempt.is_task_exposed or copy.verdict is not None or clock() > until or is_cancelling():
                 break
         else:
             attempt.copy = None
@@ -96,6 +107,6 @@ class QuickRunner(HandlerRunner):
             return
         attempt.copy = None
         self._handled += earlier
-        self._finish(attempt, job, copy, error, acknowledges=True)
+        context.run(self._finish, attempt, job, copy, error, acknowledges=True)
         if is_cancelling():
-            await self._absorb_cancellation(task)
+            await self._absorb_cancellation(attempt.task)

@@ -4,7 +4,7 @@ It takes messages from a ``Source`` and owns everything about an attempt: concur
 timeouts, threads, cancellation and shutdown. Failed attempts go to the ``FailureHandler``.
 
 There is no task per message. ``concurrency`` worker tasks call the handler in a loop, so a handler that never waits
-costs only its coroutine.
+costs only its coroutine. ``attempt_scope`` keeps the attempts of one worker apart.
 
 Invariant: every attempt ends in one of five ways. The message is acknowledged, it goes to the failure handler, its
 source has taken it back, it was cancelled and is released, or the run is shutting down and the source returns it to the
@@ -16,7 +16,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import deque
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
+from contextvars import Context, copy_context
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -24,6 +25,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, abandon, was_interrupted
+from corgi.client.consume.handlers.attempt_scope import in_scope
 from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate, observed
 from corgi.client.consume.handlers.placement import Placement
 from corgi.client.consume.handlers.results import Results, is_invalid_result, placed
@@ -88,6 +90,7 @@ class HandlerRunner:
     _source: Source
     _handler: Callable[..., Any]
     _task: asyncio.Task[Any]
+    _context: Context  # that of the caller of ``run``; each attempt gets a copy
 
     def __init__(
         self, shell: Shell, options: RunOptions, failures: FailureHandler, decode: Decode | None = None
@@ -191,6 +194,7 @@ class HandlerRunner:
         options, task = self._options, asyncio.current_task()
         assert task is not None
         self._source, self._handler, self._task = source, handler, task
+        self._context = copy_context()
         self._earlier_cancellations = task.cancelling()
         self._stop = stop or self._stop
         self._passes_results = self._exactly_once and takes_results(handler)
@@ -208,9 +212,13 @@ class HandlerRunner:
                 self._failures,
                 at_most_once=self._at_most_once,
             )
-            self._workers[attempt] = self._loop.create_task(self._worker(attempt))
+            self._start_worker(attempt)
         if self._supervised is not None:
             self._supervised.attempts.extend(self._workers)
+
+    def _start_worker(self, attempt: Attempt) -> None:
+        attempt.task, attempt.is_task_exposed = None, False
+        attempt.task = self._workers[attempt] = self._loop.create_task(self._worker(attempt))
 
     def _grace_s(self) -> float:
         """Return how long the running handlers may continue. A stop of the whole process has its own limit."""
@@ -233,6 +241,8 @@ class HandlerRunner:
                 for task in running:
                     task.cancel()
                 await asyncio.wait(running, timeout=CANCEL_AGAIN_S)
+            for attempt in self._workers:
+                attempt.end()  # a task that is cancelled before its first step does not do that
             if self._threads is not None:
                 await self._threads.wait_until_idle(ABANDONED_S)
         finally:
@@ -258,18 +268,25 @@ class HandlerRunner:
             if attempt.messages:
                 self._monitor.blocked(attempt.messages, duration_s)
 
+        is_replaced = False
         try:
+            if attempt.task is None:  # an eager task factory has started this inside ``create_task``
+                await asyncio.sleep(0)
             await observed(self._work(attempt), attempt, self._clock, self._monitor.threshold_s, report)
+            if attempt.is_task_exposed and not self._ended.is_set():
+                self._start_worker(attempt)
+                is_replaced = True
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as fault:  # noqa: BLE001 - raised by run()
             self.abort(fault)
         finally:
-            attempt.end()
+            if not is_replaced:
+                attempt.end()
 
     async def _work(self, attempt: Attempt) -> None:
-        task, gate, take = self._workers[attempt], self._gate, self._source.take
-        while not self._ended.is_set():
+        task, gate, take = attempt.task, self._gate, self._source.take
+        while not (attempt.is_task_exposed or self._ended.is_set()):
             try:
                 if attempt.checked_at > gate.open_until:
                     await gate.wait()
@@ -280,7 +297,7 @@ class HandlerRunner:
                     await self._become_idle()
                 elif not (self._monitor.attempts and self._settled_from_memory(message)):
                     attempt.message, attempt.revoked = message, False
-                    await self._attempt(attempt, message, task)
+                    await self._attempt(attempt, message)
             except asyncio.CancelledError as error:
                 if self._is_cancelled():
                     raise
@@ -297,7 +314,10 @@ class HandlerRunner:
         self._idle.append(future)
         return future
 
-    async def _attempt(self, attempt: Attempt, message: Delivered[Any], task: asyncio.Task[None]) -> None:
+    def _attempt(self, attempt: Attempt, message: Delivered[Any]) -> Awaitable[None]:
+        return in_scope(attempt, self._context.copy(), self._handle(attempt, message).__await__())
+
+    async def _handle(self, attempt: Attempt, message: Delivered[Any]) -> None:
         """Call the handler once and settle the message."""
         if (message._suspect or self._at_most_once) and not await self._confirm_start(message):
             return
@@ -319,8 +339,8 @@ class HandlerRunner:
         finally:
             attempt.copy = None
         succeeded = self._finish(attempt, message, copy, error, acknowledges=results is None)
-        if task.cancelling():
-            await self._absorb_cancellation(task)
+        if attempt.task.cancelling():
+            await self._absorb_cancellation(attempt.task)
         if succeeded and results is not None:
             await self._commit(message, results, returned)
 

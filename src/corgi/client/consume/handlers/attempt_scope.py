@@ -1,0 +1,58 @@
+"""Gives each attempt what a task of its own would, at a fraction of the cost: a context, and a task that it may keep.
+
+Each step of an attempt runs in that attempt's copy of the context variables.
+
+Attempts share their worker's task only while the application has no reference to it. Otherwise:
+
+1. A handler passes ``asyncio.current_task()`` to a watchdog, and returns.
+2. The worker starts the next job.
+3. The watchdog cancels the task, and that job fails.
+
+So the references to the task are counted around each step, during which the event loop adds and drops none. If a step
+leaves another number behind, the task is *exposed*: it ends with the attempt, and the worker continues in a new one.
+The runner's handler timeout holds one reference, which is left out. No frame of the runner that began before a step may
+release another one during it, or two changes could cancel out.
+"""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Generator
+from contextvars import Context
+from sys import getrefcount
+from typing import Any, Final
+from weakref import getweakrefcount
+
+from corgi.client.consume.handlers.attempt import Attempt
+
+FINISHED: Final = object()  # the default of ``next``, which is faster than catching StopIteration
+_NOT_STARTED: Final = object()
+
+
+@types.coroutine
+def in_scope(
+    attempt: Attempt, context: Context, steps: Generator[Any, Any, Any], awaited: object = _NOT_STARTED
+) -> Generator[Any, Any, None]:
+    """Run the ``__await__()`` of a coroutine to its end. ``awaited`` is what it has yielded, if it has started."""
+    thrown: BaseException | None = None
+    while True:
+        if awaited is not _NOT_STARTED:
+            try:
+                yield awaited
+            except GeneratorExit:
+                context.run(steps.close)
+                raise
+            except BaseException as error:  # noqa: BLE001 - passed on to the coroutine
+                thrown = error
+        before = getrefcount(attempt.task) + getweakrefcount(attempt.task) - (attempt.timeout is not None)
+        try:
+            awaited = context.run(next, steps, FINISHED) if thrown is None else context.run(steps.throw, thrown)
+        except StopIteration:
+            return
+        finally:
+            after = getrefcount(attempt.task) + getweakrefcount(attempt.task) - (attempt.timeout is not None)
+            if after != before or thrown is not None:
+                attempt.is_task_exposed = True  # also after an exception, whose traceback may have held the task
+                thrown = None
+        if awaited is FINISHED:
+            return

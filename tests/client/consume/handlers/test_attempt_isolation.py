@@ -1,0 +1,148 @@
+"""No attempt sees the context variables of another, or is hit by the cancellation of another's task."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from contextvars import ContextVar
+
+import pytest
+
+import corgi
+
+account = ContextVar("account", default="unset")
+JOBS = 12
+WAYS = {
+    "queue": {},
+    "stream": {},
+    "pattern": {},
+    "batches": {"batch": 1},
+    "results": {"results": True},
+    "timeout": {"handler_timeout": "1h"},
+    "exactly_once": {"semantics": "exactly_once"},
+    "at_most_once": {"semantics": "at_most_once"},
+}
+
+
+async def run_jobs(mq, way, handler, **options):
+    settings = {} if way == "stream" else {"kind": "jobs", "results": "1d"}
+    await mq.topics.create("jobs", partitions=1, **settings)
+    await mq.publish_many("jobs", [(f"customer-{number}", b"") for number in range(JOBS)])
+    run = mq.run_batches if way == "batches" else mq.run
+    topic = "job*" if way == "pattern" else "jobs"
+    return await run(handler, topic, group="workers", concurrency=1, until_idle=True, **WAYS[way], **options)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("waits", [False, True])
+async def test_each_attempt_starts_with_the_context_of_the_caller(mq, way, waits):
+    before, after = [], []
+
+    async def handle(_):
+        before.append(account.get())
+        account.set(len(before))
+        if waits:
+            await asyncio.sleep(0.001)
+        after.append(account.get())
+
+    account.set("the caller's")
+    await run_jobs(mq, way, handle)
+    assert before == ["the caller's"] * JOBS
+    assert after == list(range(1, JOBS + 1))
+
+
+async def test_decoder_and_failure_log_share_the_context_of_their_attempt(mq, caplog):
+    decoded, logged = [], []
+
+    def decode(message):
+        decoded.append(account.get())
+        account.set(message.offset)
+        return message
+
+    async def handle(message):
+        if message.offset % 2:
+            await asyncio.sleep(0.001)
+        raise ValueError
+
+    def note(record):
+        if record.exc_info:
+            logged.append(account.get())
+        return True
+
+    caplog.handler.addFilter(note)
+    try:
+        await run_jobs(mq, "queue", handle, decode=decode, attempts=1)
+    finally:
+        caplog.handler.removeFilter(note)
+    assert decoded == ["unset"] * JOBS
+    assert logged
+    assert "unset" not in logged
+
+
+def strong_reference(task):
+    return lambda: task
+
+
+@pytest.mark.parametrize(("way", "keep"), [*[(way, strong_reference) for way in WAYS], ("queue", weakref.ref)])
+@pytest.mark.parametrize("when", ["without a wait", "before a wait", "after a wait"])
+async def test_late_cancellation_hits_no_other_attempt(mq, way, when, keep):
+    kept, finished = [], []
+
+    async def handle(message):
+        if len(finished) % 2:
+            if (earlier := kept.pop()()) is not None:
+                earlier.cancel()
+            await asyncio.sleep(0.001)
+        else:
+            if when == "after a wait":
+                await asyncio.sleep(0.001)
+            kept.append(keep(asyncio.current_task()))
+            if when == "before a wait":
+                await asyncio.sleep(0.001)
+        finished.append(message)
+
+    totals = await run_jobs(mq, way, handle)
+    assert (totals.handled, totals.failed) == (JOBS, 0)
+
+
+async def test_failed_attempt_leaves_no_task_to_cancel(mq):
+    tasks = []
+
+    async def handle(_):
+        tasks.append(asyncio.current_task())
+        raise ValueError
+
+    await run_jobs(mq, "queue", handle, attempts=1)
+    assert len(set(tasks)) == JOBS
+
+
+@pytest.mark.parametrize("way", ["queue", "results", "batches", "timeout"])
+async def test_handlers_that_ignore_their_task_share_one(mq, way):
+    """A task for each job would cost more than the rest of its handling."""
+    names = set()
+
+    async def handle(_):
+        names.add(asyncio.current_task().get_name())
+        await asyncio.sleep(0.001)
+
+    await run_jobs(mq, way, handle)
+    assert len(names) == 1
+
+
+@pytest.mark.long
+def test_threads_of_the_blocking_client_start_with_the_context_of_the_caller(servers):
+    seen = []
+
+    def handle(message):
+        seen.append(account.get())
+        account.set(message.offset)
+
+    token = account.set("the caller's")
+    try:
+        with corgi.connect_sync(servers) as mq:
+            mq.topics.create("thread-contexts", kind="jobs")
+            mq.publish_many("thread-contexts", [b""] * JOBS)
+            mq.run(handle, "thread-contexts", group="workers", concurrency=1, until_idle=True)
+    finally:
+        account.reset(token)
+    assert seen == ["the caller's"] * JOBS
