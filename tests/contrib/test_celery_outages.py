@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import pickle
 import threading
@@ -18,6 +19,7 @@ from celery import Celery
 from celery.app.amqp import AMQP
 from celery.app.trace import build_tracer
 from celery.exceptions import BackendError, BackendGetMetaError, BackendStoreError
+from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery_support import Node
 from kombu.exceptions import KombuError, OperationalError
 
@@ -104,6 +106,38 @@ def test_retries_of_a_callback_store_one_task(app: Celery, node: Node) -> None:
     with node.stalled() as resume, mock.patch.object(Transport, "publish", publish_then_resume):
         app.amqp._retry_publish(app.tasks["echo"].apply_async, ["once"], timeout=BRIEF_S, retry_policy=policy)
     assert app.control.purge() == 2
+
+
+def test_retry_after_a_stuck_thread_stores_one_task(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    resume = threading.Event()
+    send_once = publications.Publications.send_once
+
+    async def stick_before_sending(*arguments: Any, **options: Any) -> None:
+        resume.wait(PATIENCE_S)
+        await send_once(*arguments, **options)
+
+    monkeypatch.setattr(publications.Publications, "send_once", stick_before_sending)
+    app.tasks["echo"].apply_async(["once"], **retrying(resume, 1))
+    assert app.control.purge() == 2
+
+
+def test_get_ends_at_its_timeout_in_a_stall(app: Celery, node: Node) -> None:
+    result = app.AsyncResult("waits")
+    assert result.state == "PENDING"
+    with node.stalled(), pytest.raises(ResultTimeoutError) as caught:
+        result.get(timeout=BRIEF_S)
+    assert "no answer from the cluster" in str(caught.value.__cause__)
+
+
+def test_checking_a_parent_ends_with_the_wait(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def no_answer(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    result = app.AsyncResult("waits")
+    assert result.state == "PENDING"
+    monkeypatch.setattr(jobs.ResultStore, "get", no_answer)
+    with pytest.raises(ResultTimeoutError):
+        app.backend.wait_for_pending(result, timeout=BRIEF_S, on_interval=lambda: app.AsyncResult("parent").state)
 
 
 def test_equal_messages_are_not_taken_for_retries(app: Celery, node: Node) -> None:

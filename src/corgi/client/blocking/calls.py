@@ -25,6 +25,7 @@ from corgi.base.errors import Code, CorgiError
 from corgi.client.blocking.limits import Limit, limit_s
 from corgi.client.consume.handlers.threads import ExitRequest
 from corgi.client.core.options import ClientOptions
+from corgi.client.transport.shell import inherited_error
 
 T = TypeVar("T")
 CHECK_S = 0.2  # between a waiting caller's checks for progress
@@ -144,7 +145,7 @@ class Calls:
     def check_process(self) -> None:
         """Raise "closed" in a forked child."""
         if self._process != os.getpid():
-            raise CorgiError("closed", "this client belongs to the parent process", hint="connect after forking")
+            raise inherited_error()
 
     def check_thread(self) -> None:
         """Refuse a wait in the loop's own thread, which would deadlock."""

@@ -328,6 +328,8 @@ class Corgi(CorgiForwarders):
 
         if self._thread.loop.is_closed():
             return
+        self._thread.calls.check_process()
+        self._thread.calls.check_thread()  # a refused call leaves the client open
         try:
             self._thread.call(close, limits.FLUSH_AND_CLOSE)
         except CallAbandonedError:

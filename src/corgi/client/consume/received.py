@@ -15,6 +15,7 @@ from corgi.client.consume.delivered import message_fields, not_delivered
 from corgi.client.consume.retry_policy import reason_text
 from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Decision
 from corgi.client.messages import Message
+from corgi.client.transport.shell import check_process
 
 V = TypeVar("V")
 
@@ -47,6 +48,8 @@ class Settlement:
         """
         if self._done and self._error is None:
             return
+        if not self._done:
+            check_process(self._loop)
         if not self.done and asyncio._get_running_loop() is self._loop:
             raise CorgiError("invalid-argument", "result() would block the client's event loop", hint="use await")
         try:

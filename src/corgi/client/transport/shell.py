@@ -32,6 +32,7 @@ UNREACHABLE_WARNING_S = 5.0  # how long all nodes must be unreachable before a w
 
 LOOP_HINT = "connect once per event loop or asyncio.run(), or use corgi.connect_sync(), which works program-wide"
 _scratches: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Scratch] = weakref.WeakKeyDictionary()
+_processes: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, int] = weakref.WeakKeyDictionary()
 
 
 class LoopClock:
@@ -66,6 +67,7 @@ class Shell:
         ``encrypt`` returns the protocol that carries a connection to a host.
         """
         self.loop = asyncio.get_running_loop()
+        _processes[self.loop] = os.getpid()
         self.precise_time = _precise_clock(self.loop)  # any thread may call it
         self.options = options
         self.chance = chance
@@ -345,6 +347,16 @@ class Shell:
         elif not self._unreachable_logged and now - self._unreachable_since >= UNREACHABLE_WARNING_S:
             self._unreachable_logged = True
             logger.warning("%s; consumers are waiting to reconnect", self.core.unreachable().message)
+
+
+def check_process(loop: asyncio.AbstractEventLoop) -> None:
+    """Raise "closed" if the event loop of a client was inherited through a fork, so that nothing runs it."""
+    if _processes.get(loop, os.getpid()) != os.getpid():
+        raise inherited_error()
+
+
+def inherited_error() -> CorgiError:
+    return CorgiError("closed", "this client belongs to the parent process", hint="connect after forking")
 
 
 def _precise_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:

@@ -22,7 +22,7 @@ class Inbox(Generic[T]):
     def __init__(self) -> None:
         self.error: CorgiError | None = None
         self._items: deque[T] = deque()
-        self._changed = threading.Condition(threading.Lock())
+        self._changed = threading.Condition(threading.RLock())  # a signal handler may interrupt its holder
         self._sockets: tuple[socket.socket, socket.socket] | None = None  # unlike a pipe, selectable on every platform
         self._readable = False
         self._closed = False

@@ -162,7 +162,7 @@ class Pump:
         self._changed = asyncio.Event()
         self._fill_due = False
         self._calls: deque[tuple[Callable[[Settlement], None], Settlement]] = deque()
-        self._calls_lock = threading.Lock()
+        self._calls_lock = threading.RLock()  # a signal handler may interrupt its holder
         self._calls_ended = False
         self._routes: list[TopicRoute] = []
         self._source = QueueSource(
