@@ -5,10 +5,12 @@ import signal
 import sys
 import threading
 import time
+from contextvars import ContextVar
 from datetime import timedelta
 
 import django_app
 import pytest
+from django.core.cache import caches
 from django.core.management import execute_from_command_line
 from django.db import transaction
 from django.utils import timezone
@@ -20,6 +22,8 @@ from waiting import PATIENCE_S, eventually_sync
 
 TIMEOUTS.update(dict.fromkeys(TIMEOUTS, PATIENCE_S))
 ran = []
+account = ContextVar("account", default="shared")
+used_caches = []
 signals.task_finished.connect(lambda task_result, **_: ran.append(task_result.id), weak=False)
 
 
@@ -57,6 +61,15 @@ def measure(text):
 
 
 @django_app.task()
+def use_account(name):
+    before = [account.get(), timezone.get_current_timezone_name()]
+    account.set(name)
+    timezone.activate("Asia/Tokyo")
+    used_caches.append(caches["default"])
+    return before
+
+
+@django_app.task()
 def inflate():
     return "x" * (9 << 20)
 
@@ -86,6 +99,7 @@ def check():
     check_retry_of_shortened_status()
     check_exhausted_task()
     check_order_and_failures()
+    check_contexts()
     check_errors()
     check_example()
     check_unruly_tasks()
@@ -110,6 +124,15 @@ def check_late_ending(*, fails):
     work_until(lambda: result.id in ran)
     assert finished(result).status == "SUCCESSFUL"
     assert result.worker_ids[-1] == "other"
+
+
+def check_contexts():
+    """Tasks share the connections of their thread's caches, but no context variable."""
+    results = [use_account.enqueue(name) for name in ("anna", "ben")]
+    work_until(lambda: all(map(is_finished, results)))
+    assert [result.return_value for result in results] == [["shared", timezone.get_default_timezone_name()]] * 2
+    assert used_caches[0] is used_caches[1]
+    assert used_caches[0] is not caches["default"], "a cache's client may not be thread-safe"
 
 
 def check_retry_of_shortened_status():

@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
@@ -215,7 +216,7 @@ class EndingsThread:
         with self._recording:
             if self._stopping:
                 return True
-            error = self._attempt(ending)
+            error = copy_context().run(self._attempt, ending)
             self._client.post(partial(self._endings.settle, ending, error))
         return error is None
 
