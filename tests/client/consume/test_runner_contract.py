@@ -489,12 +489,12 @@ async def test_stopped_thread_returns_without_acknowledging(consumer: Consumer) 
     async def handler(message: Any) -> None:
         seen.append((message.cancelled, message.abandoned))
         consumer.stop.set()
-        await eventually(lambda: message.cancelled)
+        await eventually(lambda: message.abandoned)
         seen.append((message.cancelled, message.abandoned))
 
     totals = await consumer.start(handler, attempts=1, rebalance_timeout="10ms")
     await eventually(lambda: len(seen) == 2)
-    assert seen == [(False, False), (True, True)]
+    assert seen == [(False, False), (False, True)]
     assert (totals.handled, totals.failed) == (0, 0)
     assert await consumer.drain(attempts=1) == [b"long"]
 

@@ -7,6 +7,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 import corgi
+from model.jobs.interference import Interference
 from model.jobs.records import ATTEMPTS, ELSEWHERE, OUTPUTS, RECEIVER_KINDS, RESULT_KINDS, TOPIC, Job, Seen
 from model.states import Mismatch
 
@@ -44,6 +45,7 @@ class Consumer:
         self._gives_up_at = inf
         self._attempts = {}
         self._abandoned = set()  # the attempts that the model no longer counts as running
+        self._interference = Interference()
         self._has_left = False
         self._is_killed = False
         self.task = run.spawn(self._work())
@@ -84,6 +86,8 @@ class Consumer:
             messages = [attempt.message for attempt in self._attempts.values()]
             if self._step.kind == "threads" and not all(one.cancelled or one.abandoned for one in messages):
                 raise Mismatch("a thread is not told that its worker has given up its job")
+            if any(one.cancelled and one.abandoned for one in messages if self._step.kind == "threads"):
+                raise Mismatch("a stop looks like an operator's cancellation")
             self._leave()
         except* corgi.CorgiError:
             if not self._is_killed:
@@ -188,6 +192,7 @@ class Consumer:
 
     async def _handle_all(self, messages):
         """Wait for the verdict on one of the messages, and acknowledge the others."""
+        self._interference.check_start()
         futures = [self._begin(message) for message in messages]
         try:
             if not any(future.done() for future in futures):

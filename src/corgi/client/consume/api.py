@@ -344,6 +344,7 @@ class ConsumerApi(SubmitApi):
         read: Read = "committed",
         wait_for_topic: bool = False,
         retry_missing_outputs: bool = False,
+        stop_sets_cancelled: bool | None = None,
         until_idle: bool = False,
         results: bool | Codec[Any] = False,
         stop: asyncio.Event | None = None,
@@ -407,6 +408,8 @@ class ConsumerApi(SubmitApi):
                 once.
             retry_missing_outputs: An exactly-once result for a topic or partition that does not exist fails its
                 attempt. By default it ends the run, so that a missing topic does not make every message a dead letter.
+            stop_sets_cancelled: Whether a stop that abandons an attempt sets `message.cancelled` as well as
+                `message.abandoned`. By default it does so only under `corgi worker`.
             decode: A function that turns a stored message into the one that the handler receives.
 
         Returns:
@@ -442,6 +445,7 @@ class ConsumerApi(SubmitApi):
             read=read,
             wait_for_topic=wait_for_topic,
             retry_missing_outputs=retry_missing_outputs,
+            stop_sets_cancelled=stop_sets_cancelled,
             idle_runs=self._idle_runs_if(until_idle),
             results=results,
             stop=stop,

@@ -40,8 +40,9 @@ class Delivered(Message[V], Generic[V], gc=False):
 
     Attributes:
         attempt: The number of this delivery attempt, starting at 1.
-        cancelled: Whether an operator has cancelled the job, or a stopping worker has abandoned this attempt. A
-            handler in a thread should check this and `abandoned`, and return. That return is not an acknowledgement.
+        cancelled: Whether an operator has cancelled the job. Under `corgi worker` or with `stop_sets_cancelled=True`,
+            a stop that abandons this attempt sets it too. A handler in a thread should check this and `abandoned`, and
+            return. That return is not an acknowledgement.
     """
 
     attempt: int = 1
@@ -55,8 +56,7 @@ class Delivered(Message[V], Generic[V], gc=False):
     def abandoned(self) -> bool:
         """Whether the worker has given up this attempt, so that the job may run again.
 
-        That happens when the worker stops, the handler times out, or the lease is lost. Only a stop also sets
-        `cancelled`.
+        That happens when the worker stops, the handler times out, or the lease is lost.
         """
         return self.verdict is ABANDONED
 
@@ -180,7 +180,7 @@ class BlockingDelivered(Message[V], Generic[V]):
 
     @property
     def cancelled(self) -> bool:
-        """Whether an operator has cancelled the job, or a stopping worker has abandoned this attempt."""
+        """Whether an operator has cancelled the job. A stop can set it too, as for `Delivered`."""
         return bool(self.inner.cancelled)
 
     @property

@@ -89,6 +89,7 @@ class HandlerOptions(GroupOptions, total=False):
     handler_timeout: Duration | None
     wait_for_topic: bool
     retry_missing_outputs: bool
+    stop_sets_cancelled: bool | None
     until_idle: bool
     results: bool | Codec[Any]
 
@@ -109,6 +110,7 @@ class BatchOptions(QueueOptions, total=False):
     prefetch_bytes: int
     read: Read
     wait_for_topic: bool
+    stop_sets_cancelled: bool | None
     until_idle: bool
 
 

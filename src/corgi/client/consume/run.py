@@ -60,6 +60,7 @@ async def run_handler(
     stop: asyncio.Event | None,
     wait_for_topic: bool = False,
     retry_missing_outputs: bool = False,
+    stop_sets_cancelled: bool | None = None,
     results: bool | Codec[Any] = False,
     idle_runs: IdleRuns | None = None,
     **member_options: Any,
@@ -86,11 +87,17 @@ async def run_handler(
     concurrency = between(concurrency, "concurrency", 1, CONCURRENCY_MAX)
     run_options = _run_options(options, concurrency, handler_timeout, threads=threads)
     supervised = SupervisedRun(shell.loop, options.member.group, names, stop)
+    run_options = replace(
+        run_options,
+        retry_missing_outputs=retry_missing_outputs,
+        stop_sets_cancelled=_stop_sets_cancelled(stop_sets_cancelled),
+        supervised=supervised,
+    )
     run = HandlerRun(
         shell,
         handler,
         options,
-        replace(run_options, retry_missing_outputs=retry_missing_outputs, supervised=supervised),
+        run_options,
         RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance),
         order=order,
         decode=decode,
@@ -187,6 +194,15 @@ def _check_results(results: object, semantics: str) -> None:
 def _check_stop(stop: object) -> None:
     if stop is not None and not isinstance(stop, asyncio.Event):
         raise CorgiError("invalid-argument", f"stop must be an asyncio.Event, not {stop!r}")
+
+
+def _stop_sets_cancelled(option: object) -> bool:
+    """Return the option, which is on by default only under ``corgi worker``."""
+    if option is None:
+        return SupervisedRun.supervision is not None
+    if not isinstance(option, bool):
+        raise CorgiError("invalid-argument", f"stop_sets_cancelled must be True, False or None, not {option!r}")
+    return option
 
 
 def _retry_mode(retry: Retry | None, order: str, semantics: str) -> str:

@@ -2,11 +2,13 @@
 
 import asyncio
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
 import corgi
 from corgi.client.consume.handlers.event_loop import BlockingMonitor
+from corgi.client.consume.handlers.supervision import SupervisedRun
 from waiting import eventually
 
 
@@ -28,14 +30,25 @@ async def start(mq, method, *, acknowledges=False, **options):
 
 
 @pytest.mark.parametrize("method", ["run", "run_batches"])
-async def test_message_is_marked_only_when_the_grace_period_ends(mq, method):
+@pytest.mark.parametrize("options", [{}, {"stop_sets_cancelled": True}])
+async def test_message_is_marked_only_when_the_grace_period_ends(mq, method, options):
     stop = asyncio.Event()
-    run, job = await start(mq, method, stop=stop)
+    run, job = await start(mq, method, stop=stop, **options)
     stop.set()
     await asyncio.sleep(4)
     assert (job.cancelled, job.abandoned) == (False, False)
     assert (await run).handled == 0
-    assert (job.cancelled, job.abandoned) == (True, True)
+    assert (job.cancelled, job.abandoned) == (bool(options), True)
+
+
+@pytest.mark.parametrize(("options", "is_cancelled"), [({}, True), ({"stop_sets_cancelled": False}, False)])
+async def test_stop_sets_cancelled_by_default_under_the_worker_command(mq, monkeypatch, options, is_cancelled):
+    monkeypatch.setattr(SupervisedRun, "supervision", Mock(reports_jobs=False, is_stopping=False))
+    stop = asyncio.Event()
+    run, job = await start(mq, "run", stop=stop, **options)
+    stop.set()
+    await run
+    assert (job.cancelled, job.abandoned) == (is_cancelled, True)
 
 
 @pytest.mark.parametrize("method", ["run", "run_batches"])

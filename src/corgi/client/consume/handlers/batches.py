@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease, abandon, was_interrupted
+from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt, BatchLease, was_interrupted
 from corgi.client.consume.handlers.attempt_scope import in_scope
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, decoded_value
 from corgi.client.consume.retry_policy import Rejected, reason_text
@@ -206,7 +206,7 @@ class BatchRunner(HandlerRunner):
             for copy in copies:
                 verdict, copy.verdict = copy.verdict, SETTLED  # see ``HandlerRunner._attempt``
                 if verdict is not ACKNOWLEDGED and was_interrupted(error):
-                    abandon(copy, is_stop=self._is_cancelled())
+                    self._abandon(copy)
             self._settle_each(outcomes, None if error is None else self._raised(attempt, error))
         self.notify()  # successors may be ready
 

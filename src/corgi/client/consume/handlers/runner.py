@@ -57,6 +57,7 @@ class RunOptions:
     shutdown_s: float
     threads: bool = False
     retry_missing_outputs: bool = False
+    stop_sets_cancelled: bool = False
     supervised: SupervisedRun | None = None  # None for the SDK's own handlers
 
 
@@ -364,7 +365,7 @@ class HandlerRunner:
             is_left_running = was_interrupted(error)
             error = self._apply_verdict(attempt, message, verdict, error)
             if is_left_running and error is not None and not self._at_most_once:  # else no attempt would do the rest
-                abandon(copy, is_stop=self._is_cancelled())
+                self._abandon(copy)
         if error is None:
             self._handled += 1
             if self._monitor.attempts:
@@ -372,6 +373,9 @@ class HandlerRunner:
             if acknowledges:
                 self._source.ack(message)
         return error is None
+
+    def _abandon(self, copy: Delivered[Any]) -> None:
+        abandon(copy, sets_cancelled=self._options.stop_sets_cancelled and self._is_cancelled())
 
     async def _commit(self, message: Delivered[Any], results: Results, returned: object) -> None:
         """Acknowledge a message atomically with what its handler has published and returned."""
