@@ -109,3 +109,23 @@ def test_forgotten_deadline_is_reported_and_found_by_the_next_patrol(services: S
     services.iterate(timer=True, after_s=PATROL_S)
     assert services.agenda.forgotten() == []
     assert services.agenda.next_deadline() == services.low.due
+
+
+def test_service_that_wakes_itself_whenever_it_is_asked_is_paused() -> None:
+    class Restless(Service):
+        def next_deadline(self) -> None:
+            self.wake()
+
+    clock, bugs = TestClock(), []
+    restless, calm = Restless(), Timed("calm", [])
+    calm.due = clock.time + 60
+    scopes = Scopes(Mock(clock=clock))
+    scopes.admit = bugs.append
+    scope_of = {
+        restless: Scope(scopes, Subject(Kind.SERVICE, "restless"), restart=Mock()),
+        calm: Scope(scopes, Subject(Kind.SERVICE, "calm"), restart=Mock()),
+    }
+    agenda = Agenda((restless, calm), scope_of.__getitem__, scopes, clock)
+    assert agenda.next_deadline() == calm.due
+    assert [bug.code for bug in bugs] == ["invariant-failed"]
+    assert (scope_of[restless].paused, scope_of[calm].paused) == (True, False)

@@ -13,7 +13,7 @@ from corgi.broker.key_index.indexer import Indexer
 from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.queues.dispatch import ready_queues, scanner
 from corgi.broker.queues.settlement.overtaken import OvertakenGroups
-from corgi.broker.queues.storage import queue_files
+from corgi.broker.queues.storage import queue_files, reading
 from corgi.broker.service.scopes import BACKOFF_MIN_S
 from corgi.state import settled
 from corgi.wire.group_messages import DeleteGroup, ResetGroup
@@ -205,6 +205,21 @@ def test_an_error_in_the_dispatcher_rebuilds_it_and_no_message_gets_two_workers(
     world.work(1, number=2, held=(0,))
     world.ask(StillWorking((), (2,)))
     assert (other.taken, world.counted("queue_state_rebuilds")) == ([2], 1)
+
+
+def test_read_without_progress_rebuilds_the_dispatcher(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = QueueCluster()
+    survive_bugs_on(world)
+    world.publish(b"anna")
+    with monkeypatch.context() as broken:
+        broken.setattr(reading._Reader, "next_batch", lambda *_: None)
+        world.work(1)
+    [report] = world.logged("queue-state-rebuilt")
+    assert "InvariantError" in report
+    world.run(BACKOFF_MIN_S)
+    world.work(1, number=2)
+    world.ask(StillWorking((), (2,)))
+    assert world.client.taken == [0]
 
 
 def test_an_error_in_the_key_index_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:

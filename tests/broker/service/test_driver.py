@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from corgi.base.errors import TIMEOUT, CorgiError, InvariantError
-from corgi.broker.service.driver import CoroutineDriver
+from corgi.broker.service import driver
+from corgi.broker.service.driver import WAITS_PER_ITERATION, CoroutineDriver
 from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.limiter import Limiter
 from corgi.broker.service.replies import WithPayload, answer, failure_reply
@@ -14,7 +15,7 @@ from corgi.broker.service.shared_operations import SharedOperations
 from corgi.broker.service.sleeps import POLL_S, Sleeps
 from corgi.broker.service.steps import STEPS_PER_TURN, Steps
 from corgi.broker.service.tasks import run_task
-from corgi.broker.service.waits import Deadline, error_number_of, failure_of, stepwise
+from corgi.broker.service.waits import Deadline, end_of_iteration, error_number_of, failure_of, stepwise
 from corgi.wire.messages import ErrorReply, InitProducerReply
 from corgi.wire.steering_messages import CancelJobReply
 
@@ -100,7 +101,9 @@ def test_first_result_of_a_future_counts():
         future.result()
 
 
-def test_completed_waits_need_no_stack(host):
+def test_completed_waits_need_no_stack(host, monkeypatch):
+    monkeypatch.setattr(driver, "WAITS_PER_ITERATION", 10_000)
+
     async def repeat():
         for _ in range(5_000):
             await all_done([])
@@ -375,3 +378,86 @@ def test_steps_of_coroutines_are_bounded_and_take_turns(host):
     for _ in range(4):
         host.end_iteration()
     assert all(routine.done for routine in jobs)
+
+
+def done_future():
+    future = Future()
+    future.resolve(None)
+    return future
+
+
+def test_loop_over_done_futures_lets_other_events_run(host):
+    async def count(turns):
+        for turn in range(turns):
+            await done_future()
+            host.events.append(turn)
+        return "counted"
+
+    routine = host.start(count(WAITS_PER_ITERATION + 10))
+    assert len(host.events) == WAITS_PER_ITERATION - 1
+    host.end_iteration()
+    assert routine.result() == "counted"
+    assert host.events == list(range(WAITS_PER_ITERATION + 10))
+
+
+def test_coroutine_can_be_stopped_between_two_iterations(host):
+    async def spin():
+        while True:
+            await done_future()
+
+    routine = host.start(spin())
+    routine.stop()
+    host.end_iteration()
+    assert routine.error.code == "timeout"
+    assert (host.calls, host.bugs) == ([], [])
+
+
+def test_endless_coroutine_fails_only_its_own_client(host, monkeypatch):
+    monkeypatch.setattr(driver, "WAITS_MAX", 3 * WAITS_PER_ITERATION)
+
+    async def repeat_whatever_happens():
+        while True:
+            try:
+                await done_future()
+            except Exception as error:  # noqa: BLE001
+                host.events.append(error)
+
+    stuck_client, other_client, answer = Client(), Client(), Future()
+    stuck = host.start(repeat_whatever_happens(), stuck_client)
+    other = host.start(host.wait(answer), other_client)
+    for _ in range(4):
+        host.end_iteration()
+    answer.resolve("served")
+    assert [type(bug) for bug in host.bugs] == [InvariantError]
+    assert (stuck.error.code, stuck_client.closed) == ("timeout", True)
+    assert (other.result(), other_client.closed) == ("served", False)
+    assert not host.driver.unfinished
+
+
+def test_real_wait_renews_the_limit_of_a_coroutine(host, monkeypatch):
+    monkeypatch.setattr(driver, "WAITS_MAX", 10)
+
+    async def work():
+        for _ in range(5):
+            for _ in range(8):
+                await done_future()
+            await end_of_iteration(host)
+
+    routine = host.start(work())
+    for _ in range(5):
+        host.end_iteration()
+    assert (routine.done, routine.error) == (True, None)
+
+
+def test_loop_of_empty_sleeps_takes_one_turn_in_each_iteration(host):
+    sleeps = Sleeps(host)
+
+    async def poll():
+        for turn in range(100):
+            await sleeps.sleep(0.0)
+            host.events.append(turn)
+
+    host.start(poll())
+    sleeps.advance(host.time)
+    assert host.events == [0]
+    assert sleeps.next_deadline() == host.time

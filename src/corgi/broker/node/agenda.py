@@ -13,12 +13,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
 
+from corgi.base.errors import InvariantError
 from corgi.base.ports import Clock
 from corgi.broker.node.hooks import Hook, overrides, run_timers
 from corgi.broker.service.scopes import Scope, Scopes
 from corgi.broker.service.service import Service
 
 PATROL_S = 0.25
+ASKS_MAX = 1_000  # for deadlines at a time; asking a service may wake it or another one again
 ROUNDING_S = 0.002  # a deadline that is derived from a date in milliseconds varies by this much
 
 
@@ -94,11 +96,16 @@ class Agenda:
         if self.ready:
             hooks = self.hooks["next_deadline"]
             deadlines = self._deadlines
+            asks = 0
             while self.ready:
                 rank = self.ready.pop()
                 hook = hooks[rank]
+                asks += 1
                 try:
                     deadline = None if hook.scope.paused else hook.call()
+                    if asks > ASKS_MAX:
+                        asks = 0
+                        raise InvariantError("a service is woken whenever it is asked for its deadline")
                 except Exception as error:  # noqa: BLE001 - ``Scopes.call_as``, inlined
                     hook.scope.fail(error)
                     deadline = self._clock.now()  # discarding may have left work for a flush

@@ -7,6 +7,10 @@ and no clock, so a run is deterministic. After every wait, the driver does what 
 - It checks the conditions of the enclosing ``only_while`` and ``while_connected`` blocks, and leaves a block whose
   condition has ended. As in trio, ``except Exception`` does not intercept that, and ``finally`` blocks run.
 
+A future that is already done does not suspend a coroutine, so a loop over such futures could keep the event loop
+forever. After WAITS_PER_ITERATION of them in a row, the coroutine continues at the end of the iteration. After
+WAITS_MAX it is stuck, which is a bug of its scope.
+
 A ``finally`` block must not wait, and changes only memory: it also runs when a stopped node is garbage collected.
 
 Invariant: no code in a block runs after a wait during which the block's condition has ended.
@@ -26,12 +30,19 @@ from corgi.broker.service.scopes import Scope, Scopes, is_refusal
 
 T = TypeVar("T")
 
+WAITS_PER_ITERATION = 1_000
+WAITS_MAX = 1_000_000
+
 # Returns None while it holds, and then the exception with which its block ends.
 Condition: TypeAlias = Callable[[], BaseException | None]
 
 
 class Stopped(BaseException):
     """Ends a whole coroutine, because its client has disconnected or its scope has failed."""
+
+
+class _Stuck(BaseException):
+    """Ends a whole coroutine that never has to wait, and never ends."""
 
 
 class _Interrupted(BaseException):
@@ -51,13 +62,13 @@ class CoroutineDriver:
         unfinished: All coroutines that have not ended, so that none is left to the garbage collector.
     """
 
-    __slots__ = ("_connected", "_later", "running", "scopes", "unfinished")
+    __slots__ = ("_connected", "later", "running", "scopes", "unfinished")
 
     def __init__(self, later: Callable[[Callable[[], None]], None], scopes: Scopes) -> None:
         self.scopes = scopes
         self.running: Routine[Any] | None = None
         self.unfinished: dict[Routine[Any], None] = {}
-        self._later = later
+        self.later = later
         self._connected: dict[ClientSession, dict[Condition, Routine[Any]]] = {}
         scopes.when_failed = self._scope_failed
 
@@ -118,13 +129,13 @@ class CoroutineDriver:
         """Stop the scope's coroutines, because the exception may have dropped a callback that they wait for."""
         affected = [routine for routine in self.unfinished if routine.owner[0] is scope]
         if affected:
-            self._later(partial(_stop_orphans, affected))
+            self.later(partial(_stop_orphans, affected))
 
 
 class Routine(Future[T]):
     """A coroutine that has started, and the future of its result."""
 
-    __slots__ = ("_awaited", "_coroutine", "_driver", "conditions", "owner")
+    __slots__ = ("_awaited", "_coroutine", "_driver", "_empty_waits", "conditions", "owner")
 
     def __init__(self, driver: CoroutineDriver, coroutine: Coroutine[Any, None, T]) -> None:
         super().__init__()
@@ -133,6 +144,7 @@ class Routine(Future[T]):
         self._driver = driver
         self._coroutine = coroutine
         self._awaited: Future[Any] | None = None
+        self._empty_waits = 0  # for futures that were already done, since the last one that was not
 
     @property
     def awaited(self) -> Future[Any] | None:
@@ -165,6 +177,11 @@ class Routine(Future[T]):
             del self._driver.unfinished[self]
             self.fail(_outcome_unknown())
             return
+        except _Stuck as stuck:
+            del self._driver.unfinished[self]
+            bug = InvariantError(f"a coroutine has awaited {WAITS_MAX} results in a row that were already there")
+            self._raised(bug.with_traceback(stuck.__traceback__))
+            return
         except Exception as error:  # noqa: BLE001 - passed to the scope
             del self._driver.unfinished[self]
             self._raised(error)
@@ -186,11 +203,20 @@ class Routine(Future[T]):
         try:
             awaited = self._step(thrown)
             while awaited.done:
-                awaited = self._step(None)
+                self._empty_waits += 1
+                if self._empty_waits > WAITS_MAX:
+                    awaited = self._step(_Stuck())
+                elif self._empty_waits % WAITS_PER_ITERATION:
+                    awaited = self._step(None)
+                else:
+                    self._awaited = awaited
+                    driver.later(partial(self._wake, awaited))
+                    return
         finally:
             self.owner = scopes.current  # a block may have entered another scope
             scopes.current = outer_owner
             driver.running = outer_routine
+        self._empty_waits = 0
         self._awaited = awaited
         awaited.when_done(self._wake)
 

@@ -61,5 +61,7 @@ class Sleeps(Service):
         return self._heap[0].until if self._heap else None
 
     def advance(self, now: float) -> None:
-        while self._heap and self._heap[0].until <= now:
+        """End the sleeps that are due. One that begins meanwhile ends in a later iteration, however short it is."""
+        newest = self._count
+        while self._heap and self._heap[0].until <= now and self._heap[0].number <= newest:
             heappop(self._heap).ended.resolve(None)

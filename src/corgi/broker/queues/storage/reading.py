@@ -13,7 +13,7 @@ from typing import cast
 from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, RECORD_COUNT, parse_header
 from corgi.base.chunks import Directory
 from corgi.base.command import Buffer
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import Offset, Slot
 from corgi.base.limits import MIB
 from corgi.base.objects import is_object
@@ -83,9 +83,14 @@ def pick(
     picked = reader.picked
     try:
         while taken and picked.size < bytes_max and not picked.waiting and reader.expired_bytes < EXPIRED_BYTES_MAX:
+            first = taken[0]
             reader.next_batch(queue)
+            if taken and taken[0] == first and not picked.waiting:
+                raise InvariantError(f"the read of offset {first} has made no progress")
         if reader.expired_bytes:
             taken[:] = filter(at.dispatch.in_flight.taker_of, taken)
+    except InvariantError as error:
+        at.scope.fail(error)
     except CorgiError as error:
         picked.error = CorgiError(error.code, f"message {taken[0]} cannot be read: {error.message}")
     except Exception as error:  # noqa: BLE001 - passed to the scope
