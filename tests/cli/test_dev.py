@@ -182,6 +182,20 @@ def test_unusable_folder_is_reported(tmp_path: Path, capsys: pytest.CaptureFixtu
         assert "hint: use a writable folder" in told
 
 
+def test_stuck_nodes_only_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    from corgi.cli.main import main
+
+    commands = []
+
+    def launch(_cluster: local.LocalCluster, _node: object, arguments: list[str]) -> None:
+        commands.append(arguments)
+        raise CorgiError("closed")
+
+    monkeypatch.setattr(local.LocalCluster, "launch", launch)
+    assert main(["dev", "--port", "0", "--kafka-port", "0"]) != 0
+    assert "--no-exit-when-stuck" in commands[0]
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_the_start_at_once(
     number: signal.Signals, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -139,6 +139,7 @@ def dev(
             groups=groups,
             suspicion_ms=suspicion_ms,
             clock_hold_ms=0,  # a laptop sleeps
+            program=("corgi", "server", "--no-exit-when-stuck"),  # nothing would restart the node
             replicas=REPLICAS,
             exposure=exposure,
         )

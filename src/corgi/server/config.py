@@ -114,6 +114,8 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         warm_up_ms: For this long after its start, a node does not get its leadership back, and is not ready unless it
             leads. If a restart can change its IP address, set this higher than the time for which DNS is cached.
         stop_timeout_ms: How long a stopping node waits to hand over leadership and finish pending writes.
+        exit_when_stuck: Whether the node exits with an error, so that its supervisor restarts it, once its event loop
+            has used 30 s of CPU time in one iteration. Otherwise it only logs the stack.
         memory_limit_bytes: The memory that this node's process may use. Near it, new data is refused. With 0, the
             limit is that of the container, or else the machine's memory.
         object_store: Where topics with a local retention keep their old messages: a folder that all nodes share, or
@@ -187,6 +189,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     suspicion_ms: Annotated[int, Meta(ge=20, le=600_000)] = round(SUSPICION_S * 1000)
     warm_up_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = 0
     stop_timeout_ms: Annotated[int, Meta(ge=0, le=600_000)] = 5_000
+    exit_when_stuck: bool = True
     memory_limit_bytes: Annotated[int, Meta(ge=0, le=2**50)] = 0
     object_store: Annotated[str, Meta(pattern=LOCATION_PATTERN)] = ""
     object_hold_ms: Annotated[int, Meta(ge=0, le=30 * 86_400_000)] = 6 * 3_600_000

@@ -37,6 +37,7 @@ from corgi.server.memory_watch import watching_memory
 from corgi.server.notify import Notifier
 from corgi.server.reachability import alone, majority_listens, was_removed
 from corgi.server.signals import daemon_signals, stop_signals
+from corgi.server.stuck_loop import watching_for_stuck_loop
 
 WARNING_EVENTS = frozenset(
     {
@@ -215,6 +216,7 @@ class _NodeProcess:
                 logs.error("not-started", node=config.node, code=error.code, message=error.message)
                 raise
             self._started = True
+            stack.enter_context(watching_for_stuck_loop(config))  # only now, because reading the log may take long
             stack.enter_context(_event_log(driver))
             stack.enter_context(Collector(lambda: driver.client_limit.taken).in_force())
             await stack.enter_async_context(watching_memory(driver.node, MemoryFiles(config.memory_limit_bytes)))

@@ -5,9 +5,11 @@ It is meant for tests and small jobs. There is no replication: acknowledged mess
 
 from __future__ import annotations
 
+import logging
 import secrets
 import shutil
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -20,12 +22,15 @@ from corgi.broker.options import NodeOptions
 from corgi.client.corgi import Connecting, Corgi, connect
 from corgi.runtime.drive import Driver, FolderWriter
 from corgi.runtime.folder import Folder
+from corgi.runtime.watchdog import watching_loop
 
 NODE = NodeId(1)
 GROUPS = 4  # Paxos groups of a new broker; an existing data folder keeps its count
 MEMORY_GROUPS = 1
 LOOPBACK = "127.0.0.1"
 KAFKA = "default"  # name of the Kafka listener
+
+logger = logging.getLogger("corgi.embedded")
 
 
 class Broker:
@@ -62,6 +67,7 @@ class Broker:
         self._temporary: Path | None = None
         self._folder: Folder | None = None
         self._driver: Driver | None = None
+        self._watching = ExitStack()
 
     async def start(self) -> None:
         """Start the broker.
@@ -85,6 +91,7 @@ class Broker:
                 kafka_listen={KAFKA: (LOOPBACK, 0)} if self._kafka else {},
             )
             port = await self._driver.start()
+            self._watching.enter_context(watching_loop(_log_stuck_loop))
             await self._driver.wait_until_founded()
         except BaseException:
             await self.stop()
@@ -102,6 +109,7 @@ class Broker:
             if driver is not None:
                 await driver.stop()
         finally:
+            self._watching.close()
             if folder is not None:
                 folder.close()
             if temporary is not None:
@@ -115,6 +123,10 @@ class Broker:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.stop()
+
+
+def _log_stuck_loop(stack: str) -> None:
+    logger.error("the event loop of the embedded broker is stuck, so the broker does not respond:\n%s", stack)
 
 
 def _security(password: str) -> Security:
