@@ -75,6 +75,7 @@ class Coordinator(Service):
         term = await self._terms.attend(name, client)
         if message.leave:
             self._leave(term, message)
+            self._forget_unless_member(term, name, client)
             return GroupHeartbeatReply(OK, "")
         group, changed = self._heard(term, client, message)
         epoch = 0 if changed else message.epoch
@@ -255,6 +256,12 @@ class Coordinator(Service):
         group = self._group(term, message.group)
         if group is not None and group.remove(message.member):
             self._mark(term, message.group)
+
+    def _forget_unless_member(self, term: Term, name: str, client: ClientSession) -> None:
+        """Keep a long-lived connection from collecting the names of the groups that it has left."""
+        group = term.groups.get(name)
+        if group is None or not group.has_member_on(client):
+            self._clients.get(client, {}).pop(name, None)
 
     def _heard(self, term: Term, client: ClientSession, message: GroupHeartbeat) -> tuple[ConsumerGroup, bool]:
         """Apply a heartbeat. Return the group, and whether its record must be saved before the reply."""

@@ -223,6 +223,9 @@ class ConsumerGroup:
             if taken and member.session is not None and not member.session.closed:
                 raise CorgiError("instance-fenced", f"member {other!r} is connected as instance {instance!r}")
 
+    def has_member_on(self, session: ClientSession) -> bool:
+        return session in self._by_session
+
     def session_closed(self, session: ClientSession, now: float) -> None:
         for name in self._by_session.pop(session, ()):
             member = self.members[name]
