@@ -1,7 +1,7 @@
 """Transactions of a real Kafka producer on a topic with queues."""
 
 import pytest
-from confluent_kafka import Producer, ShareConsumer
+from confluent_kafka import Consumer, Producer, ShareConsumer
 
 import corgi
 from waiting import PATIENCE_S, eventually_sync
@@ -55,3 +55,39 @@ def test_share_group_reads_committed_jobs_by_default(cluster, mq, topic):
     finally:
         consumer.close()
     assert sorted(jobs) == [(key, b"1") for key in KEYS]
+
+
+def test_kafka_readers_wait_in_the_gap_before_an_open_transaction(cluster, topic):
+    with corgi.connect_sync(cluster.native, request_timeout=PATIENCE_S) as mq:
+        cleanup = {"cleanup": "settled", "cleanup_groups": ["workers"], "min_compaction_lag_ms": 0}
+        mq.topics.create(topic, partitions=1, queues=True, **cleanup)
+        mq.queues.resume(topic, group=f"{topic}-share")
+        mq.publish(topic, b"unfinished", key="held")
+        mq.publish(topic, b"finished", key="done")
+        producer = Producer({"bootstrap.servers": cluster.kafka, "transactional.id": topic})
+        producer.init_transactions(PATIENCE_S)
+        producer.begin_transaction()
+        producer.produce(topic, b"late", key=b"other")
+        assert producer.flush(PATIENCE_S) == 0
+        mq.queues.purge(topic, "done", group="workers")
+        eventually_sync(lambda: b"finished" not in [one.value for one in mq.replay(topic, read="uncommitted")])
+
+    settings = {"bootstrap.servers": cluster.kafka}
+    consumer = Consumer(settings | {"group.id": topic, "auto.offset.reset": "earliest"})
+    sharer = ShareConsumer(settings | {"group.id": f"{topic}-share"})
+    consumed, shared = [], []
+
+    def both_have(*values):
+        consumed.extend(message.value() for message in consumer.consume(10, 0.05))
+        shared.extend(message.value() for message in sharer.poll(0.05))
+        return consumed == shared == list(values)
+
+    try:
+        consumer.subscribe([topic])
+        sharer.subscribe([topic])
+        eventually_sync(lambda: both_have(b"unfinished"))
+        producer.commit_transaction(PATIENCE_S)
+        eventually_sync(lambda: both_have(b"unfinished", b"late"))
+    finally:
+        consumer.close()
+        sharer.close()

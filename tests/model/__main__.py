@@ -10,14 +10,16 @@ from functools import partial
 
 from model import known_failures, shrinking
 from model.jobs.run import JobRun
+from model.reads.run import ReadRun
 from model.real.sites import SITES
 from model.runs import STEPS
 from model.streams.run import StreamRun
 from model.virtual_site import VirtualSite
 
 INCONCLUSIVE_SHARE_MAX = 0.05
-MODELS = {"jobs": JobRun, "streams": StreamRun}
+MODELS = {"jobs": JobRun, "streams": StreamRun, "reads": ReadRun}
 STREAMS_EVERY = 5
+READS_EVERY = 11
 
 
 def main():
@@ -54,13 +56,17 @@ def _model_of(seed, options):
     if options.model:
         return MODELS[options.model]
     needs_jobs = options.site or options.forced or options.known
-    return JobRun if needs_jobs or seed % STREAMS_EVERY else StreamRun
+    if needs_jobs:
+        return JobRun
+    if not seed % STREAMS_EVERY:
+        return StreamRun
+    return JobRun if seed % READS_EVERY else ReadRun
 
 
 def _parse_arguments():
     parser = argparse.ArgumentParser(prog="make model ARGS=", description=__doc__)
     add = parser.add_argument
-    add("--model", choices=MODELS, help="default: streams for every fifth seed, and jobs for the others")
+    add("--model", choices=MODELS, help="default: streams for every fifth seed, reads for every eleventh, else jobs")
     add("--site", choices=SITES, help="run the job model on real processes, through this interface")
     add("--patience", type=float, default=VirtualSite.patience_s, help="the seconds for which a difference may last")
     add("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed (default: a random one)")

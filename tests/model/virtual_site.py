@@ -13,6 +13,7 @@ import corgi
 from corgi.client.consume.handlers import threads
 from corgi.sim import limits
 from corgi.sim.deposing import Deposing
+from corgi.sim.step_limit import EndlessStep, limiting_steps
 from model.leaks import LeakCheck
 from model.site import Site
 from model.states import Mismatch
@@ -51,11 +52,22 @@ class VirtualSite(Site):
             self.cluster = VirtualCluster(self.program.seed, **options)
             self.nodes = self.cluster.nodes
             self.nodes.log_starts._asked = _EveryTrim()
-            try:
-                with self.cluster.running():
-                    self.cluster.run(main())
-            except pytest.fail.Exception as failure:
-                raise Mismatch("the simulator reports a violation or a hang", failure) from None
+            self._run_limited(main)
+
+    def _run_limited(self, main):
+        endless_steps = []
+
+        def report(stack):
+            endless_steps.append(stack)
+            self.cluster.world.halt()  # a client's event loop may swallow the interruption
+
+        try:
+            with limiting_steps(self.cluster.world, report), self.cluster.running():
+                self.cluster.run(main())
+        except (EndlessStep, pytest.fail.Exception) as failure:
+            if endless_steps:
+                raise Mismatch("a step never ends", endless_steps[0]) from None
+            raise Mismatch("the simulator reports a violation or a hang", failure) from None
 
     def now(self):
         return self.cluster.wall()

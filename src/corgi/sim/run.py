@@ -10,6 +10,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -41,6 +42,7 @@ from corgi.sim.focus import ALL, FOCUSES, Scenario
 from corgi.sim.network import NetworkOptions
 from corgi.sim.replica_sets import SetChanges
 from corgi.sim.replica_sets import wanted as sets_wanted
+from corgi.sim.step_limit import EndlessStep, limiting_steps
 from corgi.sim.world import Note, World, line
 from corgi.sim.years import Years
 
@@ -177,7 +179,8 @@ def run_seed(seed: int, options: Options | None = None, *, trace: bool = False) 
             if chosen:
                 run.cluster.count("runs_with_shrunk_limits")
                 run.world.note("faults", f"limits: {', '.join(f'{m}.{n}={v}' for (m, n), v in chosen.items())}")
-            return run.run()
+            with limiting_steps(run.world, partial(run.context.violate, RUNAWAY)):
+                return run.run()
     finally:
         logger.disabled = quiet
         if collecting:
@@ -374,6 +377,8 @@ class _Run:
         """Run until ``when``. Return whether there was a violation."""
         try:
             broke = self.world.run(when, EVENTS_MAX)
+        except EndlessStep:
+            return True
         except TimeoutError:
             raise  # a campaign's limit on real time
         except Exception:  # noqa: BLE001 - nodes report their own exceptions, so this is a client, a fault or a check

@@ -10,6 +10,7 @@ from corgi.sim.focus.durations import Durations
 from corgi.sim.focus.exceptions import Exceptions
 from corgi.sim.focus.filters import Filters
 from corgi.sim.focus.founding import EmptyDisks
+from corgi.sim.focus.gaps import Gaps
 from corgi.sim.focus.growth import Growth
 from corgi.sim.focus.idle import Idle
 from corgi.sim.focus.leases import LeaseRules
@@ -67,4 +68,5 @@ FOCUSES: dict[str, type[Scenario]] = {
     "filters": Filters,
     "reads": Reads,
     "reads-and-moves": ReadsAndMoves,
+    "gaps": Gaps,
 }

@@ -13,6 +13,7 @@ from corgi.sim.mutants.disasters import DISASTER_MUTANTS
 from corgi.sim.mutants.failover import FAILOVER_MUTANTS
 from corgi.sim.mutants.filters import FILTER_MUTANTS
 from corgi.sim.mutants.founding import FOUNDING_MUTANTS
+from corgi.sim.mutants.gaps import GAP_MUTANTS
 from corgi.sim.mutants.groups import GROUP_MUTANTS
 from corgi.sim.mutants.jobs import JOB_MUTANTS
 from corgi.sim.mutants.laziness import LAZINESS_MUTANTS
@@ -73,4 +74,5 @@ MUTANTS: dict[str, Mutant] = {
     **MIRROR_MUTANTS,
     **RESULT_MUTANTS,
     **READ_MUTANTS,
+    **GAP_MUTANTS,
 }

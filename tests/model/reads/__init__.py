@@ -1,0 +1,1 @@
+"""The model of reading one partition with gaps, beside a transaction."""
