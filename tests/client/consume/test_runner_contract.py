@@ -7,6 +7,7 @@ import gc
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
+from contextvars import ContextVar
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -79,6 +80,24 @@ async def test_each_key_is_handled_in_order_and_only_once(consumer: Consumer) ->
     assert seen == {key: list(range(10)) for key in KEYS}
     assert (totals.handled, totals.failed, totals.dead) == (40, 0, 0)
     assert await consumer.drain() == []
+
+
+@variants(["database-async", "database-sqlite"])
+async def test_each_transaction_starts_with_the_context_of_the_caller(consumer: Consumer) -> None:
+    account, seen = ContextVar("account"), []
+
+    async def handler(message: Any) -> None:
+        seen.append(account.get())
+        account.set(message.value)
+        if len(seen) < 3:
+            await consumer.publish(b"next")
+        else:
+            consumer.stop.set()
+
+    account.set("the caller's")
+    await consumer.publish(b"first")
+    await consumer.start(handler)
+    assert seen == ["the caller's"] * 3
 
 
 @concurrently
