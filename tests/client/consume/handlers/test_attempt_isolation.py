@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import weakref
 from contextvars import ContextVar
+from itertools import product
 
 import pytest
 
@@ -24,6 +25,12 @@ WAYS = {
 }
 
 
+def cases(queue_cases, other_case):
+    """Combine the usual worker with each of ``queue_cases``, and every other way to run a handler with one case."""
+    others = [pytest.param(way, *other_case, marks=pytest.mark.long) for way in WAYS if way != "queue"]
+    return [("queue", *case) for case in queue_cases] + others
+
+
 async def run_jobs(mq, way, handler, **options):
     settings = {} if way == "stream" else {"kind": "jobs", "results": "1d"}
     await mq.topics.create("jobs", partitions=1, **settings)
@@ -33,8 +40,7 @@ async def run_jobs(mq, way, handler, **options):
     return await run(handler, topic, group="workers", concurrency=1, until_idle=True, **WAYS[way], **options)
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.parametrize(("way", "waits"), cases([[False], [True]], [True]))
 async def test_each_attempt_starts_with_the_context_of_the_caller(mq, way, waits):
     before, after = [], []
 
@@ -83,8 +89,10 @@ def strong_reference(task):
     return lambda: task
 
 
-@pytest.mark.parametrize(("way", "keep"), [*[(way, strong_reference) for way in WAYS], ("queue", weakref.ref)])
-@pytest.mark.parametrize("when", ["without a wait", "before a wait", "after a wait"])
+KEEPING = list(product(["without a wait", "before a wait", "after a wait"], [strong_reference, weakref.ref]))
+
+
+@pytest.mark.parametrize(("way", "when", "keep"), cases(KEEPING, ["after a wait", strong_reference]))
 async def test_late_cancellation_hits_no_other_attempt(mq, way, when, keep):
     kept, finished = [], []
 
@@ -116,6 +124,7 @@ async def test_failed_attempt_leaves_no_task_to_cancel(mq):
     assert len(set(tasks)) == JOBS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["queue", "results", "batches", "timeout"])
 async def test_handlers_that_ignore_their_task_share_one(mq, way):
     """A task for each job would cost more than the rest of its handling."""
