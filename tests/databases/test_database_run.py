@@ -478,6 +478,48 @@ async def test_handler_never_commits_without_a_write_that_a_probe_has_refused(sh
     assert sa.inspect(other_engine).has_table("archived")
 
 
+@pytest.mark.parametrize("driver", [case(PSYCOPG)])
+async def test_slow_messages_that_share_a_row_become_dead_letters(shop):
+    """Each probe meets the lock of the other partition's transaction, unless both partitions probe at once."""
+    together = threading.Barrier(PARTITIONS)
+    calls = []
+
+    def time_out(connection, _messages):
+        calls.append(1)
+        if len(calls) <= PARTITIONS:
+            together.wait(PATIENCE_S)
+        connection.exec_driver_sql("UPDATE accounts SET balance = 1")
+        connection.exec_driver_sql(SHORT_TIMEOUT)
+        connection.exec_driver_sql("SELECT pg_sleep(60)")
+
+    await shop.publish(range(PARTITIONS))
+    async with shop.running(time_out):
+        pass
+    assert shop.run.result().dead == PARTITIONS
+
+
+@pytest.mark.parametrize(("driver", "wraps"), each([PSYCOPG], [False, True]))
+async def test_lock_behind_the_drivers_own_cursor_uses_no_attempt(shop, wraps):
+    """The first call times out, and the second is a probe, whose error the handler may replace."""
+    calls = []
+
+    def wait_twice(connection):
+        calls.append(1)
+        if len(calls) > 2:
+            return
+        with shop.observer.begin() as other, connection.connection.cursor() as cursor:
+            other.exec_driver_sql("LOCK TABLE accounts")
+            cursor.execute(SHORT_TIMEOUT)
+            try:
+                cursor.execute("SELECT * FROM accounts")
+            except connection.dialect.loaded_dbapi.Error as error:
+                if wraps and len(calls) == 2:
+                    raise LookupError("no account") from error
+                raise
+
+    await shop.consume(book_and(wait_twice), one_connection(shop), batch=1)
+
+
 def one_connection(shop: Shop) -> sa.Engine:
     """Return an engine on which the partitions take turns, so that no probe meets the other partition's lock."""
     return sa.create_engine(shop.url, poolclass=sa.StaticPool)
@@ -500,8 +542,9 @@ async def test_other_statement_timeouts_count_unless_turned_off(shop, counts):
     await shop.consume(book_and(time_out_thrice), one_connection(shop), dead=[BAD] if counts else [], **options)
 
 
-@pytest.mark.parametrize("driver", [case(PSYCOPG)])
-async def test_handler_timeout_behind_a_lock_uses_no_attempt(shop):
+@pytest.mark.parametrize(("driver", "gives_up"), each([PSYCOPG], [False, True]))
+async def test_handler_timeout_behind_a_lock_uses_no_attempt(shop, gives_up):
+    """The statement that waits succeeds, or has an error that the handler ignores."""
     calls = []
 
     def wait_once(connection, messages):
@@ -513,7 +556,10 @@ async def test_handler_timeout_behind_a_lock_uses_no_attempt(shop):
                 loop.call_soon_threadsafe(messages[0].extend, "1ms")
                 unlock = threading.Timer(1, other.rollback)
                 unlock.start()
-                connection.exec_driver_sql("SELECT * FROM accounts")
+                with suppress(sa.exc.OperationalError), connection.begin_nested():
+                    if gives_up:
+                        connection.exec_driver_sql(SHORT_TIMEOUT)
+                    connection.exec_driver_sql("SELECT * FROM accounts")
                 unlock.join()
 
     loop = asyncio.get_running_loop()

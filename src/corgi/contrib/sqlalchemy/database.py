@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -31,7 +32,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 from corgi import Corgi, CorgiError, Delivered, Topic
 from corgi._internal import between, handler_pool, retrieve_exception
 from corgi.contrib.sqlalchemy.handler_transaction import lent, own_transaction, transaction, watch
-from corgi.contrib.sqlalchemy.lock_waits import LockWaits, observe
+from corgi.contrib.sqlalchemy.lock_waits import LockWaits, ProbeSchedule, observe
 from corgi.contrib.sqlalchemy.offset_histories import OffsetHistories
 from corgi.contrib.sqlalchemy.sql_errors import blames_message, exceeds_packet_limit, is_statement_timeout, is_transient
 from corgi.integration import (
@@ -280,7 +281,7 @@ class _Store:
         self._handler = future_safe(handler)
         self._topic = topic
         self._counts_statement_timeouts = count_statement_timeouts
-        self._probe_ends: dict[LocalUnit, int] = {}  # a transaction that starts below this offset is a probe
+        self._probes: defaultdict[LocalUnit, ProbeSchedule] = defaultdict(ProbeSchedule)
         self._pool = handler_pool(database.concurrency, "corgi-database")
         self._own_work: set[Future[Any]] = set()  # calls no handler, and continues if its caller is cancelled
 
@@ -419,14 +420,15 @@ class _Store:
 
     def _transact(self, move: _Move, messages: Sequence[Delivered[bytes]], cancelled: threading.Event) -> None:
         has_begun = is_late = False
-        waits = LockWaits(is_probe=move.expected_offset < self._probe_ends.get(move.unit, NOT_BEGUN))
+        probes = self._probes[move.unit]
+        waits = LockWaits(is_probe=probes.is_probe(move.expected_offset))
         try:
             with transaction(self._engine, waits) as connection:
                 self._update_expected(connection, move, owner_epoch=~move.owner_epoch)
                 if cancelled.is_set():
                     raise StoreTroubleError("the transaction was cancelled while it waited for a connection or a lock")
                 has_begun = True
-                with lent(connection):
+                with waits.with_driver_errors(connection.dialect), lent(connection):
                     self._handler(connection, messages if self._topic is None else _decoded(self._topic, messages))
                     if not (connection.in_transaction() and self._complete(connection, move)):
                         raise InvalidRequestError("the handler rolled back the transaction; use begin_nested()")
@@ -437,14 +439,14 @@ class _Store:
                     raise TimeoutError
         except Exception as error:
             if waits.was_refused:
-                self._probe_ends.pop(move.unit, None)
+                probes.refused()
                 raise StoreTroubleError(_LOCKED) from error
             if not (has_begun and self._blames_message(error)):
                 raise
             may_be_locked = is_statement_timeout(error) or (is_late and waits.may_have_waited)
-            if may_be_locked and not waits.is_probe:
-                self._probe_ends[move.unit] = move.next_offset
-                if len(messages) == 1:  # the failure of a longer batch uses no attempt anyway
+            if may_be_locked:
+                probes.timed_out(range(move.expected_offset, move.next_offset), waits)
+                if not waits.is_probe and len(messages) == 1:  # the failure of a longer batch uses no attempt anyway
                     raise StoreTroubleError(_MAYBE_LOCKED) from error
             self._claim(move.unit, move.owner_epoch)  # raises if the mark was committed
             raise HandlerFailedError(error) from error

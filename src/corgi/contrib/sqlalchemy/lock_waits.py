@@ -7,23 +7,51 @@ that is chosen in advance is always below it. The cause is therefore found after
 2. Its messages run again in a probe: a transaction that refuses to wait for locks.
 3. If the probe times out too, no lock is at fault, and the attempt counts. The further attempts are probes as well.
 4. If it meets a lock, it is rolled back. The next transaction waits as usual, so that a busy row cannot starve it.
+
+Slow transactions of two partitions that share a row would repeat these steps forever, since each probe meets the lock
+of the other's ordinary transaction. So with each further timeout of a message, step 2 is repeated for longer.
 """
 
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack, closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
 from corgi.contrib.outbox.identity import MYSQL
-from corgi.contrib.sqlalchemy.sql_errors import is_locked
+from corgi.contrib.sqlalchemy.sql_errors import is_locked, is_statement_timeout
 
 PROBE_WAIT_MS = 10
 NEGLIGIBLE_S = 0.1  # a late handler whose statements took less in all is late for another reason
 _observed: WeakKeyDictionary[sa.Connection, LockWaits] = WeakKeyDictionary()
+
+
+class ProbeSchedule:
+    """The choice of the transactions of one partition that are probes."""
+
+    def __init__(self) -> None:
+        self._offsets = range(0)  # of the last ordinary transaction that timed out
+        self._is_active = False
+        self._persistence_s = 0.0  # the duration of its repetitions that timed out too
+        self._persists_until = 0.0
+
+    def is_probe(self, offset: int) -> bool:
+        return self._is_active and offset in self._offsets
+
+    def timed_out(self, offsets: range, waits: LockWaits) -> None:
+        now = time.monotonic()
+        if not waits.is_probe:
+            self._persistence_s = self._persistence_s + now - waits.started_at if offsets == self._offsets else 0.0
+            self._offsets = offsets
+            self._is_active = True
+        self._persists_until = now + self._persistence_s
+
+    def refused(self) -> None:
+        self._is_active = time.monotonic() < self._persists_until
 
 
 class LockWaits:
@@ -37,8 +65,9 @@ class LockWaits:
     def __init__(self, *, is_probe: bool) -> None:
         self.is_probe = is_probe
         self.was_refused = False
+        self.started_at = time.monotonic()
         self._statements_s = 0.0
-        self._statement_started_at = 0.0
+        self._statement_started_at: float | None = None
 
     @property
     def may_have_waited(self) -> bool:
@@ -54,7 +83,34 @@ class LockWaits:
         self._statement_started_at = time.monotonic()
 
     def statement_ended(self) -> None:
-        self._statements_s += time.monotonic() - self._statement_started_at
+        if self._statement_started_at is not None:
+            self._statements_s += time.monotonic() - self._statement_started_at
+            self._statement_started_at = None
+
+    @contextmanager
+    def with_driver_errors(self, dialect: sa.Dialect) -> Iterator[None]:
+        """Classify the timeouts of the driver's own cursors, as for COPY, which SQLAlchemy neither sees nor wraps."""
+
+        def wrapped(error: BaseException) -> sa.exc.OperationalError:
+            return sa.exc.OperationalError(None, None, error)
+
+        driver_error = dialect.loaded_dbapi.Error
+        try:
+            yield
+        except Exception as error:
+            if self.is_probe:
+                causes = [one for one in _with_causes(error) if isinstance(one, driver_error)]
+                self.was_refused |= any(map(is_locked, map(wrapped, causes)))
+            if isinstance(error, driver_error) and (is_locked(wrapped(error)) or is_statement_timeout(wrapped(error))):
+                raise wrapped(error) from error
+            raise
+
+
+def _with_causes(error: BaseException) -> list[BaseException]:
+    chain = [error]
+    while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
+        chain.append(cause)
+    return chain
 
 
 def observe(engine: sa.Engine) -> None:
@@ -78,10 +134,10 @@ def _after_statement(connection: sa.Connection, *_: object) -> None:
 
 def _on_error(context: sa.engine.ExceptionContext) -> None:
     connection, error = context.connection, context.sqlalchemy_exception
-    if connection is None or error is None:
+    if connection is None or (waits := _observed.get(connection)) is None:
         return
-    waits = _observed.get(connection)
-    if waits is not None and waits.is_probe and is_locked(error):
+    waits.statement_ended()
+    if waits.is_probe and error is not None and is_locked(error):
         waits.was_refused = True
 
 
