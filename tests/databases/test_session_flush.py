@@ -106,6 +106,37 @@ def test_dependants_wait_with_their_object(session):
     assert rows(session, "SELECT invoice_id FROM lines") == [(invoice.id,)]
 
 
+def test_reference_by_value_waits_in_a_default_schema(session):
+    class InSchema(DeclarativeBase):
+        metadata = sa.MetaData(schema="main")
+
+    class Buyer(InSchema):
+        __table__ = Customer.__table__.to_metadata(InSchema.metadata)
+
+    class Bill(InSchema):
+        __tablename__ = "invoices"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        total: Mapped[int]
+        customer_id: Mapped[int] = mapped_column(sa.ForeignKey("customers.id"))
+
+    session.add_all([Buyer(id=2), Bill(total=2, customer_id=2)])
+    flushed_connection(session)
+    assert len(session.new) == 2
+
+
+def test_deletion_waits_for_an_unfinished_object_that_takes_over_its_row(session):
+    """One flush turns both into an UPDATE. A DELETE would also remove the rows that refer to it, or fail."""
+    session.add(Tag(id=1, text="old"))
+    session.commit()
+    session.delete(session.get(Tag, 1))
+    session.add(tag := Tag(id=1))
+    flushed_connection(session)
+    assert rows(session, "SELECT * FROM tags") == [(1, "old")]
+    tag.text = "new"
+    session.commit()
+    assert rows(session, "SELECT * FROM tags") == [(1, "new")]
+
+
 @pytest.mark.parametrize("is_loaded", [False, True])
 def test_parent_of_an_unfinished_object_is_written(session, is_loaded):
     customer = session.get(Customer, 1)

@@ -42,9 +42,16 @@ def held_back(session: Session) -> set[State]:
         found = dependants[unvisited.pop()] - held
         held |= found
         unvisited += found
-    if session.deleted and any(state.persistent for state in held):  # its row may still refer to a deleted one
-        return {*changed, *map(instance_state, session.deleted)}
+    deleted = set(map(instance_state, session.deleted))
+    if deleted and _needs_deleted_row(held, deleted):
+        return {*changed, *deleted}
     return held
+
+
+def _needs_deleted_row(held: set[State], deleted: set[State]) -> bool:
+    """Return whether a stored object may still refer to a deleted one, or a new one takes over its row."""
+    keys = {state.key for state in deleted}
+    return any(state.persistent or state.mapper.identity_key_from_instance(state.obj()) in keys for state in held)
 
 
 def _changed(session: Session) -> list[State]:
@@ -129,7 +136,7 @@ def _references_by_value(changed: Sequence[State]) -> Iterator[tuple[State, Stat
     for state in changed:
         tables = [table for table in state.mapper.tables if isinstance(table, sa.Table)]
         for constraint in [one for table in tables for one in table.foreign_key_constraints]:
-            targets = tuple(element.target_fullname for element in constraint.elements)
+            targets = tuple(map(_target_name, constraint.elements))
             key = tuple(values[state].get(_full_name(element.parent)) for element in constraint.elements)
             if None not in key:
                 referring.setdefault(targets, {}).setdefault(key, []).append(state)
@@ -149,6 +156,14 @@ def _column_values(state: State) -> dict[str, str]:
         for column in attribute.columns
         if isinstance(column, sa.Column) and isinstance(column.table, sa.Table)
     }
+
+
+def _target_name(key: sa.ForeignKey) -> str:
+    """Return the full name of the referred column. The key's own text may omit the default schema."""
+    try:
+        return _full_name(key.column)
+    except sa.exc.NoReferenceError:
+        return key.target_fullname
 
 
 def _full_name(column: sa.Column[Any]) -> str:
