@@ -40,7 +40,12 @@ def test_cell_belongs_to_its_row_and_column() -> None:
 
 
 @pytest.mark.parametrize(
-    ("heading", "title", "is_shown"), [("Failures", "Case", True), ("Use", "Event", True), ("Use", "Call", False)]
+    ("heading", "title", "is_shown"),
+    [
+        *((heading, "Case", True) for heading in ("Failures", "Outages", "Delivery guarantees", "On a full disk")),
+        *(("Use", title, True) for title in ("Event", "Refused", "Exit code", "After a recovery")),
+        ("Use", "Call", False),
+    ],
 )
 def test_only_the_failure_tables_of_a_guide_count(heading: str, title: str, is_shown: bool) -> None:
     old = f"## {heading}\n\nOld prose.\n\n| {title} | Effect |\n|---|---|\n| A crash | It waits. |\n"

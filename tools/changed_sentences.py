@@ -17,7 +17,8 @@ GUIDES = "docs/guides/"
 NO_PROMISES = (f"{REFERENCE}performance.md", f"{REFERENCE}releases.md")  # measurements and history
 # A table of a guide is about failures if its heading or one of its column titles has such a word.
 FAILURE_WORD = re.compile(
-    r"\b(fail\w*|errors?|faults?|outage|refusal|events?|situation|symptom|finding|cause|remedy|result|happens)\b",
+    r"\b(fail\w*|errors?|faults?|outages?|refus\w+|events?|situation|symptom|finding|cause|remedy|result|happens"
+    r"|guarantees?|timeouts?|exit code|recovery|loss|down|incomplete|full disk|backpressure)\b",
     re.IGNORECASE,
 )
 CODE_OR_COMMENT = re.compile(r"^ *```.*?^ *```|<!--.*?-->", re.MULTILINE | re.DOTALL)
