@@ -29,7 +29,7 @@ from corgi.client.arguments import (
 from corgi.client.core.names import with_pattern_hint
 from corgi.client.messages import Message
 from corgi.client.transport.fetching import FetchTarget, Piece, fetch_first
-from corgi.client.transport.requests import ask_each_node, ask_for, info_of
+from corgi.client.transport.requests import ask_each_node, ask_for, info_of, read_before_write
 from corgi.client.transport.shell import Shell
 from corgi.wire.filter_messages import SetFilter, SetFilterReply
 from corgi.wire.group_messages import (
@@ -310,8 +310,8 @@ class Groups:
         """
         group_name(name)
         timeout_s = seconds(timeout, "timeout")
-        info = await info_of(self._shell, topic_name(topic))
-        offsets = await self._resolve_offsets(info, to, partitions)
+        info = await read_before_write(self._shell, info_of(self._shell, topic_name(topic)), timeout_s)
+        offsets = await read_before_write(self._shell, self._resolve_offsets(info, to, partitions), timeout_s)
         entries = tuple([(TopicId(info.topic), number, Offset(offset)) for number, offset in offsets.items()])
         message = ResetGroup(name, entries, int(timeout_s * 1000), self._shell.token())
         await ask_for(

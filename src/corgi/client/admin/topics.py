@@ -35,7 +35,7 @@ from corgi.client.arguments import (
 from corgi.client.messages import Message, NodeDescription, PartitionDescription, TopicDescription
 from corgi.client.transport.dedup_ids import free_id, partition_of_id
 from corgi.client.transport.fetching import FETCHES_AT_ONCE, FetchTarget, fetch, fetch_each
-from corgi.client.transport.requests import ask, ask_for, info_of, route_of
+from corgi.client.transport.requests import ask, ask_for, info_of, read_before_write, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX
 from corgi.wire.messages import (
@@ -376,7 +376,8 @@ class Topics:
         """
         topic_name(name)
         timeout_s = seconds(timeout, "timeout")
-        names = (*await self._companions_of(name), name)  # the right to delete a companion ends with its topic
+        companions = await read_before_write(self._shell, self._companions_of(name), timeout_s)
+        names = (*companions, name)  # the right to delete a companion ends with its topic
         for at, one in enumerate(names):
             await self._delete(one, timeout_s, names[at + 1 :])
 
@@ -451,7 +452,7 @@ class Topics:
             raise CorgiError(
                 "invalid-argument", f"before must be 'latest' or a mapping of partitions to offsets, not {before!r}"
             )
-        info = await info_of(self._shell, name)
+        info = await read_before_write(self._shell, info_of(self._shell, name), timeout_s)
         wanted = dict.fromkeys(range(len(info.groups)), END) if isinstance(before, str) else dict(before)
         by_group: dict[int, TrimEntries] = {}
         for partition, offset in wanted.items():
@@ -461,7 +462,7 @@ class Topics:
                 raise CorgiError("invalid-argument", f"an offset must be 0 or more, not {offset!r}")
             by_group.setdefault(info.groups[partition], []).append((info.topic, partition, offset))
         if len(wanted) > 1 and not isinstance(before, str):
-            await self._check_not_past_end(info, wanted)
+            await read_before_write(self._shell, self._check_not_past_end(info, wanted), timeout_s)
         asked = [
             self._trim_some(places[at : at + OFFSETS_AT_ONCE], group, timeout_s)
             for group, places in by_group.items()

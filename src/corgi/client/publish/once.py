@@ -77,7 +77,7 @@ async def send_once(
     # A copy of a consumed message carries the header of the publish that it came from.
     headers = [header for header in headers if header[0] != DEDUP_ID] + [(DEDUP_ID, id_)] * bool(id_)
     batch = encode_batch([(key, value, headers, expected_ms if timestamp is None else milliseconds(timestamp))])
-    route = await route_of(shell, topic_name(topic))
+    route = await route_of(shell, topic_name(topic), timeout_s)
     partition = partition_of_id(route, id_ or name or token, key, partition)
     request = PublishOnce(
         token, route.topic, partition, len(batch), id_, window_ms, due_ms, delay_ms if delayed else -1, name

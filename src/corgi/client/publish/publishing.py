@@ -163,7 +163,7 @@ class Publisher:
         if priority is not None or expires is not None:
             headers = job_headers(headers, priority, expires, self._shell.wall)
             if not self._producer.knows(topic_name(topic)):
-                await self.topic_known(topic)
+                await route_of(self._shell, topic, timeout_s)
             self._check_job_options(topic, priority, expires)
         once = dedup_id is not None or dedup_for is not None or timer_id is not None
         if once or replace or delay is not None or deliver_at is not None:

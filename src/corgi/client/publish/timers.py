@@ -281,7 +281,7 @@ class Timers:
         ordered = key is not None or partition is not None
         lane = (topic, partition, key and bytes(key), delay_ms, due_ms) if ordered else id_
         with self._lanes.enter(lane, id_) as entry:
-            route = await route_of(self._shell, topic)
+            route = await route_of(self._shell, topic, timeout_s)
             partition = choose_partition(route, key, partition, self._shell.chance())
             message = PublishLater(id_, route.topic, partition, len(batch), due_ms, delay_ms)
             due_ms = await self._store(message, batch, int(route.groups[partition]), lane, entry, timeout_s)

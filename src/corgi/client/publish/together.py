@@ -66,7 +66,7 @@ async def publish_together(
     shell: Shell, timers: Timers, items: Sequence[TimedMessage], timeout_s: float
 ) -> list[Receipt | Timer]:
     """Store all items or none, and return their results in order. Raises CorgiError."""
-    routes = {topic: await route_of(shell, topic) for topic in dict.fromkeys([item.topic for item in items])}
+    routes = {topic: await route_of(shell, topic, timeout_s) for topic in dict.fromkeys([item.topic for item in items])}
     partition = _common_partition(shell, items, routes)
     runs = _runs(items)
     encoded = [encode_batch([items[position].record for position in run]) for run in runs]

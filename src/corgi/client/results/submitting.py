@@ -58,9 +58,11 @@ class SubmitOptions(RequestOptions, total=False):
     replace: bool
 
 
-async def route_with_results(shell: Shell, topic: str) -> TopicRoute:
+async def route_with_results(shell: Shell, topic: str, timeout: Duration | None = None) -> TopicRoute:
     """Return a topic's route. Raises "unknown-topic", or "invalid-argument" if it has no results."""
-    route = shell.core.routing.topics.get(topic_name(topic)) or await route_of(shell, topic)
+    route = shell.core.routing.topics.get(topic_name(topic))
+    if route is None:
+        route = await route_of(shell, topic, 0.0 if timeout is None else seconds(timeout, "timeout"))
     if not route.settings.results_group:
         hint = 'create the topic with queues=True and results="1d"'
         raise CorgiError("invalid-argument", f"the topic {topic!r} was created without results", hint=hint)
@@ -85,7 +87,7 @@ class Submitter:
     ) -> SubmittedJob[R]:
         """Implement ``Corgi.submit``."""
         _check_options(options, SubmitOptions.__optional_keys__, "submit")
-        route = await route_with_results(self._shell, topic)
+        route = await route_with_results(self._shell, topic, options.get("timeout"))
         priority, expires = options.get("priority"), options.get("expires")
         token = new_token(self._shell)
         headers = with_token(job_headers(options.get("headers"), priority, expires, self._shell.wall), token)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from corgi.base.command import Buffer
@@ -23,6 +23,7 @@ from corgi.wire.messages import (
     WireMessage,
 )
 
+T = TypeVar("T")
 R = TypeVar("R", bound=WireMessage)
 EACH_NODE_S = 2.0  # timeout of a request sent to every node
 _REQUESTS = Codec(REQUESTS)
@@ -136,8 +137,23 @@ async def ask_for(
     return answer
 
 
-async def route_of(shell: Shell, topic: str) -> TopicRoute:
-    """Return a topic's cached route, fetching it if necessary. Raises "unknown-topic"."""
+async def read_before_write(shell: Shell, read: Awaitable[T], timeout_s: float) -> T:
+    """Await a read that prepares a write, within that write's timeout. With 0, only ``request_timeout`` applies."""
+    if not 0 < timeout_s < shell.options.request_timeout_s:
+        return await read
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await read
+    except TimeoutError:
+        if not shell.core.routing.links:
+            raise shell.core.unreachable() from None
+        raise CorgiError("timeout", f"no answer within {timeout_s:g} s; nothing was changed") from None
+
+
+async def route_of(shell: Shell, topic: str, timeout_s: float = 0.0) -> TopicRoute:
+    """Return a topic's cached route, fetching it if necessary, within a write's timeout. Raises "unknown-topic"."""
+    if timeout_s and topic not in shell.core.routing.topics:
+        return await read_before_write(shell, route_of(shell, topic), timeout_s)
     responses: list[CorgiError | None] = []
 
     def register(done: Callable[[], None]) -> None:
