@@ -129,3 +129,21 @@ def test_service_that_wakes_itself_whenever_it_is_asked_is_paused() -> None:
     assert agenda.next_deadline() == calm.due
     assert [bug.code for bug in bugs] == ["invariant-failed"]
     assert (scope_of[restless].paused, scope_of[calm].paused) == (True, False)
+
+
+@pytest.mark.parametrize("count", [2, 3, 7])
+@pytest.mark.parametrize("culprit", [0, 1])
+def test_services_that_another_keeps_waking_are_not_paused(count: int, culprit: int) -> None:
+    class Restless(Service):
+        def next_deadline(self) -> None:
+            assert len(bugs) <= 1, "the wrong services fail"
+            for service in services:
+                service.wake()
+
+    clock, bugs = TestClock(), []
+    services: list[Service] = [Restless() if rank == culprit else Timed("calm", []) for rank in range(count)]
+    scopes = Scopes(Mock(clock=clock))
+    scopes.admit = bugs.append
+    scope_of = {one: Scope(scopes, Subject(Kind.SERVICE, str(id(one))), restart=Mock()) for one in services}
+    Agenda(services, scope_of.__getitem__, scopes, clock).next_deadline()
+    assert [rank for rank, service in enumerate(services) if scope_of[service].paused] == [culprit]

@@ -96,16 +96,18 @@ class Agenda:
         if self.ready:
             hooks = self.hooks["next_deadline"]
             deadlines = self._deadlines
-            asks = 0
+            asks = others = 0
             while self.ready:
                 rank = self.ready.pop()
                 hook = hooks[rank]
                 asks += 1
+                if asks > ASKS_MAX:
+                    others = len(self.ready)
                 try:
                     deadline = None if hook.scope.paused else hook.call()
-                    if asks > ASKS_MAX:
+                    if asks > ASKS_MAX and len(self.ready) > others:  # a service that is only woken is not at fault
                         asks = 0
-                        raise InvariantError("a service is woken whenever it is asked for its deadline")
+                        raise InvariantError("a service wakes itself or another whenever it is asked for its deadline")
                 except Exception as error:  # noqa: BLE001 - ``Scopes.call_as``, inlined
                     hook.scope.fail(error)
                     deadline = self._clock.now()  # discarding may have left work for a flush
