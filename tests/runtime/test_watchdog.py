@@ -3,13 +3,14 @@
 import asyncio
 import threading
 import time
+from contextlib import ExitStack
 
 import pytest
 
 from corgi.runtime import watchdog
 from corgi.runtime.watchdog import CHECK_S, STUCK_CPU_S, StuckTime, watching_loop
 from corgi.testing.embedded import Broker
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually_sync
 
 CHECKS = round(STUCK_CPU_S / CHECK_S)
 
@@ -98,6 +99,45 @@ def test_watchdog_ends_with_its_loop():
         thread.join(PATIENCE_S)
         assert not thread.is_alive()
     watching.__exit__(None, None, None)
+
+
+@pytest.mark.usefixtures("impatient")
+def test_loop_that_is_not_running_is_not_reported():
+    stacks, checks = [], []
+
+    async def watch():
+        watching.enter_context(watching_loop(stacks.append, lambda: checks.append(None)))
+
+    with asyncio.Runner() as runner, ExitStack() as watching:
+        runner.run(watch())
+        began_s = time.thread_time()
+        spin_until(lambda: time.thread_time() > began_s + 3 * watchdog.STUCK_CPU_S and len(checks) > 20)
+    assert stacks == []
+
+
+@pytest.mark.usefixtures("impatient")
+def test_watchdog_ends_if_its_loop_closes_before_answering():
+    checks = []
+
+    async def watch():
+        watching.enter_context(watching_loop(lambda _stack: None, lambda: checks.append(threading.current_thread())))
+
+    with ExitStack() as watching:
+        loop = asyncio.new_event_loop()
+        loop.run_until_complete(watch())
+        stopped_at = len(checks)
+        eventually_sync(lambda: len(checks) > stopped_at + 2)
+        loop.close()
+        eventually_sync(lambda: not checks[0].is_alive())
+
+
+async def test_loop_in_a_greenlet_is_not_watched(monkeypatch):
+    """After gevent's patches, a thread's identifier is a greenlet's address, which the C library must not receive."""
+    with monkeypatch.context() as patched:
+        patched.setattr(threading, "get_ident", lambda: id(patched))
+        patched.setattr(time, "pthread_getcpuclockid", lambda _: pytest.fail("this is not a thread"), raising=False)
+        with watching_loop(pytest.fail):
+            pass
 
 
 @pytest.mark.usefixtures("impatient")

@@ -2,7 +2,8 @@
 
 A thread sends the loop a probe every CHECK_S, and adds up the CPU time that the loop's thread uses while a probe is
 unanswered. A loop that waits for a disk, or whose machine is frozen or starved, uses little or none. A long task that
-runs in slices answers between them.
+runs in slices answers between them. A loop that is not running, as between two calls of ``run_until_complete``, owes no
+answer.
 
 Invariant: a loop is reported only after it has used STUCK_CPU_S without starting another iteration.
 """
@@ -44,10 +45,15 @@ class StuckTime:
 def watching_loop(on_stuck: Callable[[str], None], on_check: Callable[[], None] = lambda: None) -> Iterator[None]:
     """Watch the running event loop for the duration of the block.
 
+    It does nothing if gevent or eventlet has replaced threads with greenlets, which cannot run while the loop spins.
+
     Args:
         on_stuck: Called in the watchdog's thread, with the stack of the loop's thread.
         on_check: Called in the watchdog's thread before each wait.
     """
+    if threading.get_ident() not in sys._current_frames():  # asking for the CPU clock of a greenlet may crash
+        yield
+        return
     watchdog = _Watchdog(on_stuck, on_check)
     thread = threading.Thread(target=watchdog.run, name="corgi-watchdog", daemon=True)
     thread.start()
@@ -73,7 +79,7 @@ class _Watchdog:
 
     def run(self) -> None:
         self._on_check()
-        while not self.stopped.wait(CHECK_S):
+        while not (self.stopped.wait(CHECK_S) or self._loop.is_closed()):
             self._on_check()
             try:
                 is_stuck = self._check()
@@ -88,7 +94,7 @@ class _Watchdog:
         if has_answered:
             self._has_answered = False
             self._loop.call_soon_threadsafe(self._answer)
-        return self._stuck_time.check(self._cpu_s(), has_answered=has_answered)
+        return self._stuck_time.check(self._cpu_s(), has_answered=has_answered or not self._loop.is_running())
 
     def _answer(self) -> None:
         self._has_answered = True
