@@ -106,7 +106,14 @@ class JobWatch:
         caller = _Caller(address.query, self.shell.loop.create_future())
         lane = _Lane(address.topic, address.partition, wait, address.query.progress_after != NO_PROGRESS)
         self._queue(lane, [caller], at_once=True)
-        return await caller.answer
+        if not wait:
+            return await caller.answer
+        isolation = self.shell.core.queue_workers.isolation  # the caller may be a suspect that excludes this job
+        isolation.begin_wait(address.query.token)
+        try:
+            return await caller.answer
+        finally:
+            isolation.end_wait(address.query.token)
 
     def finish_later(self, errand: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background. A graceful close waits for it."""

@@ -116,3 +116,37 @@ async def test_slow_poison_message_takes_no_neighbour_along(mq, name):
     await mq.run(handle, name, until_idle=True, **OPTIONS | {"attempts": 3})
     assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"poison"]
     assert starts.count(b"poison") == 3
+
+
+async def test_poison_message_spares_the_last_attempt_of_a_long_job(mq, name):
+    await fill(mq, name, b"healthy", b"poison")
+    crashed = asyncio.Event()
+
+    async def handle(message):
+        if message.value == b"poison":
+            await asyncio.sleep(1)
+            crashed.set()
+            await asyncio.Future()
+        await asyncio.sleep(3 * suspects.ISOLATION_MIN_S)
+
+    for _ in range(3):
+        async with crashing_worker(mq, handle, name, attempts=3):
+            await crashed.wait()
+        crashed.clear()
+    await mq.run(handle, name, until_idle=True, **OPTIONS | {"attempts": 3})
+    assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"poison"]
+
+
+async def test_last_attempt_admits_the_job_whose_result_it_awaits(mq, name):
+    await mq.topics.create(name, kind="jobs", results="1d", partitions=1, results_group="g")
+    parent, child = [await mq.submit(name, value, key=value) for value in (b"parent", b"child")]
+    for _ in range(2):
+        await crash_during(mq, name, attempts=3, results=True)
+
+    async def handle(message):
+        return await child.result(None) if message.value == b"parent" else b"an answer"
+
+    async with asyncio.timeout(suspects.ISOLATION_MIN_S + 2 * suspects.WAIT_S):
+        await mq.run(handle, name, until_idle=True, results=True, **OPTIONS | {"attempts": 3})
+    assert await parent.result() == b"an answer"
+    assert not mq._shell.core.queue_workers.isolation.awaited

@@ -9,6 +9,9 @@ One suspect may wait for the result of another, so isolation has two limits:
 
 - A suspect that has run much longer than before any of its crashes no longer keeps others from starting.
 - A suspect that cannot start returns to the leader, which delivers it to this worker or another one.
+
+A healthy job also runs much longer than before its crashes, if a poison message caused them. Its last attempt therefore
+has a much longer limit, except towards a job whose result this client awaits.
 """
 
 from __future__ import annotations
@@ -21,10 +24,12 @@ from functools import partial
 from typing import cast
 
 from corgi.base.ids import Offset
+from corgi.base.job_results import token_of
 from corgi.client.consume.delivered import location
 from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.leases.queue_partition import QueuePartition
 from corgi.client.consume.retry_policy import RetryPolicy
+from corgi.client.core.isolation import Deadlines
 from corgi.client.core.queue_workers import QueueWorkers
 
 logger = logging.getLogger("corgi.client")
@@ -32,6 +37,7 @@ ALONE_FROM_CRASHES = 2
 ISOLATION_FACTOR = 2  # a suspect is isolated for this multiple of its longest run before a crash,
 ISOLATION_MIN_S = 20.0  # within these limits
 ISOLATION_MAX_S = 600.0
+LAST_ISOLATION_S = 3600.0  # for the last attempt after repeated crashes
 WAIT_S = 10.0  # the longest that a worker keeps a suspect that cannot start
 
 Confirmed = Callable[[bool], None]
@@ -60,7 +66,8 @@ class Suspects:
         """Return whether a suspect may be taken now."""
         key, now = id(message), self._loop.time()
         retry, alone = partial(self._retry, message), self._runs_alone(message)
-        if self._workers.isolation.enter(key, retry, now, now + ISOLATION_MAX_S, alone=alone):
+        until = Deadlines(now + ISOLATION_MAX_S, now + ISOLATION_MAX_S)  # replaced when it starts
+        if self._workers.isolation.enter(key, retry, now, until, alone=alone, token=token_of(message.headers)):
             self._admitted[key] = message
             return True
         self._waiting[key] = message
@@ -105,7 +112,17 @@ class Suspects:
             self.left(partition, {one.offset for one in self._admitted.values()}.difference(partition.held()))
 
     def _runs_alone(self, message: QueueMessage) -> bool:
-        return message.crashes.times >= ALONE_FROM_CRASHES or not self._policy.allows(message.attempt + 1)
+        return message.crashes.times >= ALONE_FROM_CRASHES or self._is_last_attempt(message)
+
+    def _is_last_attempt(self, message: QueueMessage) -> bool:
+        return not self._policy.allows(message.attempt + 1)
+
+    def _deadlines(self, message: QueueMessage) -> Deadlines:
+        """Return the end of the isolation of a suspect that starts now."""
+        now, crashes = self._loop.time(), message.crashes
+        until = now + min(max(ISOLATION_FACTOR * crashes.longest_s, ISOLATION_MIN_S), ISOLATION_MAX_S)
+        is_at_risk = crashes.times >= ALONE_FROM_CRASHES and self._is_last_attempt(message)
+        return Deadlines(until, now + LAST_ISOLATION_S if is_at_risk else until)
 
     def _retry(self, message: QueueMessage) -> None:
         self._waiting.pop(id(message), None)
@@ -120,8 +137,8 @@ class Suspects:
             by_partition[message.held].append(message)
         for partition, messages in by_partition.items():
             logger.warning(
-                "%s and %d more waited for another suspect of a crash to finish; returning them to the queue",
-                location(messages[0]), len(messages) - 1,
+                "%s waited for another suspect of a crash to finish; returning it to the queue (%d in all)",
+                location(messages[0]), len(messages),
             )  # fmt: skip
             partition.release_unstarted(messages)
 
@@ -139,11 +156,7 @@ class Suspects:
         def answered(confirmed: bool) -> None:
             current = confirmed and partition.work.number == number
             if current and (then := self._unconfirmed.pop(id(message), None)) is not None:
-                self._workers.isolation.set_deadline(id(message), self._loop.time() + _isolation_s(message))
+                self._workers.isolation.set_deadlines(id(message), self._deadlines(message))
                 then(partition.start(message))
 
         self._workers.begun(partition.work, Offset(message.offset), answered)
-
-
-def _isolation_s(message: QueueMessage) -> float:
-    return min(max(ISOLATION_FACTOR * message.crashes.longest_s, ISOLATION_MIN_S), ISOLATION_MAX_S)
