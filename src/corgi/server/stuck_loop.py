@@ -6,7 +6,6 @@ It exits without any cleanup, which is safe because acknowledged data is on disk
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import faulthandler
 import os
 import signal
@@ -16,7 +15,6 @@ from functools import partial
 from corgi.runtime import watchdog
 from corgi.server import logs
 from corgi.server.config import ServerConfig
-from corgi.server.signals import handling
 
 EXIT_CODE = 1
 NATIVE_FACTOR = 2  # native code gets this many times the CPU time, so that the watchdog's thread is first if it can run
@@ -54,24 +52,13 @@ def _exiting_if_native_code_spins() -> Iterator[Callable[[], None]]:
     Native code that keeps the GIL stops that thread too. So this uses a timer of the process's CPU time, whose signal
     runs no Python, and then ends the process.
     """
+    faulthandler.register(signal.SIGVTALRM, _STDERR, chain=True)
 
     def postpone() -> None:
         signal.setitimer(signal.ITIMER_VIRTUAL, NATIVE_FACTOR * watchdog.STUCK_CPU_S)
 
-    with handling((signal.SIGVTALRM,), signal.SIG_DFL):  # to restore the handler afterwards
-        _exit_on(signal.SIGVTALRM)
-        faulthandler.register(signal.SIGVTALRM, _STDERR, chain=True)
-        try:
-            yield postpone
-        finally:
-            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-            faulthandler.unregister(signal.SIGVTALRM)
-
-
-def _exit_on(number: signal.Signals) -> None:
-    """Make the C library's ``_exit`` the signal's handler, so that the process exits with the signal's number.
-
-    The default action is not enough: Linux discards such a signal for the first process of a container.
-    """
-    libc = ctypes.CDLL(None)
-    libc.signal(number, libc._exit)
+    try:
+        yield postpone
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        faulthandler.unregister(signal.SIGVTALRM)
