@@ -64,7 +64,8 @@ async def test_only_crashes_make_a_job_run_alone(mq, name, failures, crashes, ex
 
 
 @pytest.mark.parametrize(("crashes", "attempts"), [(2, 10), (1, 2)])
-async def test_suspect_starts_although_another_one_waits_for_it(mq, name, crashes, attempts, caplog):
+async def test_suspect_starts_although_another_one_waits_for_it(mq, name, crashes, attempts, caplog, monkeypatch):
+    monkeypatch.setattr(suspects, "LAST_ISOLATION_S", suspects.ISOLATION_MIN_S)
     await fill(mq, name, b"parent", b"child")
     for _ in range(crashes):
         await crash_during(mq, name, attempts=attempts)
@@ -118,7 +119,8 @@ async def test_slow_poison_message_takes_no_neighbour_along(mq, name):
     assert starts.count(b"poison") == 3
 
 
-async def test_poison_message_spares_the_last_attempt_of_a_long_job(mq, name):
+@pytest.mark.parametrize("attempts", [2, 3])
+async def test_poison_message_spares_the_last_attempt_of_a_long_job(mq, name, attempts):
     await fill(mq, name, b"healthy", b"poison")
     crashed = asyncio.Event()
 
@@ -129,11 +131,11 @@ async def test_poison_message_spares_the_last_attempt_of_a_long_job(mq, name):
             await asyncio.Future()
         await asyncio.sleep(3 * suspects.ISOLATION_MIN_S)
 
-    for _ in range(3):
-        async with crashing_worker(mq, handle, name, attempts=3):
+    for _ in range(attempts):
+        async with crashing_worker(mq, handle, name, attempts=attempts):
             await crashed.wait()
         crashed.clear()
-    await mq.run(handle, name, until_idle=True, **OPTIONS | {"attempts": 3})
+    await mq.run(handle, name, until_idle=True, **OPTIONS | {"attempts": attempts})
     assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"poison"]
 
 

@@ -37,7 +37,7 @@ ALONE_FROM_CRASHES = 2
 ISOLATION_FACTOR = 2  # a suspect is isolated for this multiple of its longest run before a crash,
 ISOLATION_MIN_S = 20.0  # within these limits
 ISOLATION_MAX_S = 600.0
-LAST_ISOLATION_S = 3600.0  # for the last attempt after repeated crashes
+LAST_ISOLATION_S = 3600.0  # for the last of several attempts
 WAIT_S = 10.0  # the longest that a worker keeps a suspect that cannot start
 
 Confirmed = Callable[[bool], None]
@@ -121,7 +121,7 @@ class Suspects:
         """Return the end of the isolation of a suspect that starts now."""
         now, crashes = self._loop.time(), message.crashes
         until = now + min(max(ISOLATION_FACTOR * crashes.longest_s, ISOLATION_MIN_S), ISOLATION_MAX_S)
-        is_at_risk = crashes.times >= ALONE_FROM_CRASHES and self._is_last_attempt(message)
+        is_at_risk = message.attempt > 1 and self._is_last_attempt(message)
         return Deadlines(until, now + LAST_ISOLATION_S if is_at_risk else until)
 
     def _retry(self, message: QueueMessage) -> None:
