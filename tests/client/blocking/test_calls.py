@@ -113,6 +113,54 @@ def test_only_a_stall_ends_a_call(
     assert Calls(loop, ThreadWaiter, "closed")._wait(Call(script), limit) == is_in_time  # type: ignore[arg-type]
 
 
+@pytest.mark.parametrize(
+    ("steps_s", "stuck_at_s", "ends_at_s"),
+    [
+        pytest.param([0], 9, 10, id="during its request"),
+        pytest.param([0], 9.9, 10, id="at the end of its request"),
+        pytest.param([0, 6], 9, 16, id="during its second request"),
+        pytest.param([0], 19, 29, id="during a wait that has no timeout"),
+    ],
+)
+def test_thread_that_sticks_late_does_not_restart_the_limit(
+    monkeypatch: pytest.MonkeyPatch, steps_s: list[float], stuck_at_s: float, ends_at_s: float
+) -> None:
+    script = Script(1000, late_s=1e-6)
+    requests = {start_s: object() for start_s in steps_s}
+
+    def coroutine() -> SimpleNamespace:
+        request = requests[max(start_s for start_s in steps_s if start_s <= script.now_s)]
+        return SimpleNamespace(cr_await=SimpleNamespace(cr_await=request))
+
+    monkeypatch.setattr(calls, "time", SimpleNamespace(monotonic=lambda: script.now_s))
+    loop = SimpleNamespace(call_soon_threadsafe=lambda answer: script.now_s < stuck_at_s and answer())
+    call: Call[None] = Call(script)  # type: ignore[arg-type]
+    call.task = SimpleNamespace(get_coro=coroutine)  # type: ignore[assignment]
+    assert not Calls(loop, ThreadWaiter, "closed")._wait(call, Limit(stall=10))  # type: ignore[arg-type]
+    assert ends_at_s <= script.now_s <= ends_at_s + 1
+
+
+def test_each_wait_of_a_call_is_a_step(thread: LoopThread) -> None:
+    async def steps() -> list[object]:
+        async def wait_twice() -> None:
+            await first
+            await asyncio.Event().wait()
+
+        first = thread.loop.create_future()
+        call: Call[None] = Call(ThreadWaiter())
+        call.task = asyncio.create_task(wait_twice())
+        seen = []
+        for turn in range(3):
+            if turn == 2:
+                first.set_result(None)
+            await asyncio.sleep(0)
+            seen.append(call.step)
+        return seen
+
+    before, unchanged, after = thread.call(steps, limits.UNLIMITED)
+    assert before is unchanged is not after
+
+
 def test_signal_handler_may_interrupt_a_call_with_another(thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> None:
     results: list[str] = []
     post = thread.calls._post

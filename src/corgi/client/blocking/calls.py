@@ -84,6 +84,14 @@ class Call(Generic[T]):
         """Whether the loop's thread is in this call's code right now."""
         return self.task is not None and bool(getattr(self.task.get_coro(), "cr_running", False))
 
+    @property
+    def step(self) -> object:
+        """What the call awaits. Each wait, such as that for a reply, has another object. For the loop's thread."""
+        awaited = object() if self.task is None else self.task.get_coro()
+        while (inner := getattr(awaited, "cr_await", None)) is not None:
+            awaited = inner
+        return awaited
+
     def finish(self, result: T | None, error: BaseException | None) -> None:
         """Set the outcome, unless it is known. Only the loop's thread calls this."""
         if not self.done:
@@ -222,20 +230,34 @@ class Calls:
         return self._wait_while_progressing(call, limit, stall_s)
 
     def _wait_while_progressing(self, call: Call[Any], limit: Limit, stall_s: float) -> bool:
-        """Return True once the call has finished, or False once it has made no progress for `stall_s`."""
-        progress = limit.progress or _Probe(self._post).answers
+        """Return True once the call has finished, or False once it has made no progress for `stall_s`.
+
+        That time counts from the start of the call's current step, so a loop that sticks during a request does not
+        restart the request's limit. If a step outlasts the limit although the loop responds, the call has waits
+        without a timeout. The time then counts from the loop's last answer.
+        """
+        probe = _Probe(self._post, call)
+        progress = limit.progress or probe.answers
+        times_steps = limit.progress is None and not limit.runs_callers_code
         seen = progress()
-        stalled_s = 0.0
-        while stalled_s < stall_s:
+        step: object = None
+        step_s = silent_s = 0.0
+        while (left_s := max(stall_s - step_s, GRACE_S - silent_s)) > 0:
             started = time.monotonic()
-            if call.waiter.wait(min(CHECK_S, stall_s - stalled_s)):
+            if call.waiter.wait(min(CHECK_S, left_s)):
                 return True
             # If this thread wakes late, the whole process was frozen or starved, and the loop had no chance to run.
-            stalled_s += min(time.monotonic() - started, 2 * CHECK_S)
+            waited_s = min(time.monotonic() - started, 2 * CHECK_S)
+            step_s += waited_s
+            silent_s += waited_s
             current = progress()
             if current != seen or (limit.runs_callers_code and call.is_executing):
                 seen = current
-                stalled_s = 0.0
+                silent_s = 0.0
+                times_steps = times_steps and step_s < stall_s
+                if probe.step is not step or not times_steps:
+                    step = probe.step
+                    step_s = 0.0
         return False
 
     # In the loop's thread
@@ -274,9 +296,15 @@ class Calls:
 
 
 class _Probe:
-    """Counts the answers of an event loop. At most one question waits for it."""
+    """Counts the answers of an event loop. At most one question waits for it.
 
-    def __init__(self, post: Callable[[Callable[[], None]], bool]) -> None:
+    Attributes:
+        step: The step of the call at the last answer.
+    """
+
+    def __init__(self, post: Callable[[Callable[[], None]], bool], call: Call[Any]) -> None:
+        self.step: object = None
+        self._call = call
         self._post = post
         self._questions = 0
         self._answers = 0
@@ -290,6 +318,7 @@ class _Probe:
         return answers
 
     def _answer(self) -> None:
+        self.step = self._call.step
         self._answers += 1
 
 

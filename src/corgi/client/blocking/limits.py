@@ -29,7 +29,7 @@ class Limit(NamedTuple):
 
     Attributes:
         total: The limit of the whole call. None waits without a limit.
-        stall: The limit of each step, such as one of many requests.
+        stall: The limit of each step, such as one of many requests, from the start of that step.
         progress: Returns a value that changes with each step. By default, a responsive event loop counts as progress,
             because it enforces the call's timeouts.
         runs_callers_code: Whether the call runs the caller's iterator or function, whose time does not count.
