@@ -136,7 +136,7 @@ class Topics:
         """Create a topic and then its companions. With ``exist_ok``, this completes an interrupted creation."""
         name = message.name
         message = replace(message, config=result_topics.with_results(name, message.config))
-        await self._check_companions(message)
+        await read_before_write(self._shell, self._check_companions(message), message.timeout_ms / 1000)
         topic = await self._create(message, exist_ok=exist_ok)
         if not topic.config.get("results_group"):
             hint = "results can only be enabled when a topic is created"

@@ -25,6 +25,7 @@ from corgi.wire.messages import (
 
 T = TypeVar("T")
 R = TypeVar("R", bound=WireMessage)
+LOOKUP_S_MIN = 0.8  # a write with a shorter timeout may still need this long to look its topic up
 EACH_NODE_S = 2.0  # timeout of a request sent to every node
 _REQUESTS = Codec(REQUESTS)
 
@@ -142,7 +143,7 @@ async def read_before_write(shell: Shell, read: Awaitable[T], timeout_s: float) 
     if not 0 < timeout_s < shell.options.request_timeout_s:
         return await read
     try:
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(max(timeout_s, LOOKUP_S_MIN)):
             return await read
     except TimeoutError:
         if not shell.core.routing.links:
