@@ -23,6 +23,7 @@ def patient_adapters() -> Iterator[None]:
             patch.setitem(workers.TIMEOUTS, option, PATIENCE_S)
         for constant in ("backend.UNAVAILABLE_S", "outages.RECONNECT_S", "publications.OVERDUE_S", "sources.GET_S"):
             patch.setattr(f"corgi.contrib.celery.{constant}", PATIENCE_S)
+        patch.setattr("corgi.contrib.celery.backend.FORGET_S", PATIENCE_S)
         yield
 
 

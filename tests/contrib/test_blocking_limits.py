@@ -39,6 +39,7 @@ pytestmark = pytest.mark.long
 REQUEST_S, PUBLISH_S, CONNECT_S, GIVEN_S = 200, 400, 600, 800
 CELERY_REQUEST_S = PATIENCE_S  # `patient_adapters` has them wait this long for a node
 OUTBOX_CLOSE_S = 5
+KOMBU_CLOSE_S = 10
 TIMEOUTS = {"request_timeout": REQUEST_S, "publish_timeout": PUBLISH_S, "connect_timeout": CONNECT_S}
 TOPIC = "limits"
 
@@ -85,6 +86,23 @@ def in_transaction(outbox: Any) -> None:
 
 def celery_delay(app: celery.Celery) -> None:
     app.send_task("task", retry=False)
+
+
+def add_to_django_outbox(outbox: Any) -> None:
+    outbox.add(mock.AsyncMock(return_value=[]), mock.AsyncMock(), bool)
+
+
+def add_to_django_stored_outbox(outbox: Any) -> None:
+    """Insert a task, and run the callbacks of its commit."""
+    transaction = mock.MagicMock(on_commit=lambda callback, using: callback())
+    with mock.patch.multiple(
+        type(outbox).__module__, apps=mock.Mock(), connections=mock.MagicMock(), transaction=transaction
+    ):
+        outbox.add({}, {}, bool)
+
+
+def kombu_publish(channel: Any) -> None:
+    channel.basic_publish(channel.prepare_message(b"x"), routing_key=TOPIC)
 
 
 MESSAGE = dramatiq.Message(queue_name="default", actor_name="actor", args=(), kwargs={}, options={})
@@ -138,17 +156,28 @@ TABLE = [
     *rows(0, "StoredOutbox.publish", in_transaction),
     *rows(0, "StoredOutbox.start status"),
     *rows(OUTBOX_CLOSE_S, "Outbox.close StoredOutbox.close", is_quiet=True),
+    *rows(REQUEST_S, "DjangoOutbox.add", add_to_django_outbox),
+    *rows(PUBLISH_S, "DjangoOutbox._send", is_quiet=True, message_ids=["a"]),  # runs at the commit
+    *rows(0, "DjangoStoredOutbox.add", add_to_django_stored_outbox),
+    *rows(0, "DjangoStoredOutbox.relay"),
     # The task frameworks
     *rows(PUBLISH_S, "celery.delay", celery_delay),
     *rows(GIVEN_S, "celery.get", lambda app: app.AsyncResult("a").get(timeout=GIVEN_S)),
     *rows(math.inf, "celery.get", lambda app: app.AsyncResult("a").get()),
     *rows(CONNECT_S, "celery.connect", lambda app: app.connection().transport.establish_connection()),
-    *rows(CELERY_REQUEST_S, "celery.purge", lambda app: app.channel.queue_purge("celery")),
+    *rows(PUBLISH_S, "Channel.basic_publish", kombu_publish),
+    *rows(CELERY_REQUEST_S, "Channel.exchange_declare exchange_delete get_bindings", exchange="exchange"),
+    *rows(CELERY_REQUEST_S, "Channel.queue_declare queue_bind queue_unbind", queue=TOPIC, exchange="exchange"),
+    *rows(CELERY_REQUEST_S, "Channel.queue_purge queue_delete basic_get basic_consume basic_cancel"),
+    *rows(0, "Channel.basic_qos basic_ack basic_reject basic_recover drain deliver_one has_topic"),
+    *rows(0, "Channel.prepare_message message_to_python after_reply_message_received"),
+    *rows(0, "Channel.prepare_queue_arguments", arguments={}),
+    *rows(KOMBU_CLOSE_S, "Channel.close", is_quiet=True),
     *rows(GIVEN_S, "CeleryBackend.wait_for get_many", timeout=GIVEN_S),
     *rows(GIVEN_S, "CeleryBackend.wait_for_pending", timeout=GIVEN_S, result=SimpleNamespace(id="a")),
     *rows(GIVEN_S, "CeleryBackend.iter_native", lambda backend: celery_group(backend.app).join_native(GIVEN_S)),
-    *rows(CELERY_REQUEST_S, "CeleryBackend.get mget mark_as_retry"),
-    *rows(PUBLISH_S, "CeleryBackend.set delete store_result set_chord_size add_to_chord"),
+    *rows(CELERY_REQUEST_S, "CeleryBackend.get mget mark_as_retry delete"),
+    *rows(PUBLISH_S, "CeleryBackend.set store_result set_chord_size add_to_chord"),
     *rows(PUBLISH_S, "CeleryBackend.apply_chord", lambda backend: apply_nested_chord(backend)),  # noqa: PLW0108
     *rows(
         PUBLISH_S, "CeleryBackend.on_chord_part_return", request=SimpleNamespace(group="g", id="a", group_index=0)
@@ -169,7 +198,10 @@ TABLE = [
 # These wait for no answer of the client's thread, but for a message, with a timeout in the caller's thread.
 TESTED_BELOW = {"Receiver.receive", "Receiver.__next__"}
 WORKERS_ONLY = {"DramatiqBroker.consume", "DramatiqBroker.emit_before", "DramatiqBroker.emit_after"}
-RECONNECTING = ("sync.", "celery.", "Celery", "Dramatiq", "Django")  # a forked child gets a client of its own
+WORKERS_ONLY |= {"Channel.start", "Channel.settle", "Channel.forget"}
+DATABASE_ONLY = {"DjangoStoredOutbox.status"}
+GIVE_UP_QUIETLY = {"Outbox.close", "StoredOutbox.close", "DjangoOutbox._send", "Channel.close"}
+RECONNECTING = ("sync.", "celery.", "Celery", "Channel", "Dramatiq", "Django")  # a forked child gets a new client
 
 
 def celery_group(app: celery.Celery) -> Any:
@@ -264,16 +296,28 @@ def framework_objects(servers: str, stack: ExitStack) -> dict[str, Any]:
     app.conf.broker_transport_options = app.conf.result_backend_transport_options = {"publish_timeout": PUBLISH_S}
     broker = CorgiBroker(servers, middleware=[], **TIMEOUTS)
     broker.declare_queue("default")
-    app.channel = stack.enter_context(app.connection()).channel()
+    channel = stack.enter_context(app.connection()).channel()
+    channel.basic_consume("consumed", False, bool, consumer_tag=TOPIC)
     celery_delay(app)
     django_backend.client()
     return {
         "celery": app,
+        "Channel": channel,
         "CeleryBackend": app.backend,
         "DramatiqBroker": broker,
         "DramatiqBackend": DramatiqBackend(servers, **TIMEOUTS),
         "DjangoBackend": django_backend,
     }
+
+
+def django_outbox_objects(backend: Any, stored: StoredOutbox) -> dict[str, Any]:
+    """Return Django's outboxes without a Django database. The stored one relays the table of ``stored``."""
+    outbox = pkgutil.resolve_name("corgi.contrib.django.outbox.enqueuing.Outbox")(backend.client, "default", "django")
+    outbox.statements = mock.Mock()
+    kind = pkgutil.resolve_name("corgi.contrib.django.stored_outbox.outbox.StoredOutbox")
+    django_stored = kind(backend.client, "default", stored._table.producer, backend._results, relays=True)
+    django_stored._begin = stored._relay._begin
+    return {"DjangoOutbox": outbox, "DjangoStoredOutbox": django_stored}
 
 
 @pytest.fixture
@@ -289,6 +333,7 @@ def objects(servers, tmp_path, patient_adapters, request) -> Iterator[dict[str, 
         stack.callback(found["StoredOutbox"]._relay._client.close)
         stack.callback(found["Outbox"].close)
         found |= framework_objects(servers, stack)
+        found |= django_outbox_objects(found["DjangoBackend"], found["StoredOutbox"])
         yield found | {"sync": lambda: corgi.connect_sync(servers, **TIMEOUTS)}
 
 
@@ -329,12 +374,12 @@ def loops_of(objects: dict[str, Any]) -> dict[str, Any]:
     """Return the event loop behind each object."""
     celery_loop = objects["CeleryBackend"]._cluster.client._loop
     others = {
-        "celery": celery_loop,
-        "CeleryBackend": celery_loop,
+        **dict.fromkeys(("celery", "CeleryBackend"), celery_loop),
+        "Channel": objects["Channel"].connection.broker.client._loop,
         "StoredOutbox": objects["StoredOutbox"]._relay._client._loop,
         "DramatiqBroker": objects["DramatiqBroker"]._client()._loop,
         "DramatiqBackend": objects["DramatiqBackend"]._client()._loop,
-        "DjangoBackend": objects["DjangoBackend"].client()._loop,
+        **{name: objects["DjangoBackend"].client()._loop for name in objects if name.startswith("Django")},
     }
     return {name: others.get(name, objects["Corgi"]._thread.loop) for name in objects}
 
@@ -368,7 +413,7 @@ def test_every_public_call_has_a_row(objects) -> None:
             is_public = not name.startswith("_") or name == "__next__"
             if is_public and member.__module__.startswith("corgi.") and not is_inherited_message_method:
                 public.add(f"{owner}.{name}")
-    assert public - {row.name for row in TABLE} == TESTED_BELOW | WORKERS_ONLY
+    assert public - {row.name for row in TABLE} == TESTED_BELOW | WORKERS_ONLY | DATABASE_ONLY
 
 
 def test_calls_end_at_their_limits_while_the_thread_is_stuck(objects) -> None:
@@ -380,7 +425,7 @@ def test_calls_end_at_their_limits_while_the_thread_is_stuck(objects) -> None:
             # The frameworks' deadlines also count the real time of the call.
             is_on_time = 0.75 * row.limit_s <= waits.now_s <= row.limit_s + 1
             is_in_doubt = any("may have been stored" in str(cause) for cause in causes(error))
-            must_raise = 0 < row.limit_s < math.inf and "Outbox.close" not in row.name
+            must_raise = 0 < row.limit_s < math.inf and row.name not in GIVE_UP_QUIETLY
             if not is_on_time or must_raise != (is_in_doubt and "timeout" in codes(error)):
                 wrong[row.name] = (waits.now_s, row.limit_s, error)
     assert wrong == {}
@@ -448,7 +493,7 @@ def test_receivers_wait_without_the_clients_thread(objects) -> None:
                     call()
     with pytest.raises(CorgiError, match="own event loop thread"):
         thread.call_sync(receiver.receive)
-    with receiver._pump.inbox._changed, receiver._pump._calls_lock:  # as if a signal had interrupted their holder
-        for lock in (receiver._pump.inbox._changed, receiver._pump._calls_lock):
+    for lock in (receiver._pump.inbox._changed, receiver._pump._calls_lock, message._lease.message.held._starting):
+        with lock:  # as if a signal had interrupted its holder
             assert lock.acquire(blocking=False)
             lock.release()

@@ -129,6 +129,14 @@ def test_get_ends_at_its_timeout_in_a_stall(app: Celery, node: Node) -> None:
     assert "no answer from the cluster" in str(caught.value.__cause__)
 
 
+def test_forget_fails_soon_in_a_stall(app: Celery, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    result = app.AsyncResult("old")
+    result.forget()
+    monkeypatch.setattr(backend, "FORGET_S", BRIEF_S)
+    with node.stalled(), pytest.raises(BackendStoreError, match=f"no answer within {BRIEF_S} s"):
+        result.forget()
+
+
 def test_checking_a_parent_ends_with_the_wait(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     async def no_answer(*_: object) -> None:
         await asyncio.Event().wait()

@@ -34,6 +34,7 @@ READS_AT_ONCE = 500
 INTERVAL_S = 0.5  # between calls of `on_interval`
 PARENTS_SHARE = 0.1  # of the time of a wait, for reading the states of a large chord header
 UNAVAILABLE_S = 2.0  # how long a call outside a task waits for a node
+FORGET_S = 10.0  # how long a deletion outside a worker waits for an answer, as a read does
 
 _key_being_stored: ContextVar[bytes | None] = ContextVar("corgi_key_being_stored", default=None)
 _read_deadline: ContextVar[float] = ContextVar("corgi_read_deadline", default=math.inf)  # of the enclosing wait
@@ -142,7 +143,9 @@ class CorgiBackend(private.Backend):
 
     def delete(self, key: bytes) -> None:
         results = self._results
-        self._write(lambda mq: results.delete(mq, key))
+        timeout_s = None if self._serves_worker() else min(self._cluster.publish_timeout_s, FORGET_S)
+        limit = limits.PUBLISHES if timeout_s is None else limits.each_request(timeout_s)
+        self._call(lambda mq: results.delete(mq, key, timeout_s=timeout_s), ResultNotStored, limit)
 
     # Waiting
 

@@ -21,7 +21,7 @@ from kombu.exceptions import ChannelError, DecodeError
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
 from corgi import Corgi, CorgiError, Settlement
-from corgi._internal import allows_attempt
+from corgi._internal import allows_attempt, limits
 from corgi.contrib.celery import bodies
 from corgi.contrib.celery.broker import Broker, reply_key
 from corgi.contrib.celery.errors import ClusterUnavailable, RequestRefused, translated
@@ -522,12 +522,19 @@ class Channel(StdChannel):  # type: ignore[misc]
         for source in sources:
             if isinstance(source, Mailbox):
                 source.unwatch(self._owner.waker)
-            elif source is not None:
-                self._close(source)
+        if others := [source for source in sources if source is not None and not isinstance(source, Mailbox)]:
+            self._close(*others)
 
-    def _close(self, source: Source) -> None:
-        with suppress(CorgiError):  # the cluster redelivers the messages when the session ends
-            self._owner.broker.client.wait_for(source.close)
+    def _close(self, *sources: Source) -> None:
+        """Close sources within one time limit. After an error, their messages return when the session ends."""
+
+        async def close() -> None:
+            for source in sources:
+                with suppress(CorgiError):
+                    await source.close()
+
+        with suppress(CorgiError):
+            self._owner.broker.client.wait_for(close, limit=limits.CLOSING)
 
     # Internals
 

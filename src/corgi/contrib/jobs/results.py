@@ -94,9 +94,12 @@ class ResultStore:
         """
         return await creating(lambda: mq.history(self.topic, key, after=after, wait=wait_s), lambda: self.create(mq))
 
-    async def delete(self, mq: Corgi, key: str | bytes) -> None:
-        """Delete a key's value, if it has one."""
-        await creating(lambda: mq.publish(self.topic, None, key=key, headers=self._marks()), lambda: self.create(mq))
+    async def delete(self, mq: Corgi, key: str | bytes, *, timeout_s: float | None = None) -> None:
+        """Delete a key's value, if it has one. `timeout_s` overrides the client's `publish_timeout`."""
+        await creating(
+            lambda: mq.publish(self.topic, None, key=key, headers=self._marks(), timeout=timeout_s),
+            lambda: self.create(mq),
+        )
 
     async def create(self, mq: Corgi, expires_s: float | None = None) -> None:
         """Create the topic, unless it exists. `expires_s` overrides the store's default."""

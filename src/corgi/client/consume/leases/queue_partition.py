@@ -97,7 +97,8 @@ class QueuePartition(HeldMessages):
         self.attached_once = False
         self.watchers: dict[int, Watcher] = {}
         self._release_watchers: list[Watcher] = []
-        self._starting = threading.Lock()  # orders a start in another thread and the withdrawal of its message
+        # Orders a start in another thread and the withdrawal of its message. A signal handler may interrupt its holder.
+        self._starting = threading.RLock()
         self._revocations = 0
         self._postponements = 0
         self._shell = shell
