@@ -13,7 +13,7 @@ from corgi.client.messages import Receipt
 from corgi.client.publish.timers import Timer, Timers, due_time
 from corgi.client.publish.timers import timer_id as public_timer_id
 from corgi.client.transport.dedup_ids import partition_of_id
-from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.requests import ask_for, route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX, TOKEN_BYTES, WINDOW_MS_MAX, PublishOnce, PublishOnceReply
 
@@ -77,7 +77,9 @@ async def send_once(
     # A copy of a consumed message carries the header of the publish that it came from.
     headers = [header for header in headers if header[0] != DEDUP_ID] + [(DEDUP_ID, id_)] * bool(id_)
     batch = encode_batch([(key, value, headers, expected_ms if timestamp is None else milliseconds(timestamp))])
+    began = shell.loop.time()
     route = await route_of(shell, topic_name(topic), timeout_s)
+    timeout_s = time_left(shell, timeout_s, began)
     partition = partition_of_id(route, id_ or name or token, key, partition)
     request = PublishOnce(
         token, route.topic, partition, len(batch), id_, window_ms, due_ms, delay_ms if delayed else -1, name

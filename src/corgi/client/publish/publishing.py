@@ -33,7 +33,7 @@ from corgi.client.publish.receipts import Outcomes, PendingReceipt, receipt_of
 from corgi.client.publish.timers import Timer, Timers
 from corgi.client.publish.together import TimedMessage, Timing, publish_together, timing_of
 from corgi.client.trace.context import current_trace, with_current_trace
-from corgi.client.transport.requests import route_of
+from corgi.client.transport.requests import route_of, time_left
 from corgi.client.transport.shell import Shell
 
 Value = bytes | str | None
@@ -163,7 +163,9 @@ class Publisher:
         if priority is not None or expires is not None:
             headers = job_headers(headers, priority, expires, self._shell.wall)
             if not self._producer.knows(topic_name(topic)):
+                began = self._shell.loop.time()
                 await route_of(self._shell, topic, timeout_s)
+                timeout_s = time_left(self._shell, timeout_s, began)
             self._check_job_options(topic, priority, expires)
         once = dedup_id is not None or dedup_for is not None or timer_id is not None
         if once or replace or delay is not None or deliver_at is not None:
@@ -185,7 +187,9 @@ class Publisher:
                 delay=delay, deliver_at=deliver_at, timeout_s=timeout_s,
             )  # fmt: skip
         if self._producer.full:
+            began = self._shell.loop.time()
             await self._wait_for_space(timeout_s or self._shell.options.publish_timeout_s, topic)
+            timeout_s = time_left(self._shell, timeout_s, began)
         outcome, index = self._enqueue(topic, value, key, headers, timestamp, partition, acks, timeout_s)
         if outcome.done:
             return receipt_of(outcome, index)

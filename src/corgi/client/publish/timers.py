@@ -30,7 +30,7 @@ from corgi.client.arguments import (
 from corgi.client.core.routing import TopicRoute, choose_partition
 from corgi.client.pages import Page, bad_cursor
 from corgi.client.publish.timer_order import LaneEntry, Lanes
-from corgi.client.transport.requests import ask_for, error_in, route_of
+from corgi.client.transport.requests import ask_for, error_in, route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.wire.delay_bounds import LISTED_MAX
 from corgi.wire.delay_messages import (
@@ -281,7 +281,9 @@ class Timers:
         ordered = key is not None or partition is not None
         lane = (topic, partition, key and bytes(key), delay_ms, due_ms) if ordered else id_
         with self._lanes.enter(lane, id_) as entry:
+            began = self._shell.loop.time()
             route = await route_of(self._shell, topic, timeout_s)
+            timeout_s = time_left(self._shell, timeout_s, began)
             partition = choose_partition(route, key, partition, self._shell.chance())
             message = PublishLater(id_, route.topic, partition, len(batch), due_ms, delay_ms)
             due_ms = await self._store(message, batch, int(route.groups[partition]), lane, entry, timeout_s)

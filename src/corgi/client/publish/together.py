@@ -18,7 +18,7 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
 from corgi.client.publish.timers import Timer, Timers, due_time, timer_id
 from corgi.client.transport.dedup_ids import partition_of_id
-from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.requests import ask_for, route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.wire.dedup_messages import TOKEN_BYTES
 from corgi.wire.together_messages import PublishTogether, PublishTogetherReply, TimedBatch
@@ -66,7 +66,9 @@ async def publish_together(
     shell: Shell, timers: Timers, items: Sequence[TimedMessage], timeout_s: float
 ) -> list[Receipt | Timer]:
     """Store all items or none, and return their results in order. Raises CorgiError."""
+    began = shell.loop.time()
     routes = {topic: await route_of(shell, topic, timeout_s) for topic in dict.fromkeys([item.topic for item in items])}
+    timeout_s = time_left(shell, timeout_s, began)
     partition = _common_partition(shell, items, routes)
     runs = _runs(items)
     encoded = [encode_batch([items[position].record for position in run]) for run in runs]

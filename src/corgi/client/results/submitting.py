@@ -24,7 +24,7 @@ from corgi.client.results.ids import JobAddress, new_token
 from corgi.client.results.job import JobFailed, SubmittedJob, current_query
 from corgi.client.results.watch import JobWatch
 from corgi.client.trace.context import with_current_trace
-from corgi.client.transport.requests import route_of
+from corgi.client.transport.requests import route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.wire.outcome_messages import JobQuery, scope_of
 
@@ -58,11 +58,9 @@ class SubmitOptions(RequestOptions, total=False):
     replace: bool
 
 
-async def route_with_results(shell: Shell, topic: str, timeout: Duration | None = None) -> TopicRoute:
+async def route_with_results(shell: Shell, topic: str, timeout_s: float = 0.0) -> TopicRoute:
     """Return a topic's route. Raises "unknown-topic", or "invalid-argument" if it has no results."""
-    route = shell.core.routing.topics.get(topic_name(topic))
-    if route is None:
-        route = await route_of(shell, topic, 0.0 if timeout is None else seconds(timeout, "timeout"))
+    route = shell.core.routing.topics.get(topic_name(topic)) or await route_of(shell, topic, timeout_s)
     if not route.settings.results_group:
         hint = 'create the topic with queues=True and results="1d"'
         raise CorgiError("invalid-argument", f"the topic {topic!r} was created without results", hint=hint)
@@ -87,7 +85,12 @@ class Submitter:
     ) -> SubmittedJob[R]:
         """Implement ``Corgi.submit``."""
         _check_options(options, SubmitOptions.__optional_keys__, "submit")
-        route = await route_with_results(self._shell, topic, options.get("timeout"))
+        if options and (timeout := options.get("timeout")) is not None:
+            timeout_s, began = seconds(timeout, "timeout"), self._shell.loop.time()
+            route = await route_with_results(self._shell, topic, timeout_s)
+            options = {**options, "timeout": time_left(self._shell, timeout_s, began)}
+        else:
+            route = await route_with_results(self._shell, topic)
         priority, expires = options.get("priority"), options.get("expires")
         token = new_token(self._shell)
         headers = with_token(job_headers(options.get("headers"), priority, expires, self._shell.wall), token)

@@ -26,6 +26,7 @@ from corgi.wire.messages import (
 T = TypeVar("T")
 R = TypeVar("R", bound=WireMessage)
 LOOKUP_S_MIN = 0.8  # a write with a shorter timeout may still need this long to look its topic up
+WRITE_S_MIN = 0.1  # a write gets this long, however slow its lookup was
 EACH_NODE_S = 2.0  # timeout of a request sent to every node
 _REQUESTS = Codec(REQUESTS)
 
@@ -149,6 +150,15 @@ async def read_before_write(shell: Shell, read: Awaitable[T], timeout_s: float) 
         if not shell.core.routing.links:
             raise shell.core.unreachable() from None
         raise CorgiError("timeout", f"no answer within {timeout_s:g} s; nothing was changed") from None
+
+
+def time_left(shell: Shell, timeout_s: float, began: float) -> float:
+    """Return the timeout for a write whose call has waited since the loop's time ``began``. The default, 0, stays.
+
+    A short wait costs nothing, so the usual write has exactly the timeout that its caller gave.
+    """
+    overrun_s = max(shell.loop.time() - began - LOOKUP_S_MIN, 0.0)
+    return max(timeout_s - overrun_s, min(timeout_s, WRITE_S_MIN))
 
 
 async def route_of(shell: Shell, topic: str, timeout_s: float = 0.0) -> TopicRoute:
