@@ -27,7 +27,7 @@ HANDLES = {
     "Atomic", "Corgi", "DeadLetters", "Draft", "GroupSubscription", "Lender", "Pause", "PendingReceipt", "Prepared",
     "QueueClients", "QueueReader", "Receiver", "Settlement", "Store", "Subscription", "Topic",
     "JobBatch", "JobTopic", "SubmittedJob",
-    "Routing", "TopicRoute",
+    "Routing", "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter",
 }  # fmt: skip
 NEED_A_CLIENT = {"Outcomes", "Timer", "TimerList"}  # tested below
 HOLD_A_LEASE = {"Delivered", "Received"}  # tested with the consumers
@@ -54,6 +54,7 @@ SAMPLES: dict[object, object] = {
     corgi.ClientCredentials: corgi.ClientCredentials("https://login.example.com", "id", "secret", "scope", "audience"),
     corgi.Codec: corgi.Codec("text", str.encode, bytes.decode),
     corgi.CorgiError: corgi.CorgiError("timeout", "too slow", hint="wait"),
+    _internal.CallAbandonedError: _internal.CallAbandonedError("timeout", "stuck", hint="wait"),
 }
 every_way = pytest.mark.parametrize("duplicate", WAYS.values(), ids=WAYS)
 
