@@ -192,19 +192,50 @@ def test_held_objects_keep_their_order(session):
     assert rows(session, "SELECT text FROM tags ORDER BY id") == [("a",), ("b",), ("c",), ("d",)]
 
 
-@pytest.mark.parametrize("event", ["before_flush", "before_insert"])
-def test_event_handler_may_fill_a_column(session, event):
+def test_insert_handler_may_fill_a_column(session):
     def fill(*_):
         tag.text = "filled"
 
-    target = session if event == "before_flush" else Tag
     session.add(tag := Tag())
-    sa.event.listen(target, event, fill)
+    sa.event.listen(Tag, "before_insert", fill)
     try:
         flushed_connection(session)
     finally:
-        sa.event.remove(target, event, fill)
+        sa.event.remove(Tag, "before_insert", fill)
     assert rows(session, "SELECT text FROM tags") == [("filled",)]
+
+
+def test_flush_handler_sees_each_new_object_once(session):
+    seen = []
+    sa.event.listen(session, "before_flush", lambda *_: seen.extend(session.new))
+    session.add_all([tag := Tag(), customer := Customer(name="bob")])
+    flushed_connection(session)
+    assert rows(session, "SELECT name FROM customers") == [("ada",), ("bob",)]
+    tag.text = "new"
+    session.commit()
+    assert seen == [customer, tag]
+
+
+def test_flush_handler_fills_a_waiting_object_in_the_next_flush(session):
+    def fill(*_):
+        for tag in [one for one in session.new if isinstance(one, Tag)]:
+            tag.text = "filled"
+
+    sa.event.listen(session, "before_flush", fill)
+    session.add_all([Tag(), Customer(name="bob")])
+    flushed_connection(session)
+    session.commit()
+    assert rows(session, "SELECT text FROM tags") == [("filled",)]
+
+
+def test_dependant_that_a_flush_handler_adds_waits_too(session):
+    session.add_all([customer := Customer(id=2), Tag(text="new")])
+    sa.event.listen(session, "before_flush", lambda *_: session.add(Invoice(total=2, customer_id=2)), once=True)
+    flushed_connection(session)
+    assert rows(session, "SELECT total FROM invoices") == [(1,)]
+    customer.name = "bob"
+    session.commit()
+    assert rows(session, "SELECT total, customer_id FROM invoices") == [(1, 1), (2, 2)]
 
 
 def test_failed_flush_rolls_back_the_held_objects_too(session):

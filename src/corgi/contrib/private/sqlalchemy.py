@@ -14,6 +14,7 @@ from corgi.contrib.private.checks import require
 
 State = InstanceState[Any]
 Selection = Callable[[Session], set[State]]
+Closure = Callable[[Session, set[State]], set[State]]  # adds the objects that must wait with the given ones
 TESTED = "2.0.30 to 2.1"
 
 
@@ -24,11 +25,11 @@ def check() -> None:
     require("SQLAlchemy", session.identity_map, "_modified", tested=TESTED)
 
 
-def autoflush(session: Session | scoped_session[Any], unfinished: Selection, held_back: Selection) -> None:
+def autoflush(session: Session | scoped_session[Any], unfinished: Selection, held_back: Closure) -> None:
     """Flush a session if a query would: unless autoflush is off, or the caller is an event handler of a flush.
 
-    If it has ``unfinished`` objects, those of ``held_back`` are left for a later flush. They are selected after the
-    application's ``before_flush`` handlers, which may complete an object.
+    If it has ``unfinished`` objects, those of ``held_back`` are left for a later flush. They are hidden from the
+    application's ``before_flush`` handlers too, because one that saw an object twice could publish for it twice.
     """
     given: Session = session() if isinstance(session, scoped_session) else session
     if not hasattr(given, "_autoflush"):  # an application's wrapper needs only ``connection`` and ``commit``
@@ -36,7 +37,7 @@ def autoflush(session: Session | scoped_session[Any], unfinished: Selection, hel
     current = getattr(given._autoflush, "__self__", None)  # the session behind a proxy
     with ExitStack() as listeners:
         if isinstance(current, Session) and current.autoflush and not current._flushing and unfinished(current):
-            _Hidden(current, held_back).listen(listeners)
+            _Hidden(current, held_back).begin(listeners)
         given._autoflush()
 
 
@@ -46,27 +47,35 @@ class _Hidden:
     ``Session.flush(objects)`` would not do: it is deprecated, and also writes the children of those objects.
     """
 
-    def __init__(self, session: Session, select: Selection) -> None:
+    def __init__(self, session: Session, select: Closure) -> None:
         self.session = session
         self.select = select
+        self.held: set[State] = set()
         self.new: dict[State, object] = {}
         self.deleted: dict[State, object] = {}
         self.modified: set[State] = set()
 
-    def listen(self, listeners: ExitStack) -> None:
-        """Hide the objects when the flush begins. Restore them when ``listeners`` closes, or for a rollback."""
-        for name, listener in (("before_flush", self.hide), ("after_rollback", self.restore)):
+    def begin(self, listeners: ExitStack) -> None:
+        """Hide the objects now. Restore them when ``listeners`` closes, or for a rollback."""
+        for name, listener in (("before_flush", self.after_handlers), ("after_rollback", self.restore)):
             event.listen(self.session, name, listener)
             listeners.callback(event.remove, self.session, name, listener)
         listeners.callback(self.restore, self.session)
+        self.hide(self.session)
 
-    def hide(self, session: Session, flush: UOWTransaction, _objects: object) -> None:
-        held = self.select(session)
+    def hide(self, session: Session) -> None:
+        held = self.held = self.select(session, self.held)
         pending = sorted(held & session._new.keys(), key=attrgetter("insert_order"))
         self.new = {state: session._new.pop(state) for state in pending}
         self.deleted = {state: session._deleted.pop(state) for state in held & session._deleted.keys()}
         self.modified = held & session.identity_map._modified
         session.identity_map._modified.difference_update(held)
+
+    def after_handlers(self, session: Session, flush: UOWTransaction, _objects: object) -> None:
+        """Select again, because the application's handlers may have added dependants."""
+        self.restore(session)
+        self.hide(session)
+        held = self.held
         register = flush.register_object
 
         def register_unless_held(state: State, *arguments: Any, **options: Any) -> bool:

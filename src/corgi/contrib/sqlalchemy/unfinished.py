@@ -32,9 +32,9 @@ def unfinished(session: Session) -> set[State]:
     return {state for state, columns in missing.items() if columns}
 
 
-def held_back(session: Session) -> set[State]:
-    """Return the unfinished objects, and the new, changed or deleted ones that must not be written without them."""
-    held = unfinished(session)
+def held_back(session: Session, waiting: set[State]) -> set[State]:
+    """Return the unfinished and the ``waiting`` objects, and all that must not be written without them."""
+    held = unfinished(session) | waiting
     changed = _changed(session)
     dependants = _dependants(changed)
     unvisited = list(held)
