@@ -5,8 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.state.cluster_settings import check_cluster_settings, topic_defaults
+from corgi.state.cluster_settings import available, check_cluster_settings, topic_defaults
 from corgi.state.nodes import Nodes, View, encode_changes, settings_change
 
 STORED = {"retention_ms": "5", "transaction_timeout_max_ms": "7"}
@@ -29,7 +30,14 @@ def test_unfinished_work_and_state_get_no_default_retention(name: str, config: d
 
 @pytest.mark.parametrize(
     ("key", "value"),
-    [("retention_ms", "0"), ("retention_bytes", "1 GB"), ("transaction_timeout_max_ms", "-1"), ("cleanup", None)],
+    [
+        ("retention_ms", "0"),
+        ("retention_bytes", "1 GB"),
+        ("transaction_timeout_max_ms", "-1"),
+        ("cleanup", None),
+        ("offset_expiry_ms", "10080"),  # Kafka's default, which is in minutes
+        ("transactional_id_expiry_ms", "-1"),
+    ],
 )
 def test_an_invalid_setting_is_named(key: str, value: str | None) -> None:
     with pytest.raises(CorgiError, match=key):
@@ -43,3 +51,8 @@ def test_settings_are_encoded_only_while_there_are_any() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(view.encodable()), type=View).settings == STORED
     nodes.commit(view)
     assert len(nodes.stage(encode_changes([settings_change({})], 0)).encodable()) == fields
+
+
+def test_expiries_are_listed_from_their_level_on() -> None:
+    assert "offset_expiry_ms" not in available({}, levels.SHARE_STARTS)
+    assert available({}, levels.EXPIRY_SETTINGS)["offset_expiry_ms"] == "-1"

@@ -717,11 +717,11 @@ async def check_level_8(mq, prefix):
 
 
 async def write_level_9(mq, prefix):
-    """Write the records of level 9, which has none yet."""
+    await mq.nodes.configure(transactional_id_expiry_ms=3_600 * 86_400_000)
 
 
 async def check_level_9(mq, prefix):
-    """Check and use what ``write_level_9`` stored."""
+    assert (await mq.nodes.settings())["transactional_id_expiry_ms"] == 3_600 * 86_400_000
 
 
 WRITERS = {

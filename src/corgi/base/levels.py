@@ -132,6 +132,7 @@ BATCH_CANCELLATION = Level(8)  # one request cancels a batch's jobs, which the r
 SHARE_STARTS = Level(8)  # a share group's start records the partition count, which identifies added partitions
 
 # Level 9, release 0.9.0
+EXPIRY_SETTINGS = Level(9)  # `__meta` holds the expiry of committed offsets and of transactional IDs
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

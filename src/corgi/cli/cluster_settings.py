@@ -15,7 +15,7 @@ Change = Annotated[str, Parameter(help="KEY=VALUE. An empty value selects the de
 
 
 def settings(*changes: Change, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Show or change the default retention of new topics, and the transaction timeout limit of Kafka producers.
+    """Show or change the cluster settings: default retention, the transaction timeout limit, and expiries.
 
     Examples:
 
@@ -23,7 +23,10 @@ def settings(*changes: Change, cluster: ClusterOption = None, output: OutputOpti
 
     corgi cluster settings transaction_timeout_max_ms=3600000
 
-    JSON: {"retention_ms", "retention_bytes", "transaction_timeout_max_ms"}
+    corgi cluster settings offset_expiry_ms=2592000000
+
+    JSON: {"retention_ms", "retention_bytes", "transaction_timeout_max_ms", "offset_expiry_ms",
+    "transactional_id_expiry_ms"}
     """
     wanted: dict[str, str | None] = {}
     for change in changes:

@@ -6,16 +6,16 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from corgi.base.errors import CorgiError
-from corgi.base.limits import BATCH_BYTES_DEFAULT, PARTITIONS_MAX, PRODUCER_IDLE_S, TRANSACTION_IDLE_S
+from corgi.base.limits import BATCH_BYTES_DEFAULT, PARTITIONS_MAX, PRODUCER_IDLE_S
 from corgi.kafka.topic_config import ConfigEntry, Source
 from corgi.kafka.topic_keys import APPLIED, Kind
-from corgi.state.cluster_settings import CLUSTER_SETTINGS, check_cluster_settings, effective
+from corgi.state.cluster_settings import CLUSTER_SETTINGS, OFFSET_EXPIRY, check_cluster_settings, effective
 
 if TYPE_CHECKING:
     from corgi.kafka.context import KafkaContext
 
 
-CLUSTER_KEYS = {setting.kafka_key: name for name, setting in CLUSTER_SETTINGS.items()}
+CLUSTER_KEYS = {setting.kafka_key: name for name, setting in CLUSTER_SETTINGS.items() if setting.kafka_key}
 _NODE_KEYS = {
     "auto.create.topics.enable": "kafka_create_topics",
     "num.partitions": "kafka_partitions",
@@ -40,6 +40,8 @@ def _remedy(key: str) -> str:
     if key in CLUSTER_KEYS:
         command = f"corgi cluster settings {CLUSTER_KEYS[key]}=VALUE"
         return f"{key} applies to all nodes: set it with --entity-default, or run: {command}"
+    if key == "offsets.retention.minutes":
+        return f"to let offsets expire, run: corgi cluster settings {OFFSET_EXPIRY}=MILLISECONDS"
     if key in _NODE_KEYS:
         return f"to change {key}, set {_NODE_KEYS[key]} in the node's configuration file and restart the node"
     if key in _TOPIC_KEYS:
@@ -56,7 +58,7 @@ def cluster_entries(context: KafkaContext, *, of_node: bool = False) -> list[Con
             Kind.LONG, one.what,
         )
         for name, one in CLUSTER_SETTINGS.items()
-        if of_node or name in stored
+        if one.kafka_key and (of_node or name in stored)
     ]  # fmt: skip
 
 
@@ -90,7 +92,6 @@ def broker_entries(context: KafkaContext, listener: str) -> list[ConfigEntry]:
         ("log.retention.hours", "-1", Kind.INT, "see log.retention.ms"),
         ("max.partitions.per.topic", str(PARTITIONS_MAX), Kind.INT, "the partition limit of a topic"),
         ("producer.id.expiration.ms", _ms(PRODUCER_IDLE_S), Kind.INT, "when an idle producer id expires"),
-        ("transactional.id.expiration.ms", _ms(TRANSACTION_IDLE_S), Kind.INT, "when an idle id expires"),
         ("message.max.bytes", str(BATCH_BYTES_DEFAULT), Kind.INT, "the default batch size limit"),
     )
     found = {

@@ -48,7 +48,7 @@ from corgi.broker.service.host import ServiceHost, replicas_of
 from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, failure_of, write
-from corgi.state.cluster_settings import check_cluster_settings, effective
+from corgi.state.cluster_settings import CLUSTER_SETTINGS, available, check_cluster_settings
 from corgi.state.nodes import (
     Change,
     GroupPlacement,
@@ -141,7 +141,7 @@ class MembershipRequests(Service):
         self._movers.plan(self._recorded(view), planned.resolve, message.drain)
         plan = await planned
         listed = explained(self._listed(view, plan), plan, self._movers.loads.of)
-        return replace(listed, settings=effective(view.settings))
+        return replace(listed, settings=available(view.settings, self._host.meta.level))
 
     @handles(InviteNode, permission=on_cluster(Operation.ALTER), audit=rules.audit_invite)
     async def _invite(self, client: ClientSession, message: InviteNode) -> NodesReply:
@@ -290,6 +290,8 @@ class MembershipRequests(Service):
         def make(view: View) -> list[Change]:
             levels.require(self._host.meta.level, self._rising_to(), levels.CLUSTER_SETTINGS, "cluster settings")
             check_cluster_settings(message.changes)
+            for key in message.changes:
+                levels.require(self._host.meta.level, self._rising_to(), CLUSTER_SETTINGS[key].level, key)
             merged = {**view.settings, **message.changes}
             return [settings_change({key: value for key, value in sorted(merged.items()) if value is not None})]
 

@@ -292,7 +292,9 @@ class Nodes:
 
         Args:
             **settings: `retention_ms` and `retention_bytes` are the defaults of new topics.
-                `transaction_timeout_max_ms` limits the transaction timeout of Kafka producers. None selects a default.
+                `transaction_timeout_max_ms` limits the transaction timeout of Kafka producers.
+                `offset_expiry_ms` and `transactional_id_expiry_ms`, which need feature level 9, say when idle
+                consumer groups and transactional IDs are deleted. None selects a default.
         """
         changes = {key: None if value is None else str(value) for key, value in settings.items()}
         await ask_for(self._shell, ConfigureCluster(changes), NodesReply)
