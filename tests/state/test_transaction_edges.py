@@ -131,9 +131,9 @@ def test_aborted_ranges_match_a_list() -> None:
         assert [at for at in range(11) if found.hides(1, at)] == hidden
 
 
-def store(records: TransactionRecords, *pairs: tuple[bytes | None, bytes | None], codec: str = "none") -> str:
+def store(records: TransactionRecords, *pairs, codec: str = "none", level: int = levels.FIRST) -> str:
     try:
-        records.commit(records.stage(encode_batch([(*pair, (), 0) for pair in pairs], codec=codec), 0, 0))
+        records.commit(records.stage(encode_batch([(*pair, (), 0) for pair in pairs], codec=codec), 0, 0, level))
     except CorgiError as error:
         return error.code
     return "ok"
@@ -150,9 +150,21 @@ def test_full_record_table_accepts_what_does_not_grow(monkeypatch: pytest.Monkey
     assert (records.bytes, list(records.changed)) == (3, [b"ta", b"pb"])
 
 
+def test_ids_and_prepared_messages_have_separate_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transaction_records, "RECORDS_MAX", 1)
+    monkeypatch.setattr(transaction_records, "BYTES_MAX", 4)
+    monkeypatch.setattr(transaction_records, "IDS_MAX", 2)
+    records = TransactionRecords()
+    keys = (b"ta", b"pa", b"pb", b"tb", b"tc", b"ta")
+    outcomes = [store(records, (key, b"123"), level=levels.SEPARATE_IDS) for key in keys]
+    assert outcomes == ["ok", "ok", "overloaded", "ok", "overloaded", "ok"]
+    assert store(records, (b"pa", bytes(5)), level=levels.SEPARATE_IDS) == "overloaded"
+    assert (list(records.id_keys), records.prepared_count, records.prepared_bytes) == ([b"tb", b"ta"], 1, 3)
+
+
 def test_record_keys_are_validated() -> None:
     records = TransactionRecords()
     for key in (None, b"t", b"xa", b"t" * (NAME_BYTES_MAX + 1)):
         assert store(records, (key, b"")) == "invalid-argument"
     assert store(records, (b"ta", bytes(1_000)), codec="gzip") == "corrupt-batch"
-    assert records.stage(encode_record(b"t" * NAME_BYTES_MAX, b"", 0), 0, 0)
+    assert records.stage(encode_record(b"t" * NAME_BYTES_MAX, b"", 0), 0, 0, levels.NEWEST)

@@ -133,6 +133,8 @@ SHARE_STARTS = Level(8)  # a share group's start records the partition count, wh
 
 # Level 9, release 0.9.0
 EXPIRY_SETTINGS = Level(9)  # `__meta` holds the expiry of committed offsets and of transactional IDs
+SEPARATE_IDS = Level(9)  # transactional IDs and prepared messages have separate limits
+PARTITIONERS = Level(9)  # a topic can have a partitioner
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

@@ -44,7 +44,9 @@ _PROCESS_LOCAL = frozenset(
     | {"_families", "eventful", "partitions_by_group", "was_change"}
 )
 _COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands
-_DERIVED = frozenset({"_full_bytes", "measured", "settings", "filters", "deletion_fences"})  # caches and indexes
+_DERIVED = frozenset(  # caches and indexes
+    {"_full_bytes", "measured", "settings", "filters", "deletion_fences", "id_keys", "prepared_bytes"}
+)
 _OMITTED = _PROCESS_LOCAL | _COMPARED_SEPARATELY | _DERIVED
 _OMITTED_IF_EMPTY = frozenset({"deleted_names"})  # so that the states of earlier releases keep their fingerprints
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant

@@ -541,7 +541,7 @@ class GroupState:
 
     def _change_transactions(self, batch: Buffer, base_offset: Offset) -> Undo:
         records = self.transaction_records
-        before = records.commit(records.stage(batch, base_offset, self.elapsed_ms))
+        before = records.commit(records.stage(batch, base_offset, self.elapsed_ms, self.level))
         return lambda: records.commit(before)
 
     def _change_timers(self, batch: Buffer, base_offset: Offset) -> Undo:

@@ -27,8 +27,7 @@ def set_time_back(state: GroupState, log_time_ms: int) -> None:
             state.cursors.put(key, cursor._replace(log_time_ms=log_time_ms))
     state.timers.set_time_back(log_time_ms)
     state.retry_horizon = RetryHorizon()
-    for fence in state.transactions.fences.values():
-        fence.log_time_ms = min(fence.log_time_ms, log_time_ms)
+    state.transactions.set_time_back(log_time_ms)
     records = state.transaction_records
     late_records = [(key, record) for key, record in records.by_key.items() if record.log_time_ms > log_time_ms]
     records.commit({key: record._replace(log_time_ms=log_time_ms) for key, record in late_records})

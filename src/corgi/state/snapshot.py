@@ -90,7 +90,7 @@ class Scalars(NamedTuple):
     schedules: list[Schedule]
     consumer_groups: list[tuple[str, StoredGroup]]
     producer_names: list[tuple[bytes, str]]
-    fences: list[StoredFence]
+    fences: Iterator[StoredFence]
     records: list[tuple[bytes, StoredRecord]]
     aborted: list[tuple[TopicId, int, list[Aborted]]]
     queue_transactions: CapturedQueueTransactions
@@ -136,7 +136,7 @@ class Capture:
             list(machine.schedules.by_key.values()),
             list(machine.consumer_groups.by_name.items()),
             list(machine.producer_names.by_producer.items()),
-            list(machine.transactions.stored()),
+            machine.transactions.stored(),
             list(machine.transaction_records.by_key.items()),
             [
                 (log.topic, log.partition, log.transactions.aborted())
@@ -263,8 +263,8 @@ def _name_sections(names: list[tuple[bytes, str]]) -> Iterator[Section]:
 
 
 def _transaction_sections(scalars: Scalars) -> Iterator[Section]:
-    for first in range(0, len(scalars.fences), PIECE):
-        yield SectionKind.TRANSACTIONS, [_encode(TransactionsSection(scalars.fences[first : first + PIECE]))]
+    while fences := list(islice(scalars.fences, PIECE)):
+        yield SectionKind.TRANSACTIONS, [_encode(TransactionsSection(fences))]
     for record in scalars.records:
         yield SectionKind.TRANSACTIONS, [_encode(TransactionsSection((), [record]))]
     for topic, partition, aborted in scalars.aborted:

@@ -23,19 +23,22 @@ Invariant: this node has at most one such command per group in flight, and it ex
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from itertools import islice
 
 from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.base.levels import Level
-from corgi.base.limits import PRODUCER_IDLE_S, TRANSACTION_IDLE_S
+from corgi.base.limits import PRODUCER_IDLE_S
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
+from corgi.state.cluster_settings import transactional_id_expiry_ms
 from corgi.state.commands import encode_producers_expired
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
+from corgi.state.transactions import Fence
 
 LEVEL = Level(2)
 SCANS_PER_IDLE = 1_000  # scans per idle period: one every 86 seconds by default
@@ -43,8 +46,11 @@ EVEN_PART = 0.01  # the fraction of the idle period for which the date must run 
 SPOOL_IDLE_FACTOR = 30  # idle periods for which producers are kept while a spool may be waiting
 DRAIN_PART = 1 / 24  # the fraction of the idle period in which a node that has returned drains its spool
 FORGOTTEN_MAX = 1_000  # per command
+FENCES_KEPT = 250_000  # per Paxos group; the oldest beyond this last only as long as an idle producer
 MORE_S = 1.0  # delay before the next command if more are left
 SUBMIT_TIMEOUT_S = 5.0
+SAMPLE_STRIDE = 16  # the age of the surplus fences is estimated from every so many
+FENCES_PER_STEP = 10_000
 PRODUCERS_PER_ITEM = 16  # scanning this many producers counts as one item of a step
 
 assert EVEN_PART * PRODUCER_IDLE_S > 600  # the longest that a node or a client retries
@@ -102,9 +108,7 @@ class ProducerExpiry(Service):
             return len(log.producers) // PRODUCERS_PER_ITEM
 
         yield from in_steps(list(machine.partitions.values()), collect)
-        unfenced_since_ms = now_ms - int(max(TRANSACTION_IDLE_S, self._host.options.producer_idle_s) * 1000)
-        fences = machine.transactions.fences.items()
-        silent += [one for one, fence in fences if not fence.open and fence.log_time_ms < unfenced_since_ms]
+        unfenced_since_ms = yield from self._scan_fences(machine.transactions.fences.copy(), now_ms, silent)
         if not silent or not group.replica.leading:
             self._busy.discard(group.id)
             return
@@ -121,3 +125,21 @@ class ProducerExpiry(Service):
         body = encode_producers_expired(below, max(idle_since_ms, 0), max(unfenced_since_ms, 0))
         kind = CommandKind.PRODUCERS_EXPIRED
         self._host.submit(group.id, kind, body, done, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True)
+
+    def _scan_fences(self, fences: dict[int, Fence], now_ms: int, silent: list[int]) -> Generator[None, None, int]:
+        """Add the producers whose fences have expired to ``silent``, and return the time before which fences expire.
+
+        A fence lasts as long as a transactional ID, and at least as long as an idle producer.
+        """
+        latest_ms = now_ms - int(self._host.options.producer_idle_s * 1000)
+        since_ms = now_ms - transactional_id_expiry_ms(self._host.meta.nodes.view.settings)
+        surplus = len(fences) - FENCES_KEPT
+        if surplus > 0:
+            times_ms = sorted([fence.log_time_ms for fence in islice(fences.values(), 0, None, SAMPLE_STRIDE)])
+            since_ms = max(since_ms, times_ms[(surplus - 1) // SAMPLE_STRIDE] + 1)
+        since_ms = min(since_ms, latest_ms)
+        remaining = iter(fences.items())
+        while some := list(islice(remaining, FENCES_PER_STEP)):
+            silent += [one for one, fence in some if not fence.open and fence.log_time_ms < since_ms]
+            yield
+        return since_ms

@@ -15,34 +15,31 @@ becomes done, or open again, only after its markers are applied.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
-from itertools import islice
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
-from corgi.base.limits import TRANSACTION_IDLE_S
 from corgi.base.ports import ClientSession
 from corgi.base.wake import NO_WAKE
 from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.shared_operations import SharedOperations
+from corgi.broker.transactions.expiry import IdExpiry
 from corgi.broker.transactions.in_doubt import InDoubt, write_marker
 from corgi.broker.transactions.queries import DECIDED, NamedState, Names
 from corgi.broker.transactions.record_format import NEXT, Phase, TransactionState, decode, done, encode, key_of
 from corgi.broker.transactions.records import Records, unless_overtaken
-from corgi.state.transaction_records import TRANSACTION, StoredRecord
+from corgi.state.transaction_records import TRANSACTION
 from corgi.state.transaction_rules import EPOCH_MAX, encode_marker
 
 SCAN_S = 0.25  # how often a leader checks for overdue transactions
 NEXT_S = 0.050  # how long to wait for the next transaction before writing that the last one is done
 ABANDONED_MS = 1_000  # the leader also writes the markers of a decision this old
 SUBMIT_TIMEOUT_S = 5.0
-IDLE_MS = int(TRANSACTION_IDLE_S * 1000)  # names that are idle for this long are deleted
-EXPIRED_PER_SCAN = 200
 
 
 _replace = msgspec.structs.replace
@@ -78,7 +75,7 @@ class Decisions:
         self._phase_since: dict[bytes, tuple[tuple[int, int, int], float]] = {}  # the last phase seen, and since when
         self.wake = NO_WAKE
         self._scan_at = host.clock.now()
-        self._idle: dict[GroupId, Iterator[tuple[bytes, StoredRecord]]] = {}
+        self._expiry = IdExpiry(host, self.records)
         self._watch = host.changes.watch()
         self._in_doubt = InDoubt(host, queries, self)
         self._running: set[GroupId] = set()  # groups in which transactions may be open
@@ -197,6 +194,7 @@ class Decisions:
         self._finishing.clear()
         self._aborting.clear()
         self._in_doubt.discard()
+        self._expiry.discard()
 
     def opened(self, group: GroupId) -> None:
         """Note that ``group`` has open transactions."""
@@ -215,13 +213,10 @@ class Decisions:
             return
         self._scan_at = now + SCAN_S
         for group in self._watch.select(self._has_records):
-            if group.replica.leading:
-                now_ms = self._host.elapsed_ms(group.id)
-                for key, decided in list(self.live[group.id].items()):
-                    self._check_overdue(group, key, decided, now_ms, self._waited_ms(key, decided, now))
-                self._expire(group, now_ms)
-            else:
-                self._idle.pop(group.id, None)
+            now_ms = self._host.elapsed_ms(group.id)
+            for key, decided in list(self.live[group.id].items()):
+                self._check_overdue(group, key, decided, now_ms, self._waited_ms(key, decided, now))
+            self._expiry.check(group)
         if self._running:
             here = [live for number, live in self.live.items() if self._host.groups[number].is_serving]
             known = {record.producer_id for live in here for record in live.values()}
@@ -232,8 +227,8 @@ class Decisions:
                     self._running.discard(running)
 
     def _has_records(self, group: PaxosGroup) -> bool:
-        """Return whether this node leads a group with transaction records, or has an unfinished scan of it."""
-        return group.id in self._idle or (bool(group.machine.transaction_records.by_key) and group.replica.leading)
+        """Return whether this node leads a group with transaction records."""
+        return bool(group.machine.transaction_records.by_key) and group.replica.leading
 
     def _close(self, now: float) -> None:
         """Mark records as done if no further transaction followed within ``NEXT_S``."""
@@ -280,18 +275,3 @@ class Decisions:
         aborted = _replace(record, state=Phase.ABORT, epoch=epoch, timed_out=True)
         await self.write(name, record, aborted, SUBMIT_TIMEOUT_S)
         await self.finish(name, SUBMIT_TIMEOUT_S)
-
-    def _expire(self, group: PaxosGroup, now_ms: int) -> None:
-        """Delete the records of names that have been idle for long, a few per call."""
-        records = group.machine.transaction_records
-        round_ = self._idle.get(group.id)
-        if round_ is None:
-            round_ = self._idle[group.id] = iter(list(records.by_key.items()))
-        scanned = 0
-        for key, stored in islice(round_, EXPIRED_PER_SCAN):
-            scanned += 1
-            is_idle = key[:1] == TRANSACTION and now_ms - stored.log_time_ms > IDLE_MS
-            if is_idle and decode(stored.body).state == Phase.DONE:  # after a start, ``live`` may not be filled yet
-                self._host.driver.spawn(self.records.replace(key[1:].decode(), stored.version, None, SUBMIT_TIMEOUT_S))
-        if scanned < EXPIRED_PER_SCAN:
-            del self._idle[group.id]

@@ -59,10 +59,11 @@ def number_of(record: TransactionState, message: Request) -> int:
 def still_owns_name(record: TransactionState | None, mine: tuple[int, int]) -> bool:
     """Return whether no other producer took the name after ``mine``.
 
-    An epoch that was raised by a timeout, by the end of a transaction or at its own request does not count.
+    An epoch that was raised by a timeout, by the end of a transaction or at its own request does not count. A name
+    without a record has expired, and its producer may continue with a new ID, as in Kafka (KIP-360).
     """
     if record is None:
-        return False
+        return True
     if mine in ((record.producer_id, record.epoch), record.ended_by, record.resumed_by):
         return True
     return has_timed_out(record, mine)

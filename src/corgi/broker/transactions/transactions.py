@@ -107,7 +107,8 @@ class Transactions:
                 await unless_overtaken(decisions.finish(name, attempts.remaining_s))
             elif record is not None and resumed_by and record.resumed_by == resumed_by and record.epoch < EPOCH_MAX:
                 if attempts.current:  # the record is written, but an earlier attempt may have failed before the fence
-                    await self.fencing.fence(name, _fence_of(resumed_by, record), attempts.remaining_s)
+                    if record.number:  # a name's first record has no predecessor, whichever ID the client has named
+                        await self.fencing.fence(name, _fence_of(resumed_by, record), attempts.remaining_s)
                     self._names.note(record.producer_id, record.epoch, client)
                     return record
                 await attempts.refresh()
