@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from corgi.base.command import Buffer
-from corgi.base.murmur2 import KeyedPartitions
+from corgi.base.partitioners import KeyedPartitions
 from corgi.base.records import decode_batch, encode_batch
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.links import Address, Done
@@ -169,11 +169,11 @@ async def keys() -> None:
     fresh = [b"key-%09d" % number for number in range(count)]
 
     async def hash_fresh() -> None:
-        partitions = KeyedPartitions(12)
+        partitions = KeyedPartitions(12, "murmur2")
         for key in fresh:
             partitions[key]
 
-    partitions = KeyedPartitions(12)
+    partitions = KeyedPartitions(12, "murmur2")
 
     async def look_up() -> None:
         for key in fresh:

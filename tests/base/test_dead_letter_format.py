@@ -17,7 +17,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.letter_topics import route_letter
 from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
-from corgi.base.murmur2 import partition_of
+from corgi.base.partitioners import partition_of
 from corgi.base.records import RecordFields, decode_batch, encode_batch
 from corgi.base.topic_names import check_topic_name
 from corgi.base.topic_settings import ParsedSettings
@@ -139,7 +139,9 @@ def test_a_letter_adapts_to_a_topic_that_an_operator_created() -> None:
     keyless = letter_of(None, b"v")
     assert route_letter(keyless, 5, 8, ParsedSettings.of({})) == (5, keyless)
     assert route_letter(keyless, 5, 8, ParsedSettings.of({"cleanup": "compact"})) == (5, letter_of(b"", b"v"))
-    assert route_letter(letter_of(b"k", b"v"), 5, 3, ParsedSettings.of({"queues": "true"}))[0] == partition_of(b"k", 3)
+    assert route_letter(letter_of(b"k", b"v"), 5, 3, ParsedSettings.of({"queues": "true"}))[0] == partition_of(
+        b"k", 3, "murmur2"
+    )
 
 
 def test_only_letter_topics_at_level_3_get_the_larger_limit() -> None:

@@ -13,7 +13,7 @@ import uvloop
 
 import corgi
 from corgi import CorgiError, Message
-from corgi.base.murmur2 import partition_of
+from corgi.base.partitioners import partition_of
 from waiting import PATIENCE_S, eventually
 
 
@@ -40,7 +40,7 @@ async def test_receipt_points_to_the_stored_message(mq: corgi.Corgi, name: str) 
     await mq.topics.create(name, partitions=3)
     before = datetime.now(UTC) - timedelta(milliseconds=1)
     receipt = await mq.publish(name, b"value", key="key", headers={"h": b"1", "n": None})
-    assert (receipt.topic, receipt.partition, receipt.offset) == (name, partition_of(b"key", 3), 0)
+    assert (receipt.topic, receipt.partition, receipt.offset) == (name, partition_of(b"key", 3, "murmur2"), 0)
     assert before <= receipt.time <= datetime.now(UTC)
     [message] = await read(mq.subscribe(name, start="earliest"), 1)
     assert (message.topic, message.partition, message.offset) == (name, receipt.partition, 0)
@@ -132,7 +132,7 @@ async def test_acks_leader_and_none_return_no_offset(mq: corgi.Corgi, name: str)
 
 async def test_publish_many_honours_the_partition_only_of_new_messages(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=3)
-    keyed = partition_of(b"k", 3)
+    keyed = partition_of(b"k", 3, "murmur2")
     other = (keyed + 1) % 3
     made = corgi.Message(partition=other, key=b"k", value=b"1")
     outcomes = await mq.publish_many(name, [made, corgi.Message(key=b"k", value=b"2"), corgi.Message(partition=3)])
@@ -180,7 +180,7 @@ async def test_items_may_be_pairs_messages_text_and_generators(mq: corgi.Corgi, 
     messages = await read(mq.subscribe(name, start="earliest"), 19)
     for message in messages:
         if message.key is not None:
-            assert message.partition == partition_of(message.key, 5)
+            assert message.partition == partition_of(message.key, 5, "murmur2")
     [copied] = [message for message in messages if message.key == b"m"]
     assert (copied.value, copied.headers, copied.timestamp) == (b"message", (("h", b"1"),), 5)
 

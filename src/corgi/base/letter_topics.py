@@ -16,8 +16,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from corgi.base.dead_letters import dead_topic, holds_letters, owners_of
-from corgi.base.murmur2 import partition_of
 from corgi.base.offset_ranges import Range, Ranges, committed, difference
+from corgi.base.partitioners import partition_of
 from corgi.base.records import RecordFields
 from corgi.base.topic_settings import ParsedSettings
 
@@ -71,7 +71,7 @@ def route_letter(
     key, value, headers, timestamp = fields
     if key is None and (settings.queues or settings.compacted):
         key = b""
-    target = partition_of(key or b"", partitions) if settings.queues else partition % partitions
+    target = partition_of(key or b"", partitions, settings.partitioner) if settings.queues else partition % partitions
     return target, (key, value, headers, timestamp)
 
 

@@ -1,4 +1,4 @@
-"""The murmur2 key partitioner, identical to that of Kafka's Java client."""
+"""The hash murmur2 of Kafka's Java client, and the slices of a partition. Partitions are in ``partitioners``."""
 
 from __future__ import annotations
 
@@ -25,27 +25,6 @@ def murmur2(data: bytes) -> int:
         value = (value ^ int.from_bytes(data[-rest:], "little")) * _M & _MASK
     value = (value ^ value >> 13) * _M & _MASK
     return value ^ value >> 15
-
-
-def partition_of(key: bytes, partitions: int) -> int:
-    """Return the partition for a record with this key."""
-    return (murmur2(key) & 0x7FFF_FFFF) % partitions
-
-
-class KeyedPartitions(dict[bytes, int]):
-    """A mapping from key to partition that caches recently used keys."""
-
-    __slots__ = ("count",)
-
-    def __init__(self, count: int) -> None:
-        super().__init__()
-        self.count = count
-
-    def __missing__(self, key: bytes) -> int:
-        if len(self) >= CACHED_KEYS_MAX:
-            self.clear()
-        partition = self[bytes(key)] = 0 if self.count == 1 else partition_of(key, self.count)
-        return partition
 
 
 def slice_of(key: bytes | None, offset: int, slices: int) -> int:

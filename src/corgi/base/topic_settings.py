@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple, TypeVar
 
-from corgi.base import handover, levels, mirrors
+from corgi.base import handover, levels, mirrors, partitioners
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
 from corgi.base.levels import Level
@@ -178,6 +178,10 @@ class ParsedSettings:
             "the groups that must settle a record before cleanup.policy=settled deletes it"))
     queues: bool = _setting(
         False, Flag(), "Whether each key is a queue; see ``mq.queue``.", level=levels.QUEUES, fixed=True)
+    partitioner: str = _setting(
+        partitioners.DEFAULT, OneOf(*partitioners.PARTITIONERS),
+        'The hash that gives a key\'s partition: "murmur2" as in Java, "crc32" as in librdkafka, "fnv1a" as in sarama.',
+        level=levels.PARTITIONERS, fixed=True)
     keyless: bool | None = _setting(
         None, Flag(),
         "With queues, accept messages without a key. This is the default only for a topic with priorities.",

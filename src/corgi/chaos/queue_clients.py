@@ -13,9 +13,10 @@ from typing import Any, Literal
 
 from msgspec import structs
 
+from corgi.base import partitioners
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
-from corgi.base.murmur2 import partition_of
+from corgi.base.partitioners import partition_of
 from corgi.chaos.recorder import Recorder
 from corgi.chaos.work import REQUEST_TIMEOUT_S, Client, Job
 from corgi.chaos.workers import SESSION, ExactlyOnce, Worker
@@ -65,7 +66,7 @@ class QueueProducer(Client):
     async def _send(self, mq: Corgi, name: str) -> None:
         job, chance = self._job, self._chance
         key = f"q{int(QUEUES * chance.random() ** 2)}"
-        partition = partition_of(key.encode(), job.partitions)
+        partition = partition_of(key.encode(), job.partitions, partitioners.DEFAULT)
         later_s = chance.random() ** 2 * LATER_S if chance.random() < LATER else 0.0
         now = time.monotonic()
         send = SendLine(job.name, job.topic, partition, (name,), now, OPEN, key=key)

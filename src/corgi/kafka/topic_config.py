@@ -1,6 +1,6 @@
 """The mapping between Kafka's topic configuration keys and Corgi's topic settings.
 
-The keys are listed in ``kafka.topic_keys``. DURABILITY and QUEUES can be set only when a topic is created.
+The keys are listed in ``kafka.topic_keys``. DURABILITY, QUEUES and PARTITIONER are fixed at creation.
 
 Invariant: the reported configuration of a topic is true.
 """
@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import NamedTuple
 
-from corgi.base import levels
+from corgi.base import levels, partitioners
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
 from corgi.base.setting_values import UNLIMITED
@@ -75,7 +75,8 @@ class Verdict(NamedTuple):
 
 DURABILITY = "corgi.durability"
 QUEUES = "corgi.queues"
-_OWN = {DURABILITY: "durability", QUEUES: "queues"}  # keys that Kafka does not have
+PARTITIONER = "corgi.partitioner"
+_OWN = {DURABILITY: "durability", QUEUES: "queues", PARTITIONER: "partitioner"}  # keys that Kafka does not have
 _LAZY = {"flush.messages": INT64, "flush.ms": "1000"}  # as reported for durability=memory
 _UNSTORED_DEFAULTS = Level(3)  # for settings of this level or later, the default value means "unset"
 _BY_SETTING = {applied.setting: key for key, applied in APPLIED.items()}
@@ -134,6 +135,10 @@ class TopicKeys:
         actual = "true" if ParsedSettings.of(config).queues else "false"
         what = "whether all records with one key are a queue; chosen when the topic is created"
         found.append(ConfigEntry(QUEUES, actual, read_only=True, source=source, kind=Kind.BOOLEAN, what=what))
+        source = Source.TOPIC if "partitioner" in config else Source.DEFAULT
+        actual = ParsedSettings.of(config).partitioner
+        what = "murmur2, crc32 or fnv1a: the hash that gives a key's partition; chosen when the topic is created"
+        found.append(ConfigEntry(PARTITIONER, actual, read_only=True, source=source, kind=Kind.STRING, what=what))
         return sorted(found, key=lambda one: one.key)
 
     def settings(self, wanted: Mapping[str, str | None], level: Level = levels.NEWEST) -> dict[str, str | None]:
@@ -154,6 +159,8 @@ class TopicKeys:
                 if text == applied.default and TABLE[applied.setting].level >= _UNSTORED_DEFAULTS:
                     text = None  # tools send back the default that they were shown, at every feature level
                 found.update(_checked(key, applied.setting, text))
+            elif key == PARTITIONER and value == partitioners.DEFAULT and level < levels.PARTITIONERS:
+                continue  # tools send back the default that they were shown
             elif key in _OWN:
                 found.update(_checked(key, _OWN[key], value))
             else:

@@ -19,8 +19,9 @@ from corgi.base.limits import FRAME_BYTES_MAX, PARTITIONS_MAX
 from corgi.base.topic_settings import ParsedSettings
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
 
-NATIVE_VERSION = 2
+NATIVE_VERSION = 3
 LIMITS_VERSION = 2  # the first version whose clients know the too-many-* errors
+PARTITIONERS_VERSION = 3  # the first version whose clients follow a topic's partitioner
 REPLY_OFFSET = 128  # between the types of a request and of its reply
 USUAL_REPLY = 0
 FOLLOWING_DELETIONS_MAX = 16
@@ -85,7 +86,7 @@ class Produce(WireRequest, frozen=True, array_like=True, gc=False):
     Attributes:
         acks: 0 for no response, 1 for the leader's disk, 2 for a quorum.
         batches: (topic id, partition, length) of each batch in the payload.
-        placed: The client partitioned keyed records with murmur2, so the node need not verify that.
+        placed: The client partitioned keyed records with the topic's partitioner, so the node need not verify that.
         admitted: ``max_bytes`` does not apply to transactional batches, because their transaction has already written
             to the topic or consumes from it.
         results: The memory limit does not apply to transactional batches, because their transaction drains a backlog.

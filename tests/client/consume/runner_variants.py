@@ -13,7 +13,7 @@ import sqlalchemy as sa
 
 import corgi
 from corgi.base.dead_letters import dead_topic
-from corgi.base.murmur2 import partition_of
+from corgi.base.partitioners import partition_of
 from corgi.client.consume.store import HandlerFailedError, LocalUnit
 from corgi.contrib.sqlalchemy import Database
 from waiting import eventually
@@ -21,7 +21,7 @@ from waiting import eventually
 PARTITIONS = 4
 # One key for each partition. A database orders by partition, so only these keys are independent on every source.
 KEYS = [
-    next(key for key in (b"key-%d" % n for n in range(100)) if partition_of(key, PARTITIONS) == partition)
+    next(key for key in (b"key-%d" % n for n in range(100)) if partition_of(key, PARTITIONS, "murmur2") == partition)
     for partition in range(PARTITIONS)
 ]
 BROKER_VARIANTS = [f"{source}-{api}" for source in ("partitions", "queues") for api in ("async", "threads", "sync")]

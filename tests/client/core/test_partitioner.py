@@ -1,13 +1,18 @@
-"""Partition selection, which must match Kafka's Java client."""
+"""Partition selection, which must match Kafka's clients."""
 
 from __future__ import annotations
+
+import re
+from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base import murmur2 as partitioner
-from corgi.base.murmur2 import KeyedPartitions, murmur2, partition_of
+import corgi
+from corgi.base import partitioners
+from corgi.base.murmur2 import murmur2
+from corgi.base.partitioners import DEFAULT, KeyedPartitions, partition_of
 
 
 # From org.apache.kafka.common.utils.UtilsTest.testMurmur2, as Java's signed integers.
@@ -54,14 +59,37 @@ def test_fast_hash_matches_the_reference(data: bytes) -> None:
 
 @given(st.binary(max_size=40), st.integers(1, 10_000))
 def test_the_sign_bit_is_dropped_before_the_remainder(key: bytes, partitions: int) -> None:
-    assert partition_of(key, partitions) == (slow_murmur2(key) & 0x7FFFFFFF) % partitions
+    assert partition_of(key, partitions, DEFAULT) == (slow_murmur2(key) & 0x7FFFFFFF) % partitions
 
 
 def test_remembered_keys_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partitioner, "CACHED_KEYS_MAX", 10)
-    partitions = KeyedPartitions(7)
+    monkeypatch.setattr(partitioners, "CACHED_KEYS_MAX", 10)
+    partitions = KeyedPartitions(7, DEFAULT)
     for number in range(100):
         key = b"%d" % number
-        assert partitions[key] == partition_of(key, 7)
-        assert partitions[key] == partition_of(key, 7)
+        assert partitions[key] == partition_of(key, 7, DEFAULT)
+        assert partitions[key] == partition_of(key, 7, DEFAULT)
         assert len(partitions) <= 10
+
+
+# The partitions of the keys below among 7, 12 and 1,000, as librdkafka's and sarama's default partitioners chose them.
+KEYS = (b"ada", b"grace", b"order-1042", "größe".encode(), b"\xff\x00\x80", b"k" * 300)
+CHOSEN = {
+    "crc32": [[1, 4, 1, 3, 0, 6], [0, 3, 11, 5, 11, 5], [152, 803, 303, 153, 527, 713]],
+    "fnv1a": [[3, 5, 3, 6, 2, 4], [7, 9, 5, 2, 10, 7], [163, 669, 769, 382, 802, 223]],
+}
+
+
+@pytest.mark.parametrize("name", CHOSEN)
+def test_partitions_match_the_real_clients(name: str) -> None:
+    assert [[KeyedPartitions(count, name)[key] for key in KEYS] for count in (7, 12, 1000)] == CHOSEN[name]
+
+
+def test_no_other_module_places_keys_by_murmur2() -> None:
+    """Slices and the lanes of an outbox use that hash for every topic. Partitions follow the topic's setting."""
+    root = Path(corgi.__file__).parent
+    texts = {str(path.relative_to(root)): path.read_text(encoding="utf-8") for path in root.rglob("*.py")}
+    hashing = {name for name, text in texts.items() if re.search(r"\bmurmur2\(", text)}
+    assert hashing == {"base/murmur2.py", "base/partitioners.py", "contrib/stored_outbox/rows.py"}
+    assuming = re.compile(r'(partition_of|KeyedPartitions)\(.*(DEFAULT|"murmur2")')
+    assert {name.partition("/")[0] for name, text in texts.items() if assuming.search(text)} <= {"sim", "chaos"}

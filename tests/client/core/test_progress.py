@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base.murmur2 import partition_of, slice_of
+from corgi.base.murmur2 import slice_of
+from corgi.base.partitioners import partition_of
 from corgi.client.core.lanes import Lanes
 from corgi.client.core.progress import RANGES_MAX, Progress
 from corgi.client.core.slices import KeyedSlices
@@ -163,7 +164,7 @@ def test_lanes_admit_one_message_per_key_in_order(keys: list[int], chance: objec
 
 
 def test_slices_spread_the_keys_of_one_partition() -> None:
-    keys = [key for n in range(4_000) if partition_of(key := b"key-%d" % n, 4) == 1]
+    keys = [key for n in range(4_000) if partition_of(key := b"key-%d" % n, 4, "murmur2") == 1]
     sizes = [0] * 16
     slices = KeyedSlices(16)
     for key in keys:

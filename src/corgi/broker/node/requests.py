@@ -17,6 +17,7 @@ from corgi.broker.node.handlers import handlers_of
 from corgi.broker.node.hooks import Hook, overrides
 from corgi.broker.node.supervisor import Supervisor
 from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.older_clients import KEYED_REQUESTS
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.scopes import Kind, Scope, Subject, is_refusal
 from corgi.broker.service.service import Service
@@ -54,6 +55,7 @@ class Requests:
     ) -> None:
         """``services`` lists each service before those that build on it. ``counters`` are the node's."""
         self._host = host
+        self._router = router
         self._scopes = host.scopes
         self._supervisor = supervisor
         self._counters = counters
@@ -96,6 +98,8 @@ class Requests:
                     return
                 message, payload = permitted
             self._counts[kind] = self._counts.get(kind, 0) + 1
+            if kind in KEYED_REQUESTS and getattr(session, "protocol_version", m.NATIVE_VERSION) < m.NATIVE_VERSION:
+                self._router.check_older_request(session, message)
             handler.scope.wake()
             handler.call(session, correlation, message, payload)
         except Exception as error:  # noqa: BLE001 - ``Scopes.call_as``, inlined

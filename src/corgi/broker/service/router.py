@@ -11,14 +11,16 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from corgi.base import levels
+from corgi.base import levels, partitioners
 from corgi.base.dead_letters import holds_letters, source_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, TopicId
-from corgi.base.murmur2 import KeyedPartitions
+from corgi.base.partitioners import KeyedPartitions
+from corgi.base.ports import ClientSession, Message
 from corgi.base.setting_values import UNLIMITED
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.service.host import ServiceHost, log_in, replicas_of
+from corgi.broker.service.older_clients import KEYED_REQUESTS, check_version
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
 from corgi.state.topics import Topics
@@ -49,6 +51,7 @@ class PartitionRoute(NamedTuple):
         mirrored: Only a mirror may append.
         check_transactions: If the topic has queues, raises CorgiError unless it accepts two-phase transactions.
         check_size: If the topic has ``max_bytes``, raises CorgiError while it is full.
+        check_client: If the topic's partitioner is not the default, raises CorgiError for a client that ignores it.
     """
 
     group: GroupId
@@ -63,6 +66,7 @@ class PartitionRoute(NamedTuple):
     mirrored: bool = False
     check_transactions: Callable[[], None] | None = None
     check_size: Callable[[], None] | None = None
+    check_client: Callable[[ClientSession], None] | None = None
 
     def due_at(self, due_ms: int) -> PartitionRoute:
         """Return the rules for a delayed message, whose timestamp may be its due time."""
@@ -122,6 +126,16 @@ class PartitionRouter(Service):
             self.memory.check(replicas_of(self._host.groups[route.group]))
         return route
 
+    def check_older_request(self, client: ClientSession, message: Message) -> None:
+        """Raise CorgiError if one of the KEYED_REQUESTS names a topic whose partitioner the client ignores."""
+        for topic, partition in KEYED_REQUESTS[type(message)](message):
+            try:
+                route = self.to_write(topic, partition)
+            except CorgiError:
+                continue  # the handler reports it
+            if route.check_client is not None:
+                route.check_client(client)
+
     def group_to_read(self, topic: TopicId, partition: int) -> GroupId:
         """Return the group of a partition of any topic, including system topics. Raises like ``to_write``."""
         if topic < FIRST_USER_TOPIC:
@@ -163,8 +177,8 @@ class PartitionRouter(Service):
                     "unknown-partition", f"{found.name} has partitions 0 to {found.partitions - 1}, not {partition}"
                 )
             return self._route_by_log(group, log)
-        queues = self._queues.setdefault(topic, KeyedPartitions(found.partitions))
-        route = self._route(group, partition, found.settings, queues)
+        queues = self._queues.setdefault(topic, KeyedPartitions(found.partitions, found.settings.partitioner))
+        route = self._route(repr(found.name), group, partition, found.settings, queues)
         is_for_letters = holds_letters(found.name) and found.source != ""  # a consumer cannot pass a failure without it
         if found.settings.max_bytes != UNLIMITED and not is_for_letters:
             route = route._replace(check_size=partial(self.check_size, topic))
@@ -187,13 +201,15 @@ class PartitionRouter(Service):
 
     def _route_by_log(self, group: GroupId, log: PartitionLog) -> PartitionRoute:
         """Return the route to an open partition that this node's view of `__meta` does not have yet."""
-        return self._route(group, log.partition, log.settings, _UnknownPartitions(0))
+        queues = _UnknownPartitions(0, log.settings.partitioner)
+        return self._route(f"with the id {log.topic}", group, log.partition, log.settings, queues)
 
     def _route(
-        self, group: GroupId, partition: int, settings: ParsedSettings, queues: KeyedPartitions
+        self, name: str, group: GroupId, partition: int, settings: ParsedSettings, queues: KeyedPartitions
     ) -> PartitionRoute:
         date_ms = self._host.timekeeper.date_ms
         bounds = settings.timestamp_bounds
+        is_default = settings.partitioner == partitioners.DEFAULT
         return PartitionRoute(
             group=group,
             bytes_max=settings.max_batch_bytes,
@@ -206,6 +222,7 @@ class PartitionRouter(Service):
             timestamps=None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, date_ms),
             mirrored=settings.is_following,
             check_transactions=partial(self.check_queue_transactions, group) if settings.queues else None,
+            check_client=None if is_default else partial(check_version, name, settings.partitioner),
         )
 
     def check_queue_transactions(self, group: GroupId) -> None:

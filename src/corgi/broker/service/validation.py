@@ -14,7 +14,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.full_topics import is_needed_to_shrink
 from corgi.base.ids import TopicId
 from corgi.base.job_headers import check_job_headers
-from corgi.base.murmur2 import KeyedPartitions
+from corgi.base.partitioners import PARTITIONERS, KeyedPartitions
+from corgi.base.ports import ClientSession
 from corgi.base.records import iter_batch, read_batch
 from corgi.base.setting_values import UNLIMITED
 from corgi.broker.service.delay_headers import check_undelayed
@@ -40,13 +41,19 @@ def check_not_mirrored(route: PartitionRoute) -> None:
 
 
 def check_writable(
-    route: PartitionRoute, batch: memoryview, *, placed: bool = False, later: bool = False
+    route: PartitionRoute,
+    batch: memoryview,
+    *,
+    client: ClientSession | None = None,
+    placed: bool = False,
+    later: bool = False,
 ) -> list[DecodedRecord] | None:
     """Check that the partition accepts a batch whose framing and checksum are already verified.
 
     Args:
         route: The target partition.
         batch: The encoded record batch.
+        client: The publisher, unless its whole request has been checked (``older_clients``).
         placed: The producer has put each key in the partition of its queue, so that check is skipped.
         later: The caller handles delay headers. Otherwise a record that asks for a delay is refused.
 
@@ -54,10 +61,12 @@ def check_writable(
         The records if the checks decoded and kept them, so that the caller need not decode them again.
 
     Raises:
-        CorgiError: "topic-mirrored", "record-too-large", "invalid-record" or "corrupt-batch".
+        CorgiError: "topic-mirrored", "record-too-large", "invalid-record", "corrupt-batch" or "invalid-argument".
     """
     if route.mirrored:
         raise CorgiError("topic-mirrored")
+    if route.check_client is not None and client is not None:
+        route.check_client(client)
     if len(batch) > route.bytes_max:
         raise CorgiError(
             "record-too-large", f"the batch has {len(batch)} bytes; the topic's limit is {route.bytes_max}"
@@ -143,8 +152,9 @@ def _check_queues(
             if not route.keyless:
                 raise CorgiError("invalid-record", "a record has no key to name its queue, and keyless is not set")
         elif not placed and queues[record.key] != partition:
+            in_librdkafka = PARTITIONERS[queues.partitioner].in_librdkafka
             raise CorgiError(
                 "invalid-record",
                 f"the queue of the key {record.key[:40]!r} is in partition {queues[record.key]}, not {partition}:"
-                " configure the client to partition by murmur2 (librdkafka: partitioner=murmur2_random)",
+                f" configure the client to partition by {queues.partitioner} (librdkafka: partitioner={in_librdkafka})",
             )

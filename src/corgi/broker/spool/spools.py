@@ -58,7 +58,7 @@ class Spools(Service):
         Raises CorgiError "invalid-argument", "spool-full", "overloaded" or "unsettled" for the request as a whole.
         """
         check_count("batches", len(message.batches), REQUEST_BATCHES_MAX)
-        groups, entries, refused = self._sort(message, payload)
+        groups, entries, refused = self._sort(client, message, payload)
         if len(groups) > 1:
             raise CorgiError("invalid-argument", "all batches of a Spool request must belong to one Paxos group")
         spool = self._of(groups.pop()) if groups else None
@@ -103,7 +103,9 @@ class Spools(Service):
             self._groups[group] = GroupSpool(self._host, self._disk, group)
         return self._groups[group]
 
-    def _sort(self, message: Spool, payload: memoryview) -> tuple[set[GroupId], list[Entry], dict[int, CorgiError]]:
+    def _sort(
+        self, client: ClientSession, message: Spool, payload: memoryview
+    ) -> tuple[set[GroupId], list[Entry], dict[int, CorgiError]]:
         """Return the groups and entries of the accepted batches, and the errors of the others by index."""
         groups: set[GroupId] = set()
         entries: list[Entry] = []
@@ -117,7 +119,7 @@ class Spools(Service):
                 refused[i] = held_up[topic, partition]
                 continue
             try:
-                groups.add(self._admit(topic, partition, batch, placed=message.placed))
+                groups.add(self._admit(client, topic, partition, batch, placed=message.placed))
                 entries.append((topic, partition, bytes(batch)))
             except CorgiError as error:
                 refused[i] = error
@@ -125,7 +127,9 @@ class Spools(Service):
                     held_up[topic, partition] = error
         return groups, entries, refused
 
-    def _admit(self, topic: TopicId, partition: int, batch: memoryview, *, placed: bool) -> GroupId:
+    def _admit(
+        self, client: ClientSession, topic: TopicId, partition: int, batch: memoryview, *, placed: bool
+    ) -> GroupId:
         """Return the group of a batch that may be spooled. Raises CorgiError otherwise."""
         if not may_be_spooled(check_batch(batch)):
             text = "only non-transactional batches of idempotent producers can be spooled"
@@ -136,7 +140,7 @@ class Spools(Service):
             raise CorgiError("unsettled", f"topic {topic} is not known to have availability=available on this node")
         if found.settings.is_frozen:  # other writes are refused when they are applied, but this is acknowledged before
             raise CorgiError("topic-frozen")
-        check_writable(route, batch, placed=placed)
+        check_writable(route, batch, client=client, placed=placed)
         if route.check_size is not None and not is_resend(self._host.groups[route.group], topic, partition, batch):
             check_capacity(route, batch)
         return route.group

@@ -21,7 +21,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.dead_letters import source_of
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, Offset, TopicId
-from corgi.base.job_results import RESULTS_SUFFIX
+from corgi.base.job_results import RESULTS_SUFFIX, SOURCE_LABEL
 from corgi.base.levels import Level
 from corgi.base.topic_names import check_topic_name
 from corgi.base.topic_settings import ParsedSettings
@@ -342,6 +342,8 @@ class Administration(Service):
                 raise CorgiError("invalid-argument", unlike)
             if "replicas" in beside.config:
                 config["replicas"] = beside.config["replicas"]
+            if "partitioner" in beside.config and not self._is_derived(message):
+                config["partitioner"] = beside.config["partitioner"]
             anchor = beside.anchor
             groups = beside.groups
             first = beside.first
@@ -352,6 +354,10 @@ class Administration(Service):
         if settings.in_memory:
             await self._check_memory_groups(request.deadline)
         return _Change(name, record, guards)
+
+    def _is_derived(self, message: CreateTopic) -> bool:
+        """Return whether a new topic is for letters, results or batches, whose partitions do not follow a key."""
+        return bool(source_of(message.name, self._topics.by_name)) or SOURCE_LABEL in message.config
 
     def _placed(self, record: TopicRecord, *, balance: bool = True) -> TopicRecord:
         """Return the record with a Paxos group for each partition. Without ``balance``, they follow the anchor.
@@ -469,4 +475,6 @@ def _colocation_error(beside: Topic, message: CreateTopic) -> str:
         return f"{has}; a colocated topic needs as many, not {message.partitions}"
     if beside.settings.in_memory != ParsedSettings.of(message.config).in_memory:
         return f"{beside.name!r} has a different durability; a colocated topic needs the same"
+    if message.config.get("partitioner", beside.settings.partitioner) != beside.settings.partitioner:
+        return f"{beside.name!r} has partitioner={beside.settings.partitioner}; a colocated topic needs the same"
     return ""

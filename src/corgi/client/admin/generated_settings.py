@@ -20,6 +20,8 @@ class TopicSettings(TypedDict, total=False):
         cleanup: "delete", "compact", "compact,delete", or "settled" to delete queue messages once they are settled.
         cleanup_groups: With "settled", the consumer groups that must settle a message before it is deleted.
         queues: Whether each key is a queue; see ``mq.queue``. Fixed at creation.
+        partitioner: The hash that gives a key's partition: "murmur2" as in Java, "crc32" as in librdkafka, "fnv1a" as
+            in sarama. Fixed at creation.
         keyless: With queues, accept messages without a key. This is the default only for a topic with priorities.
         priorities: With queues, the number of priorities, from 1 to 16; see ``mq.publish``. Fixed at creation.
         delays: Whether headers can delay a message, for Kafka clients.
@@ -51,6 +53,7 @@ class TopicSettings(TypedDict, total=False):
     cleanup: str | None
     cleanup_groups: Sequence[str] | str | None
     queues: bool | str | None
+    partitioner: str | None
     keyless: bool | str | None
     priorities: int | str | None
     delays: bool | str | None

@@ -15,11 +15,11 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from corgi.base import levels
-from corgi.base.errors import UNKNOWN_PARTITION, UNKNOWN_TOPIC, CorgiError
+from corgi.base.errors import UNKNOWN_PARTITION, UNKNOWN_TOPIC, CorgiError, reworded
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.incarnation import history_id, same_history
 from corgi.base.limits import GROUPS_MAX
-from corgi.base.murmur2 import KeyedPartitions
+from corgi.base.partitioners import KeyedPartitions
 from corgi.client.core.downlink import Downlink
 from corgi.client.core.links import Address, Link
 from corgi.wire.messages import GroupInfo, MetadataReply, TopicInfo
@@ -48,8 +48,8 @@ class TopicRoute:
         self.topic: TopicId = info.topic
         self.groups = info.groups
         self.partitions = len(info.groups)
-        self.keyed = KeyedPartitions(self.partitions)
         settings = self.settings = info.settings
+        self.keyed = KeyedPartitions(self.partitions, settings.partitioner)
         self.queues = settings.queues
         self.available = settings.is_available
         self.needs_key = not settings.accepts_keyless if settings.queues else settings.compacted
@@ -285,7 +285,7 @@ class Routing:
         """Add the cause to an error if the client has no link because its logins fail. The code stays the same."""
         if self.links or not self.login_failure or self.login_failure in error.message:
             return error
-        return CorgiError(error.code, f"{self.login_failure}; {error.message}", hint="see: corgi user denials")
+        return reworded(error, f"{self.login_failure}; {error.message}", hint="see: corgi user denials")
 
     def no_majority(self, group: int, fate: str) -> CorgiError | None:
         """Return a "no-quorum" error to explain a failure, if this client reaches only a minority of the replicas."""

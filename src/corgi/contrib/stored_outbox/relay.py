@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from corgi import Check, Corgi, CorgiError
 from corgi._internal import prepared_messages_of, retrieve_exception
 from corgi.contrib.jobs.connection import Connection, is_transient
-from corgi.contrib.stored_outbox.rows import Lane
+from corgi.contrib.stored_outbox.rows import Lane, first_partition
 from corgi.contrib.stored_outbox.runs import EnsureTopic, OvertakenError, Runs, Transact
 from corgi.contrib.stored_outbox.statements import RUN_ROWS_MAX, Run, Statements
 
@@ -204,7 +204,8 @@ class Relay:
         if route.partitions != lane.partitions:
             return False
         if run.mark is None:
-            await runs.send(run, route, lane.partition)
+            partition, rows = first_partition(run.rows, route, lane)
+            await runs.send(run._replace(rows=rows), route, partition)
         else:
             await runs.finish(run.rows, route, run.mark)
         return True

@@ -2,7 +2,8 @@
 
 Besides the fields of ``Row`` and ``Mark``, the table has these columns:
 
-- ``slot``: the hash of the key, or a random number. With it, queries can select a partition's rows.
+- ``slot``: the hash of the key, or a random number. With it, queries can select a lane's rows. It is always
+  murmur2, because a row is written without asking the cluster for the topic's partitioner.
 - ``after_id``: a row that must be sent first, in any topic.
 - ``error``: the last refusal.
 - ``held_slot``: a copy of ``slot`` while a refused row holds back its key. It has an index.
@@ -20,7 +21,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from corgi import CorgiError
-from corgi._internal import Headers, as_bytes, between, job_headers, topic_name, with_current_trace
+from corgi._internal import Headers, TopicRoute, as_bytes, between, job_headers, topic_name, with_current_trace
+from corgi.base import partitioners
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.murmur2 import murmur2
 from corgi.base.records import Header
@@ -96,7 +98,7 @@ class ClaimPage(NamedTuple):
 
 
 class Lane(NamedTuple):
-    """The rows of one partition, given the topic's number of partitions."""
+    """The rows whose slot or partition has one remainder, given the topic's number of partitions."""
 
     topic: str
     partitions: int
@@ -138,3 +140,20 @@ def columns_for(
         text = f"a message in a stored outbox has at most {MESSAGE_BYTES_MAX} bytes, not {size}"
         raise CorgiError("record-too-large", text, hint="store the data elsewhere, and publish a reference")
     return columns
+
+
+def first_partition(rows: list[Row], route: TopicRoute, lane: Lane) -> tuple[int, list[Row]]:
+    """Return the partition of a lane's first row, and the rows that go there, which keeps the order of each key.
+
+    A lane is one partition only with the default partitioner. Otherwise its keys belong to all partitions.
+    """
+    if route.settings.partitioner == partitioners.DEFAULT:
+        return lane.partition, rows
+
+    def partition_of(row: Row) -> int:
+        if row.message_key is None or row.partition_number is not None:
+            return lane.partition
+        return route.keyed[row.message_key]
+
+    first = partition_of(rows[0])
+    return first, [row for row in rows if partition_of(row) == first]

@@ -21,7 +21,7 @@ RUN_BYTES_MAX = 512 * 1024  # unless the run has one row
 ERRORS_SHOWN = 20
 PAUSE_S_MAX = 10  # inside a transaction that writes; the database then ends it, so that other relays can continue
 RELEASED_ROWS_MAX = 20  # at a time, because each delays its lane while it is tried
-_PLACE = "COALESCE(partition_number, slot)"  # modulo the number of partitions, it is the partition
+_PLACE = "COALESCE(partition_number, slot)"  # modulo the number of partitions, it is the lane
 _IDENTITY_ID = -1  # the row whose origin is the random part of the table's identity
 _SIZE = " + ".join(f"COALESCE(LENGTH({name}), 0)" for name in ("message_key", "message_value", "headers"))
 # The table is usually empty when it is analyzed, so the planner would read and sort a whole backlog for each run.

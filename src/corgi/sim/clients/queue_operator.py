@@ -7,8 +7,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 
+from corgi.base import partitioners
 from corgi.base.errors import NOT_LEADER, PARTITION_NOT_OPEN, CorgiError
-from corgi.base.murmur2 import partition_of
+from corgi.base.partitioners import partition_of
 from corgi.client.admin.groups import Groups
 from corgi.client.admin.queues import Queues
 from corgi.client.admin.topics import Topics
@@ -100,7 +101,7 @@ class QueueOperator:
             self._topic.history.purges.append(purge)
             confirmed = await self._attempt("queue_purges", partial(queues.purge, TOPIC, key, group=group))
             if confirmed and self._purges_unrefused == before + 1 and self._topic.topic == topic_id:
-                ends = self._topic.record(partition_of(key.encode(), self._topic.partitions)).end
+                ends = self._topic.record(partition_of(key.encode(), self._topic.partitions, partitioners.DEFAULT)).end
                 purge.end = ends if self._topic.deleted_at == inf else inf
 
     async def _look_up(self, machine: Machine) -> None:
@@ -116,7 +117,7 @@ class QueueOperator:
     async def _peek(self, queues: Queues, group: str, key: str) -> None:
         """Check that a lookup finds the oldest message that was waiting both before and after the call."""
         topic = self._topic
-        partition = partition_of(key.encode(), topic.partitions)
+        partition = partition_of(key.encode(), topic.partitions, partitioners.DEFAULT)
         record, began, time = topic.record(partition), self._world.now, topic.context.time
         stored = {offset for offset, message in record.messages.items() if message.key == key.encode()}
         acknowledged = stored & {send.offset for send in topic.history.sends if send.partition.number == partition}

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from corgi.base import partitioners
 from corgi.base.errors import CorgiError
-from corgi.base.murmur2 import partition_of
+from corgi.base.partitioners import partition_of
 from corgi.client.publish.atomic import AtomicBlocks
 from corgi.client.publish.publishing import Publisher
 from corgi.history.model import OK, UNKNOWN, Send
@@ -55,7 +56,7 @@ class QueuePublisher:
     async def _send(self) -> None:
         topic, chance = self._topic, self._chance
         key = f"k{int(KEYS * chance.random() ** 2)}"
-        partition = partition_of(key.encode(), topic.partitions)
+        partition = partition_of(key.encode(), topic.partitions, partitioners.DEFAULT)
         try:
             if self._deadly_left and not topic.healed and chance.random() < DEADLY_SHARE:
                 self._deadly_left = False  # never delayed: killing one worker after another takes long enough
