@@ -9,6 +9,7 @@ from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_work
 
 from corgi.base import levels
 from corgi.base.limits import KIB
+from corgi.broker.storage.rewrite_plan import RewritePlan
 from corgi.log.writer import Journal
 
 pytestmark = [
@@ -203,3 +204,35 @@ async def test_history_is_kept_while_consumers_cannot_use_the_reserve(virtual_cl
     mq = await connect_with_topics(virtual_cluster)
     await fill_up(mq)
     assert all(node.disk_space.restricted and not node.disk_space.history_limits() for node in nodes(virtual_cluster))
+
+
+@pytest.mark.virtual_cluster(nodes=1, groups=1, segment_bytes=256 * KIB, snapshot_segments=1)
+@pytest.mark.parametrize("while_renewing", [False, True], ids=["idle", "renewing"])
+async def test_restarts_give_results_no_further_part_of_the_reserve(virtual_cluster, monkeypatch, while_renewing):
+    mq = await connect_with_topics(virtual_cluster)
+    await mq.topics.create("debug", partitions=1)
+    await mq.topics.create("reports", queues=True, keyless=True, partitions=1, results="1h")
+    for _ in range(60):
+        await mq.submit("reports", b"make one")
+    await fill(lambda number: mq.publish("events" if number % 3 else "debug", JOB))
+    await fill_up(mq, value=JOB)
+
+    async def handle(_):
+        await asyncio.sleep(0.05)  # the small segments would fill faster than they are created
+        return 2 * JOB
+
+    run_worker(mq.run(handle, "reports", group="workers", results=True, concurrency=1, attempts=100))
+    await asyncio.sleep(20)
+    waiting = (await mq.groups.describe("workers")).lag
+    with monkeypatch.context() as slow_disk:
+        if while_renewing:
+            slow_disk.setattr(RewritePlan, "choose", lambda *_: 0)
+            first = segment(virtual_cluster)
+            while segment(virtual_cluster) == first:
+                await write_dead_records(mq, 10)
+        for _ in range(3):
+            virtual_cluster.outage(0.5)
+            await asyncio.sleep(20)
+    assert (await mq.groups.describe("workers")).lag == waiting > 0
+    await mq.topics.delete("debug")
+    await until(lambda: has_space(virtual_cluster))

@@ -42,22 +42,24 @@ FLIGHT_SHARE = 1 / 4  # to in-flight messages of a restricted group, and to lear
 FREEING_SHARE = 1 / 8  # to in-flight results, and to plans to empty a segment
 MOVES_SHARE = 3 / 32  # to the values of a segment that is being emptied
 FLOOR_SHARE = 1 / 16  # to everything except a candidate's promises and the state records of a restart
+SPARE_SHARE_MIN = 5 / 4  # of a segment: a full disk with more free or reclaimable space has a spare
 RESULT_SHARE_MAX = 1 / 8  # a larger command with results counts as a message
 HISTORY_SHARE = 1 / 32  # for the newest settlements of all Paxos groups, once the older ones are deleted
 PENDING_SHARE_MAX = 1 / 16  # of a node's commands in restricted groups, which no heartbeat reflects yet
 
 assert RESULTS_SHARE - RESULT_SHARE_MAX > ORDINARY_SHARE > FLIGHT_SHARE > FREEING_SHARE > MOVES_SHARE > FLOOR_SHARE
+assert 1 + RESULTS_SHARE - RESULT_SHARE_MAX > SPARE_SHARE_MIN
 
 
 class DiskSpace:
     """``full``: a segment cannot be created. ``restricted``: groups without a majority that has free space."""
 
-    __slots__ = ("_ctx", "_detector", "_free_bytes_max", "full", "moving_bytes", "restricted", "withheld_bytes")
+    __slots__ = ("_ctx", "_detector", "_reserve_bytes", "full", "moving_bytes", "restricted", "withheld_bytes")
 
     def __init__(self, ctx: NodeContext, detector: FailureDetector) -> None:
         self._ctx = ctx
         self._detector = detector
-        self._free_bytes_max = 0  # unused and reclaimable, since the disk became full
+        self._reserve_bytes: int | None = None  # its size; None until the segments of a full disk are surveyed
         self.full = False
         self.restricted: set[GroupId] = set()
         self.moving_bytes = 0  # set aside for the rest of the segment that is being emptied
@@ -65,19 +67,32 @@ class DiskSpace:
 
     def set_full(self, full: bool) -> None:
         self.full = full
-        self._free_bytes_max = self._ctx.wal.unused_bytes
-        self.set_reclaimable(0)
+        self._reserve_bytes = None
+        self.withheld_bytes = self._ctx.wal.segment_bytes
         self.refresh()
 
-    def set_reclaimable(self, length: int) -> None:
+    def set_reclaimable(self, length: int, filled_segments: int) -> None:
         """Record how much space the next rewriting will free. It can replace that much of the spare.
 
-        A disk that became full with less than the whole reserve has only that part of a spare.
+        A disk without a spare gains a part of one as its data dies.
         """
         wal = self._ctx.wal
-        self._free_bytes_max = max(self._free_bytes_max, wal.unused_bytes + length)
-        spare_bytes = min(wal.segment_bytes, self._free_bytes_max - wal.segment_bytes)
+        free_bytes = wal.unused_bytes + length
+        if self._reserve_bytes is None:
+            self._reserve_bytes = 2 * wal.segment_bytes if self._has_spare(free_bytes, filled_segments) else 0
+        self._reserve_bytes = max(self._reserve_bytes, free_bytes)
+        spare_bytes = min(wal.segment_bytes, self._reserve_bytes - wal.segment_bytes)
         self.withheld_bytes = max(0, spare_bytes - length)
+
+    def _has_spare(self, free_bytes: int, filled_segments: int) -> bool:
+        """Return whether the disk had a spare when it became full, which may have been before a restart.
+
+        The spare is unused, or the log has continued in it and another segment is about to replace it. Results leave
+        more than SPARE_SHARE_MIN free, so no restart changes the answer, and they never get their part again.
+        """
+        wal = self._ctx.wal
+        is_renewing = filled_segments > 1 and free_bytes > SPARE_SHARE_MIN * wal.segment_bytes
+        return wal.unused_bytes > wal.segment_bytes or is_renewing
 
     def refresh(self) -> None:
         """Recompute ``restricted``. Only full disks restrict a group; disconnected members alone do not."""

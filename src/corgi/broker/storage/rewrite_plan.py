@@ -62,7 +62,8 @@ class RewritePlan:
         gain_min = GAIN_SHARE_MIN * space.segment_bytes
         self._gains = {segment: gain for segment in filled if (gain := gain_of(space, segment)) >= gain_min}
         self._survey_at = now + len(filled) * SURVEY_S_PER_SEGMENT
-        self._disk_space.set_reclaimable(self._dead_bytes_in_current() + max(self._gains.values(), default=0))
+        reclaimable = self._dead_bytes_in_current() + max(self._gains.values(), default=0)
+        self._disk_space.set_reclaimable(reclaimable, len(filled))
 
     def choose(self, now: float, needed: int, excluded: Container[int]) -> int:
         """Return the emptiest segment, or 0 if it gains too little or must wait for space in the reserve.
