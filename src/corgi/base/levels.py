@@ -135,6 +135,9 @@ SHARE_STARTS = Level(8)  # a share group's start records the partition count, wh
 EXPIRY_SETTINGS = Level(9)  # `__meta` holds the expiry of committed offsets and of transactional IDs
 SEPARATE_IDS = Level(9)  # transactional IDs and prepared messages have separate limits
 PARTITIONERS = Level(9)  # a topic can have a partitioner
+DECLARED_SETTINGS = Level(9)  # a topic records how its settings were declared, for Kafka's DescribeConfigs
+MANY_GROUPS = Level(9)  # a partition has more cursors and settled sets, and a consumer group a larger record
+SHARED_SUBSCRIPTIONS = Level(9)  # a consumer group's record has each distinct subscription once
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

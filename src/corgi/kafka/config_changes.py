@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import CorgiError
@@ -15,6 +16,7 @@ from corgi.kafka.broker_config import CLUSTER_KEYS, cluster_changes
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 from corgi.kafka.errors import Code, code_of, group_config_code_of
 from corgi.kafka.results import confirm_topics, failure_of, repeated, results_of, too_many
+from corgi.kafka.topic_config import texts_to_record
 from corgi.state.settings import check_copy_change
 from corgi.state.topics import Topic
 from corgi.wire.messages import AlterTopic
@@ -24,6 +26,13 @@ TOPIC, BROKER, GROUP = 2, 4, 32
 TIMEOUT_MS = 30_000
 
 Settings = dict[str, str | None]
+
+
+class TopicChange(NamedTuple):
+    """A request's changes to one topic, as Corgi's ``settings`` and as Kafka's ``texts``. None resets a key."""
+
+    settings: Settings
+    texts: Settings
 
 
 class Result(Body, frozen=True):
@@ -41,7 +50,7 @@ class Response(Body, frozen=True):
 async def change(
     call: AnyCall,
     resources: list[tuple[int, str]],
-    settings: Callable[[int, Topic], Settings],
+    settings: Callable[[int, Topic], TopicChange],
     named: Callable[[int, Iterable[str]], Settings],
     *,
     validate_only: bool,
@@ -64,7 +73,7 @@ class _Changes:
 
     call: AnyCall
     resources: list[tuple[int, str]]
-    settings: Callable[[int, Topic], Settings]
+    settings: Callable[[int, Topic], TopicChange]
     named: Callable[[int, Iterable[str]], Settings]
     validate_only: bool
     unconfirmed: int
@@ -128,11 +137,18 @@ class _Changes:
         if topic is None:
             return Code.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name!r}"
         try:
-            settings = self.settings(i, topic)
+            settings, texts = self.settings(i, topic)
             check_copy_change(name, topic.config, settings, grows=False)
         except CorgiError as error:
             code = Code.POLICY_VIOLATION if error.code == "topic-mirrored" else Code.INVALID_CONFIG
             return code, error.message
-        if self.validate_only or all(topic.config.get(key) == value for key, value in settings.items()):
+        texts = texts_to_record(texts, self.call.context.level)
+        if self.validate_only or _has_already(topic, settings, texts):
             return Code.NONE, ""
-        return failure_of(await self.call.reply_to(AlterTopic(name, config=settings, timeout_ms=TIMEOUT_MS)))
+        request = AlterTopic(name, config=settings, timeout_ms=TIMEOUT_MS, kafka_texts=texts)
+        return failure_of(await self.call.reply_to(request))
+
+
+def _has_already(topic: Topic, settings: Settings, texts: Settings) -> bool:
+    has_settings = all(topic.config.get(key) == value for key, value in settings.items())
+    return has_settings and all(topic.declaration.texts.get(key) == text for key, text in texts.items())

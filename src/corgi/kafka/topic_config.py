@@ -32,12 +32,14 @@ from corgi.kafka.topic_keys import (
     DIRTY_RATIO,
     FIXED,
     INT64,
+    KEYS,
     MIN_ISR,
     TIMESTAMP_TYPE,
     Kind,
     Treatment,
     is_whole,
 )
+from corgi.state.declared_settings import UNDECLARED, Declaration
 from corgi.state.settings import check_settings
 
 
@@ -78,6 +80,7 @@ QUEUES = "corgi.queues"
 PARTITIONER = "corgi.partitioner"
 _OWN = {DURABILITY: "durability", QUEUES: "queues", PARTITIONER: "partitioner"}  # keys that Kafka does not have
 _LAZY = {"flush.messages": INT64, "flush.ms": "1000"}  # as reported for durability=memory
+_TEXT_CHARACTERS_MAX = 32_767  # as in Kafka; a longer value is accepted, but is not recorded
 _UNSTORED_DEFAULTS = Level(3)  # for settings of this level or later, the default value means "unset"
 _BY_SETTING = {applied.setting: key for key, applied in APPLIED.items()}
 _TIMESTAMP_TYPES = {one.lower(): one for one in (CREATE_TIME, APPEND_TIME)}
@@ -101,7 +104,7 @@ class TopicKeys:
         harmless = row is not None and row.treatment is Treatment.HARMLESS
         return Verdict(Treatment.HARMLESS if harmless else Treatment.HONOURED, row.what if row else "", settings)
 
-    def entries_for(self, config: Mapping[str, str]) -> list[ConfigEntry]:
+    def entries_for(self, config: Mapping[str, str], declaration: Declaration = UNDECLARED) -> list[ConfigEntry]:
         """Return all keys of a topic with these settings, sorted by name."""
         found, config = [], _with_kafka_tiering(config)
         for key, applied in APPLIED.items():
@@ -139,7 +142,7 @@ class TopicKeys:
         actual = ParsedSettings.of(config).partitioner
         what = "murmur2, crc32 or fnv1a: the hash that gives a key's partition; chosen when the topic is created"
         found.append(ConfigEntry(PARTITIONER, actual, read_only=True, source=source, kind=Kind.STRING, what=what))
-        return sorted(found, key=lambda one: one.key)
+        return sorted([_as_declared(entry, declaration) for entry in found], key=lambda one: one.key)
 
     def settings(self, wanted: Mapping[str, str | None], level: Level = levels.NEWEST) -> dict[str, str | None]:
         """Translate Kafka keys to Corgi settings. None resets a key. Hints are stored from feature level 2 on.
@@ -179,6 +182,23 @@ class TopicKeys:
             raise CorgiError("invalid-argument", text)
 
 
+def texts_to_record(wanted: Mapping[str, str | None], level: Level) -> dict[str, str | None]:
+    """Return the values of a request that its topic records as written. None deletes one."""
+    if level < levels.DECLARED_SETTINGS:
+        return {}
+    texts = {key: text for key, text in wanted.items() if key in KEYS}  # the others have one spelling, and are stored
+    return {key: None if len(text or "") > _TEXT_CHARACTERS_MAX else text for key, text in texts.items()}
+
+
+def _as_declared(entry: ConfigEntry, declaration: Declaration) -> ConfigEntry:
+    text = declaration.texts.get(entry.key)
+    if text is not None:
+        return replace(entry, value=text, source=Source.TOPIC, read_only=False)
+    if entry.key in APPLIED and APPLIED[entry.key].setting in declaration.inherited:
+        return replace(entry, source=Source.CLUSTER)
+    return entry
+
+
 def _with_kafka_tiering(config: Mapping[str, str]) -> Mapping[str, str]:
     """Return settings in which Corgi's own local retention appears under Kafka's keys."""
     if not ParsedSettings.of(config).offloads:
@@ -206,13 +226,13 @@ def _checked(key: str, setting: str, text: str | None) -> dict[str, str | None]:
     return {setting: text}
 
 
-def list_value(config: Mapping[str, str], key: str) -> list[str]:
+def list_value(config: Mapping[str, str], declaration: Declaration, key: str) -> list[str]:
     """Return the elements of a list-valued key. Raises CorgiError "invalid-argument" for any other key."""
     applied = APPLIED.get(key)
     if applied is None or applied.kind != Kind.LIST:
         raise CorgiError("invalid-argument", f"{key} is not a list, so it does not support append or subtract")
-    text = config.get(applied.setting, applied.default)
-    return text.split(",") if text else []
+    text = declaration.texts.get(key, config.get(applied.setting, applied.default))
+    return [word.strip() for word in text.split(",") if word.strip()]
 
 
 def resets_except(keys: Mapping[str, object]) -> dict[str, str | None]:

@@ -19,7 +19,7 @@ from itertools import cycle, islice
 
 import crc32c
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from corgi.base import levels
 from corgi.base.command import Buffer
@@ -31,6 +31,7 @@ from corgi.base.records import decode_internal_batch, encode_batch
 from corgi.base.topic_names import check_topic_name
 from corgi.base.topic_settings import ParsedSettings
 from corgi.state.commands import Unsigned32
+from corgi.state.declared_settings import UNDECLARED, Declaration
 from corgi.state.settings import check_level, check_partition_count, check_settings
 
 TOPIC_ID_END = 2**32
@@ -45,6 +46,7 @@ class TopicRecord(msgspec.Struct, frozen=True, array_like=True):
     ``first`` must not change. ``source`` is read only at the creation.
 
     ``placed`` proposes a Paxos group for each partition. It applies to those that no topic of the family has yet.
+    ``declaration`` is encoded only if there is one.
     """
 
     topic: Unsigned32
@@ -55,6 +57,7 @@ class TopicRecord(msgspec.Struct, frozen=True, array_like=True):
     first: Unsigned32 = 0
     source: str | None = None
     placed: tuple[GroupId, ...] = ()
+    declaration: Declaration = UNDECLARED
 
 
 Family = tuple[int, int, int]  # anchor, groups, first
@@ -71,6 +74,7 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
     an ordinary topic. It is None for all other names, and for topics created below ``levels.OWNERS``.
 
     ``reuses_name`` is set if it has results, and the IDs of an earlier topic's jobs may name its offsets.
+    ``declared`` is set if it has a ``declaration``.
     """
 
     name: str
@@ -84,11 +88,16 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
     source: str | None = None
     placed: tuple[GroupId, ...] | msgspec.UnsetType = msgspec.UNSET
     reuses_name: bool | msgspec.UnsetType = msgspec.UNSET
+    declared: Declaration | msgspec.UnsetType = msgspec.UNSET
 
     @cached_property
     def settings(self) -> ParsedSettings:
         """``config``, parsed."""
         return ParsedSettings.of(self.config)
+
+    @property
+    def declaration(self) -> Declaration:
+        return self.declared or UNDECLARED
 
     @property
     def family(self) -> Family:
@@ -147,8 +156,13 @@ def created_id(version: Offset) -> TopicId:
 
 def encode_topic_record(name: str, record: TopicRecord | None, timestamp_ms: int) -> bytes:
     """Return the batch to append to `__meta/0`. None deletes the topic."""
-    value = None if record is None else _encode(record)
+    value = None if record is None else _encode_record(record)
     return encode_batch([(name.encode(), value, (), timestamp_ms)])
+
+
+def _encode_record(record: TopicRecord) -> bytes:
+    *fields, declaration = astuple(record)
+    return _encode(fields if declaration == UNDECLARED else record)
 
 
 class Topics:
@@ -227,6 +241,8 @@ class Topics:
                 topic = self._placed(topic, value.placed, changes)
             if topic is not None and self._reuses_name(topic, present):
                 topic = replace(topic, reuses_name=True)
+            if topic is not None and value is not None and level >= levels.DECLARED_SETTINGS:
+                topic = _with_declaration(topic, value.declaration)
             changes[name] = topic
         return changes, Offset(base_offset + len(records))
 
@@ -318,6 +334,10 @@ def _changed(
         )
     where = (present.anchor, present.groups)
     return Topic(name, present.topic, record.partitions, *where, record.config, offset, present.first, present.source)
+
+
+def _with_declaration(topic: Topic, declaration: Declaration) -> Topic:
+    return topic if declaration == UNDECLARED else replace(topic, declared=declaration)
 
 
 def _created(name: str, present: Topic | None, record: TopicRecord, offset: Offset, source: str | None) -> Topic:

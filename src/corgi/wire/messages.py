@@ -307,6 +307,7 @@ class CreateTopic(WireRequest, frozen=True, array_like=True, gc=False):
     colocate_with: str = ""
     anchor: int = -1
     timeout_ms: int = 10_000
+    kafka_texts: dict[str, str | None] = msgspec.field(default_factory=dict)  # see ``AlterTopic``
 
     def check(self) -> None:
         check_text("topic name", self.name)
@@ -314,11 +315,15 @@ class CreateTopic(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("partitions", self.partitions, 1, PARTITIONS_MAX)
         check_range("anchor", self.anchor, -1, U32)
         check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+        check_range("number of kafka_texts", len(self.kafka_texts), 0, 0)
         _check_config(self.config)
 
 
 class AlterTopic(WireRequest, frozen=True, array_like=True, gc=False):
-    """``partitions`` 0 keeps the count, which never shrinks. A config value of None restores the default."""
+    """``partitions`` 0 keeps the count, which never shrinks. A config value of None restores the default.
+
+    ``kafka_texts`` has the keys and values from which a node's own Kafka listener has derived ``config``.
+    """
 
     TYPE: ClassVar[int] = 9
     REPLY_TYPE: ClassVar[int] = 136  # TopicReply
@@ -326,11 +331,13 @@ class AlterTopic(WireRequest, frozen=True, array_like=True, gc=False):
     partitions: int = 0
     config: dict[str, str | None] = msgspec.field(default_factory=dict)
     timeout_ms: int = 10_000
+    kafka_texts: dict[str, str | None] = msgspec.field(default_factory=dict)
 
     def check(self) -> None:
         check_text("topic name", self.name)
         check_range("partitions", self.partitions, 0, PARTITIONS_MAX)
         check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+        check_range("number of kafka_texts", len(self.kafka_texts), 0, 0)
         _check_config(self.config)
 
 

@@ -38,6 +38,7 @@ from corgi.broker.topics.reconciler import PartitionReconciler
 from corgi.paxos.node_messages import GroupLoad
 from corgi.state.cluster_settings import STORE_LOCATION, STORE_TARGET, topic_defaults
 from corgi.state.commands import guard_topic_absent, guard_topic_at
+from corgi.state.declared_settings import UNDECLARED, Declaration, SettingsChange, declaration_after
 from corgi.state.freeze import check_frozen_change
 from corgi.state.local_retention import changed_settings
 from corgi.state.outcomes import Outcome
@@ -318,7 +319,8 @@ class Administration(Service):
 
     async def _creation(self, request: _Request, message: CreateTopic) -> _Change:
         name = message.name
-        config = self._defaults(name, message.config) | changed_settings({}, message.config)
+        defaults = self._defaults(name, message.config)
+        config = defaults | changed_settings({}, message.config)
         settings = ParsedSettings.of(config)
         check_size_limits(settings, message.partitions)
         groups = self._groups
@@ -349,11 +351,17 @@ class Administration(Service):
             first = beside.first
             guards.append(guard_topic_at(beside.name, beside.topic, beside.version))
         source = source_of(name, self._topics.by_name) if self._host.meta.level >= levels.OWNERS else None
-        record = TopicRecord(0, message.partitions, anchor, groups, config, first, source)
+        inherited = defaults.keys() - message.config.keys()
+        change = SettingsChange({}, config, message.config, message.kafka_texts, inherited)
+        declaration = self._declaration(UNDECLARED, change)
+        record = TopicRecord(0, message.partitions, anchor, groups, config, first, source, declaration=declaration)
         record = self._placed(record, balance=message.anchor < 0)
         if settings.in_memory:
             await self._check_memory_groups(request.deadline)
         return _Change(name, record, guards)
+
+    def _declaration(self, present: Declaration, change: SettingsChange) -> Declaration:
+        return declaration_after(present, change) if self._host.meta.level >= levels.DECLARED_SETTINGS else UNDECLARED
 
     def _is_derived(self, message: CreateTopic) -> bool:
         """Return whether a new topic is for letters, results or batches, whose partitions do not follow a key."""
@@ -409,7 +417,8 @@ class Administration(Service):
         topic = await self._find(request, message.name)
         config = changed_settings(topic.config, message.config)
         removed = topic.config.keys() - config.keys()
-        config |= {key: value for key, value in self._defaults(topic.name, config).items() if key in removed}
+        inherited = {key: value for key, value in self._defaults(topic.name, config).items() if key in removed}
+        config |= inherited
         partitions = message.partitions or topic.partitions
         check_partition_count(partitions)
         check_settings(message.config)
@@ -433,6 +442,8 @@ class Administration(Service):
         if partitions > topic.partitions:
             self.check_memory()
         record = TopicRecord(topic.topic, partitions, topic.anchor, topic.groups, config, topic.first)
+        change = SettingsChange(topic.config, config, message.config, message.kafka_texts, inherited)
+        record = replace(record, declaration=self._declaration(topic.declaration, change))
         guard = guard_topic_at(topic.name, topic.topic, topic.version)
         return _Change(topic.name, self._placed(record), [guard], topic)
 

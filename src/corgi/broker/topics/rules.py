@@ -66,9 +66,10 @@ def may_alter(check: Check, message: m.AlterTopic, _: memoryview) -> None:
     check.authority.letters.learn(message.name, message.config.get(GROUP_LABEL))
     if _is_for_letters(check, message):
         return
-    if message.partitions or not message.config:
+    changes_settings = message.config or message.kafka_texts
+    if message.partitions or not changes_settings:
         check.topic(Operation.ALTER, message.name)
-    if message.config:
+    if changes_settings:
         check.topic(Operation.ALTER_CONFIGS, message.name)
     topic = check.topics.get(message.name)
     if topic is None or not topic.settings.is_following:  # a copy gets the filters of its source
@@ -135,6 +136,8 @@ def _is_for_letters(check: Check, message: m.CreateTopic | m.AlterTopic) -> bool
 
 
 def _topic_detail(request: m.CreateTopic | m.AlterTopic, colocate_with: str) -> str:
-    settings = {name: "default" if value is None else value for name, value in request.config.items()}
+    settings = {
+        name: "default" if value is None else value for name, value in (request.config or request.kafka_texts).items()
+    }
     shape = detail(partitions=request.partitions or None, colocate_with=colocate_with or None)
     return ", ".join(filter(None, (shape, detail(**settings))))

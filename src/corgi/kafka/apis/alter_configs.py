@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from corgi.base.errors import CorgiError
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8
-from corgi.kafka.config_changes import Response, Settings, change
+from corgi.kafka.config_changes import Response, Settings, TopicChange, change
 from corgi.kafka.topic_config import resets_except
 from corgi.state.topics import Topic
 
@@ -36,11 +36,12 @@ async def handle(call: Call[Request]) -> Response:
     """Respond once the changes are in effect everywhere."""
     resources = call.request.resources
 
-    def settings(i: int, topic: Topic) -> Settings:
+    def settings(i: int, topic: Topic) -> TopicChange:
         wanted = {config.name: config.value for config in resources[i].configs}
         if len(wanted) < len(resources[i].configs):
             raise CorgiError("invalid-argument", "a configuration key appears twice")
-        return resets_except(wanted) | call.context.topic_keys(topic.config).settings(wanted, call.context.level)
+        stated = call.context.topic_keys(topic.config).settings(wanted, call.context.level)
+        return TopicChange(resets_except(wanted) | stated, dict.fromkeys(topic.declaration.texts) | wanted)
 
     def values(i: int, keys: Iterable[str]) -> Settings:
         return {**dict.fromkeys(keys), **{config.name: config.value for config in resources[i].configs}}

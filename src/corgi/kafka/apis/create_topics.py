@@ -20,6 +20,8 @@ from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import NO_UUID, Body, Int8, Int16, Int32, Since, Tag, Uuid
 from corgi.kafka.errors import Code, code_of
 from corgi.kafka.results import confirm_topics, failure_of, repeated, results_of, timeout_of, too_many
+from corgi.kafka.topic_config import texts_to_record
+from corgi.state.declared_settings import UNDECLARED, Declaration
 from corgi.wire.messages import CreateTopic, TopicReply
 
 _FLEXIBLE = 5
@@ -101,17 +103,23 @@ async def _create(call: Call[Request], twice: set[object], topic: Wanted) -> Res
         settings = _settings(call, topic)
     except _RefusedError as error:
         return Result(name, NO_UUID, error.code, error.why)
+    texts = texts_to_record({config.name: config.value for config in topic.configs}, call.context.level)
     if call.request.validate_only:
         if unconfirmed := await confirm_topics(call):
             return Result(name, NO_UUID, code_of(unconfirmed), "the topics could not be confirmed")
         if call.context.topic(name) is not None:
             return Result(name, NO_UUID, Code.TOPIC_ALREADY_EXISTS, f"{name!r} already exists")
-        return _result(call, name, NO_UUID, partitions, settings)
-    reply = await call.reply_to(CreateTopic(name, partitions, settings, timeout_ms=timeout_of(call.request.timeout_ms)))
+        declaration = Declaration({key: text for key, text in texts.items() if text is not None})
+        return _result(call, name, NO_UUID, partitions, settings, declaration)
+    timeout_ms = timeout_of(call.request.timeout_ms)
+    reply = await call.reply_to(CreateTopic(name, partitions, settings, timeout_ms=timeout_ms, kafka_texts=texts))
     code, why = failure_of(reply)
     if code or not isinstance(reply, TopicReply) or reply.topic is None:
         return Result(name, NO_UUID, code, why or None)
-    return _result(call, name, call.context.uuid_of(reply.topic.topic), len(reply.topic.groups), reply.topic.config)
+    created = call.context.topic(name)
+    declaration = UNDECLARED if created is None else created.declaration
+    uuid = call.context.uuid_of(reply.topic.topic)
+    return _result(call, name, uuid, len(reply.topic.groups), reply.topic.config, declaration)
 
 
 def _partitions(call: Call[Request], topic: Wanted) -> int:
@@ -159,13 +167,15 @@ def _settings(call: Call[Request], topic: Wanted) -> dict[str, str]:
     return {key: value for key, value in settings.items() if value is not None} | own
 
 
-def _result(call: Call[Request], name: str, uuid: bytes, partitions: int, settings: dict[str, str]) -> Result:
+def _result(
+    call: Call[Request], name: str, uuid: bytes, partitions: int, settings: dict[str, str], declaration: Declaration
+) -> Result:
     refused = Code.NONE if call.may(Operation.DESCRIBE_CONFIGS, Kind.TOPIC, name) else Code.TOPIC_AUTHORIZATION_FAILED
     if refused:
         return Result(name, uuid, OK, None, refused, configs=None)
     configs = [
         ResultConfig(entry.key, entry.value, entry.read_only, entry.source)
-        for entry in call.context.topic_keys(settings).entries_for(settings)
+        for entry in call.context.topic_keys(settings).entries_for(settings, declaration)
     ]
     return Result(
         name,

@@ -7,7 +7,7 @@ operator has set. No value is sensitive.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.broker.consumers.group_configs import StoredSettings
@@ -82,8 +82,16 @@ async def handle(call: Call[Request]) -> Response:
     return Response(0, tuple(results))
 
 
-_Alike = dict[tuple[frozenset[tuple[str, str]], tuple[str, ...] | None], tuple[Config, ...]]
-"""Results shared by topics with the same settings, keyed by the settings and the requested keys."""
+class _Likeness(NamedTuple):
+    """What two topics of a request need in common to share a result."""
+
+    config: frozenset[tuple[str, str]]
+    texts: frozenset[tuple[str, str]]
+    inherited: tuple[str, ...]
+    keys: tuple[str, ...] | None
+
+
+_Alike = dict[_Likeness, tuple[Config, ...]]
 
 
 def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Alike, stored: StoredSettings) -> Result:
@@ -101,12 +109,13 @@ def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Ali
         topic = context.topic(wanted.name)
         if topic is None:
             return refused(Code.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {wanted.name!r}")
-        key = (frozenset(topic.config.items()), wanted.keys)
+        declaration = topic.declaration
+        declared = frozenset(declaration.texts.items())
+        key = _Likeness(frozenset(topic.config.items()), declared, declaration.inherited, wanted.keys)
         configs = alike.get(key)
         if configs is None:
-            configs = alike[key] = _configs(
-                call.request, wanted, context.topic_keys(topic.config).entries_for(topic.config)
-            )
+            entries = context.topic_keys(topic.config).entries_for(topic.config, declaration)
+            configs = alike[key] = _configs(call.request, wanted, entries)
     elif wanted.kind == BROKER:
         own = str(context.node.options.node)
         if wanted.name not in ("", own):
@@ -155,7 +164,8 @@ def _config(request: Request, entry: ConfigEntry) -> Config:
     synonyms = []
     if request.synonyms:
         if entry.source != Source.DEFAULT:
-            synonyms.append(Synonym(entry.key, entry.value, entry.source))
+            is_inherited = entry.source == Source.CLUSTER and entry.broker_key
+            synonyms.append(Synonym(entry.broker_key if is_inherited else entry.key, entry.value, entry.source))
         if entry.broker_key or entry.source == Source.DEFAULT:
             synonyms.append(Synonym(entry.broker_key or entry.key, entry.default or entry.value, Source.DEFAULT))
     what = entry.what if request.documentation else None

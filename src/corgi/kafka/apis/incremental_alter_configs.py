@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from corgi.base.errors import CorgiError
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8
-from corgi.kafka.config_changes import Response, Settings, change
+from corgi.kafka.config_changes import Response, Settings, TopicChange, change
 from corgi.kafka.topic_config import list_value
 from corgi.state.topics import Topic
 
@@ -41,13 +41,13 @@ async def handle(call: Call[Request]) -> Response:
     """Respond once the changes are in effect everywhere."""
     resources = call.request.resources
 
-    def settings(i: int, topic: Topic) -> Settings:
+    def settings(i: int, topic: Topic) -> TopicChange:
         wanted: dict[str, str | None] = {}
         for config in resources[i].configs:
             if config.name in wanted:
                 raise CorgiError("invalid-argument", f"{config.name} appears twice")
             wanted[config.name] = _value(config, topic)
-        return call.context.topic_keys(topic.config).settings(wanted, call.context.level)
+        return TopicChange(call.context.topic_keys(topic.config).settings(wanted, call.context.level), wanted)
 
     def values(i: int, _keys: Iterable[str]) -> Settings:
         for config in resources[i].configs:
@@ -68,7 +68,7 @@ def _value(config: Config, topic: Topic) -> str | None:
         return config.value
     if config.operation not in (APPEND, SUBTRACT):
         raise CorgiError("invalid-argument", f"unknown operation {config.operation}")
-    present = list_value(topic.config, config.name)
+    present = list_value(topic.config, topic.declaration, config.name)
     words = [word.strip() for word in config.value.split(",")]
     if config.operation == APPEND:
         return ",".join([*present, *[word for word in words if word not in present]])
