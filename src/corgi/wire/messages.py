@@ -488,6 +488,16 @@ class HeldJobs(msgspec.Struct, frozen=True, array_like=True, gc=False):
     count: int
 
 
+class MisplacedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The batches of one Kafka client that a topic with queues has recently refused for keys in the wrong partition."""
+
+    topic: str
+    partitioner: str  # the topic's
+    client_id: str
+    batches: int
+    matching: tuple[str, ...]  # the partitioners that would have chosen the same partitions as the client
+
+
 class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 141
     cluster: str
@@ -505,6 +515,7 @@ class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     disk_usage: tuple[DiskUsage, ...] = ()  # if the disk is full, or soon will be
     held_jobs: tuple[HeldJobs, ...] = ()  # in the partitions that this node leads
     transaction_names: dict[int, str] = {}  # of the oldest unfinished transactions, by producer ID
+    misplaced_keys: tuple[MisplacedKeys, ...] = ()
 
 
 class RaiseLevel(WireRequest, frozen=True, array_like=True, gc=False):

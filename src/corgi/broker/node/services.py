@@ -96,6 +96,7 @@ from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.kept_jobs import KeptJobs
+from corgi.broker.service.misplaced_keys import MisplacedKeyLog
 from corgi.broker.service.new_producers import LOG_TIME, NewProducers
 from corgi.broker.service.peer_handlers import PeerReceiver
 from corgi.broker.service.producer_names import PRODUCER_NAME, ProducerNameLog
@@ -194,6 +195,7 @@ class Services:
         self._claims = ClaimTable(node)
         self.answers = Answers(node, node.send, (*KINDS, self._claims.kind))
         self.queries = Queries(node, node.send, self.answers)
+        self.misplaced_keys = MisplacedKeyLog(node)
         self.topic_sizes = TopicSizes(node, self.queries)
         self.router.check_size = self.topic_sizes.check
         self.producer_names = ProducerNameLog(node, self.queries)

@@ -95,6 +95,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
         disk_usage=disk_usage(node.groups, node.meta, node.wall_ms()) if is_filling else (),
         held_jobs=node.services.transactions.held_jobs(),
         transaction_names=node.services.transactions.oldest_names(),
+        misplaced_keys=node.services.misplaced_keys.recent(),
     )
 
 

@@ -231,7 +231,7 @@ class _Pending:
             if error == OUT_OF_ORDER_SEQUENCE:
                 result.error = continuations.refused(result.group, batch.topic, batch.partition, batch.data)
             if error == INVALID_RECORD:
-                result.error, result.bad = _refused_records(context, batch)
+                result.error, result.bad = _refused_records(context, batch, self._call.client_id)
             if result.error == Code.INVALID_PRODUCER_EPOCH and self._needs_abortable_error():
                 self._fenced += (batch,)
             result.offset = offset
@@ -426,7 +426,7 @@ def _fault(batch: memoryview | None, version: int) -> Code:
     return Code.NONE
 
 
-def _refused_records(context: KafkaContext, batch: _Batch) -> tuple[Code, list[int]]:
+def _refused_records(context: KafkaContext, batch: _Batch, client_id: str) -> tuple[Code, list[int]]:
     """Return the error, and the indexes of the records with a timestamp out of bounds, no key, or an invalid header."""
     try:
         place = context.services.router.to_write(batch.topic, batch.partition)
@@ -441,6 +441,8 @@ def _refused_records(context: KafkaContext, batch: _Batch) -> tuple[Code, list[i
     keyed = place.keyed or (place.queues is not None and not place.keyless)
     bad = [i for i, record in enumerate(records) if record.key is None and keyed]
     if place.queues is not None:
+        keys = [record.key for record in records if record.key is not None]
+        context.services.misplaced_keys.batch_refused(batch.topic, batch.partition, keys, client_id)
         bad += [i for i, record in enumerate(records) if not are_valid(record.headers, place.priorities)]
     bad = bad or [i for i, record in enumerate(records) if place.delays is not None and not is_sound(record.headers)]
     return Code.INVALID_RECORD, bad
