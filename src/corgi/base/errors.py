@@ -255,6 +255,9 @@ TOPIC_FROZEN = BY_CODE["topic-frozen"].number
 MIRROR_CONFLICT = BY_CODE["mirror-conflict"].number
 MIRROR_FENCED = BY_CODE["mirror-fenced"].number
 
+IN_DOUBT_CODES = frozenset(("timeout", "no-quorum", "outcome-unknown"))
+_ALSO_IN_DOUBT = frozenset(("cluster-replaced", "internal-error", "no-worker"))  # these never promised a refusal
+
 
 class CorgiError(Exception):
     """Base class of all Corgi errors.
@@ -264,20 +267,25 @@ class CorgiError(Exception):
         message: Description of the failure.
         hint: Suggested remedy.
         retryable: Whether the same call may succeed later.
+        in_doubt: Whether the write may have taken effect, or may still do so. If not, it has stored nothing, and
+            never will. By default, it is true for `timeout`, `no-quorum` and `outcome-unknown`.
     """
 
-    def __init__(self, code: Code, message: str = "", *, hint: str = "") -> None:
+    in_doubt = True  # for an error that an earlier release has pickled
+
+    def __init__(self, code: Code, message: str = "", *, hint: str = "", in_doubt: bool | None = None) -> None:
         kind = BY_CODE[code]
         self.kind = kind
         self.code: Code = code
         self.message = message or kind.meaning
         self.hint = hint or kind.hint
         self.retryable = kind.retryable
+        self.in_doubt = code in IN_DOUBT_CODES if in_doubt is None else in_doubt
         super().__init__(code, self.message, self.hint)
 
     def copy(self) -> CorgiError:
         """Return a fresh copy to raise again. An exception accumulates the traceback of every raise."""
-        return CorgiError(self.code, self.message, hint=self.hint)
+        return CorgiError(self.code, self.message, hint=self.hint, in_doubt=self.in_doubt)
 
     def __reduce__(self) -> tuple[object, ...]:
         """Support pickling and copying, which would otherwise pass ``args`` to a constructor that takes others."""
@@ -292,6 +300,32 @@ class InvariantError(CorgiError):
 
     def __init__(self, message: str) -> None:
         super().__init__("invariant-failed", message)
+
+
+def reworded(error: CorgiError, message: str = "", *, hint: str = "") -> CorgiError:
+    """Return a copy of an error with another message or hint."""
+    return CorgiError(error.code, message or error.message, hint=hint or error.hint, in_doubt=error.in_doubt)
+
+
+def write_error(error: CorgiError, *, in_doubt: bool) -> CorgiError:
+    """Return the error that ends a write (ADR 81). ``error`` is its last failure.
+
+    A write in doubt never reports a refusal. The new code is retryable if the refusal was, and has it as its cause.
+    """
+    if not in_doubt or error.code in IN_DOUBT_CODES or error.code in _ALSO_IN_DOUBT:
+        if error.in_doubt == in_doubt:
+            return error
+        return CorgiError(error.code, error.message, hint=error.hint, in_doubt=in_doubt)
+    text = f"the write may have taken effect, in whole or in part; its last error was {error.code}: {error.message}"
+    doubt = CorgiError("timeout" if error.retryable else "outcome-unknown", text, hint=error.hint)
+    doubt.__cause__ = error
+    return doubt
+
+
+def refusal_behind(error: CorgiError) -> CorgiError:
+    """Return the last refusal of a write in doubt, or else the error itself."""
+    cause = error.__cause__
+    return cause if error.in_doubt and isinstance(cause, CorgiError) else error
 
 
 def error_from_number(number: int, message: str = "") -> CorgiError:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import cache
 from typing import NamedTuple
 
@@ -160,6 +160,18 @@ def restamped(
     PRODUCER.pack_into(out, PRODUCER_AT, producer_id, producer_epoch, base_sequence)
     sign(out)
     return out
+
+
+def without_records(batch: Buffer, positions: Container[int]) -> bytes:
+    """Return a copy of a producer's own batch without the records at these positions. At least one must remain."""
+    header = parse_header(batch)
+    records = enumerate(read_batch(batch, bytes_max=_UNBOUNDED, checked=True))
+    kept = [(one.key, one.value, one.headers, one.timestamp) for at, one in records if at not in positions]
+    plain = encode_batch(
+        kept, producer_id=header.producer_id, producer_epoch=header.producer_epoch, base_sequence=header.base_sequence
+    )
+    codec = header.attributes & ATTRIBUTE_CODEC
+    return bytes(_compressed(bytearray(plain), codec)) if codec else plain
 
 
 def set_append_time(batch: memoryview, time_ms: int) -> None:

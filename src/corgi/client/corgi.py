@@ -50,6 +50,7 @@ from corgi.client.transport.saved_login import SavedLogin
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.token_cache import TokenCache
 from corgi.client.transport.token_sources import TokenSource
+from corgi.client.transport.write_calls import write_call
 from corgi.client.typed import Topic
 from corgi.wire.messages import RaiseLevel, RaiseLevelReply, Status, StatusReply
 
@@ -333,6 +334,7 @@ class Corgi(ConsumerApi, TransactionApi):
         """
         return await check_health(self, links_s=0.0 if connect_wait == 0 else seconds(connect_wait, "connect_wait"))
 
+    @write_call
     async def raise_level(self, gone: Sequence[int] = ()) -> int:
         """Raise the cluster to the newest feature level that all its nodes support.
 

@@ -343,7 +343,7 @@ def test_unknown_outcome_is_reported_on_time_and_order_is_kept() -> None:
     cluster.pass_time(2.0)
     with pytest.raises(CorgiError) as caught:
         outcome_of(lost)
-    assert caught.value.code == "unreachable"
+    assert (caught.value.code, caught.value.in_doubt) == ("timeout", True)
     later = cluster.publish(b"later")
     cluster.pass_time(0.5)
     cluster.connect(2)

@@ -105,7 +105,7 @@ def replace_before(monkeypatch, mq, is_wanted, times):
 
     async def replacing(shell, request, *arguments, **options):
         if is_wanted(request) and next(remaining, None) is not None:
-            await mq.publish("t", b"new", delay="1h", timer_id="name", replace=True)
+            await asyncio.create_task(mq.publish("t", b"new", delay="1h", timer_id="name", replace=True))
         return await ask_for(shell, request, *arguments, **options)
 
     remaining = iter(range(times))
@@ -205,7 +205,7 @@ async def test_firing_is_not_taken_for_that_of_another_call(mq, monkeypatch, ren
     async def fire_in_between(shell, request, *arguments, **options):
         if isinstance(request, FireTimers) and acts_on_a_timer(request) and not overtaken:
             overtaken.append(request)
-            await mq.timers.fire("name", topic="t")
+            await asyncio.create_task(mq.timers.fire("name", topic="t"))
             if renewed:
                 await mq.publish("t", b"new", delay="1h", timer_id="name")
         return await ask_for(shell, request, *arguments, **options)
@@ -235,12 +235,13 @@ async def test_unknown_outcome_in_one_partition_does_not_spare_the_others(mq, mo
     assert await values(mq, "t") == [b"x"]
 
 
-async def test_submitted_job_is_known_to_be_replaced_after_a_lost_reply(mq, monkeypatch):
+async def test_ended_job_may_have_been_fired_by_a_request_whose_reply_was_lost(mq, monkeypatch):
     await mq.topics.create("t", kind="jobs", results="1h")
     job = await mq.submit("t", b"old", delay="1h", timer_id="name")
     replace_before(monkeypatch, mq, bool, 1)
     lose_reply_to_firing(monkeypatch)
-    assert await code_of(mq.jobs.run_now(job.id, group="workers")) == "job-over"
+    with pytest.raises(corgi.CorgiError, match=r"its last error was job-over.*\[outcome-unknown\]"):
+        await mq.jobs.run_now(job.id, group="workers")
 
 
 async def test_late_copy_of_a_replacement_changes_nothing(mq, requests):

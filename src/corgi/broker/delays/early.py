@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.compression import CODEC_NAMES
-from corgi.base.errors import OK, CorgiError
+from corgi.base.errors import OK, CorgiError, write_error
 from corgi.base.ids import DELAY, Offset
 from corgi.base.origin_headers import TIMER, is_named
 from corgi.base.ports import ClientSession
@@ -100,6 +100,8 @@ class EarlyRelease(Service):
             except CorgiError as error:
                 if error.code == "unsettled" and count:  # one of them has ended; the next request finds the others
                     return count, True
+                if count:
+                    raise write_error(error, in_doubt=True) from None
                 raise
             count += fired
         return count, more

@@ -26,6 +26,7 @@ from corgi.base.cron import next_time_ms
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.broker.service.answers import QueryKind
+from corgi.broker.service.doubts import after_write
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
@@ -63,7 +64,8 @@ class ScheduleMoves:
         generation = 1 + max([one.generation for one in copies.values()], default=0)
         new = replace(self._continued(new, copies.values()), generation=generation, phase=Phase.PENDING)
         await self._write(group, new, deadline)
-        await self.complete(name, deadline)
+        with after_write():
+            await self.complete(name, deadline)
         return new
 
     async def delete(self, name: ScheduleName, deadline: Deadline) -> None:

@@ -10,11 +10,13 @@ from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.access.declarations import Declaration, DeclaredMethod, Feature, declared_methods
+from corgi.broker.service.doubts import after_wait
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.replies import answer, failure_reply
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.wire.catalog import reply_of
+from corgi.wire.writes import WRITES
 
 Handler = Callable[[ClientSession, int, Message, memoryview], None]
 
@@ -49,7 +51,22 @@ def _driven(method: Callable[..., Awaitable[Any]], declared: DeclaredMethod, hos
             reply = method(client, message)
         host.driver.spawn(answer(client, correlation, reply, failed))
 
-    return start
+    def start_write(client: ClientSession, correlation: int, message: Message, payload: memoryview) -> None:
+        reply = method(client, message, payload) if declared.takes_payload else method(client, message)
+        has_waited = False
+
+        async def outcome() -> Any:
+            try:
+                return await reply
+            except CorgiError as error:
+                if has_waited:
+                    raise after_wait(message, error) from None
+                raise
+
+        host.driver.spawn(answer(client, correlation, outcome(), failed))
+        has_waited = True
+
+    return start_write if declared.declaration.request in WRITES else start
 
 
 def _requiring(feature: Feature, handler: Handler, host: ServiceHost, router: PartitionRouter) -> Handler:

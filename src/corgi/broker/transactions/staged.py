@@ -18,6 +18,7 @@ from corgi.base.command import CommandKind, encode_append
 from corgi.base.errors import (
     OK,
     CorgiError,
+    write_error,
 )
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
@@ -27,6 +28,7 @@ from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRoute, PartitionRouter
+from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.validation import check_capacity, check_writable
 from corgi.broker.service.waits import failure_of, write
 from corgi.broker.storage.space_use import is_new
@@ -163,6 +165,8 @@ class _Request:
             await self._commit(full)
         except CorgiError as error:
             if error.code != "transaction-aborted":
+                if self._sent and is_refusal(error):  # its record is stored, so the cluster may commit it
+                    raise write_error(error, in_doubt=True) from None
                 raise
             cause = self._cause
             if cause is None or cause.code in _UNSPECIFIC:

@@ -12,6 +12,7 @@ on the record alone is sent only after a barrier. ``epochs`` protects newer Kafk
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
+from contextlib import nullcontext
 
 import msgspec
 
@@ -24,6 +25,7 @@ from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.doubts import after_write
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
@@ -270,7 +272,8 @@ class Transactions:
                     check_outcome(record, commit=message.commit)
                 if marked:
                     return
-                await unless_overtaken(decisions.write_markers(name, attempts.remaining_s))
+                with after_write() if message.commit else nullcontext():
+                    await unless_overtaken(decisions.write_markers(name, attempts.remaining_s))
 
     async def record_for(self, message: Request, attempts: Attempts) -> TransactionState:
         """Begin an attempt, and return the record if the request's producer and number are current.

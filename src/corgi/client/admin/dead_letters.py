@@ -17,7 +17,6 @@ The letters of a topic with a ``redrive_topic`` are stored there; see ``redriven
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -53,6 +52,7 @@ from corgi.client.trace.model import TracePlace
 from corgi.client.transport.letter_cursors import LetterCursors, letter_cursors, letter_route, read_slices
 from corgi.client.transport.requests import info_of, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import gather_writes, write_call
 from corgi.wire.group_messages import CursorInfo
 
 CHUNK_LETTERS = 500  # resolved by one commit
@@ -210,6 +210,7 @@ class DeadLetters:
             return [Backlog(number, await redriven.ranges(number)) for number in range(redriven.route.partitions)]
         return [Backlog(cursors.first.partition, cursors.unresolved) for cursors in await self._cursors()]
 
+    @write_call
     async def drop(self, select: Selection | None = None) -> Resolution:
         """Resolve letters without handling them."""
 
@@ -220,6 +221,7 @@ class DeadLetters:
             return await self._resolve_redriven(redriven, select, None)
         return await self._resolve(nothing, CHUNK_BYTES, select)
 
+    @write_call
     async def replay(self, select: Selection | None = None, *, unverified: bool = False) -> Resolution:
         """Publish each letter to its topic again. Letters that the topic does not accept remain.
 
@@ -231,6 +233,7 @@ class DeadLetters:
         """
         return await self._copy(select, is_retry=False, trust=unverified)
 
+    @write_call
     async def retry(self, select: Selection | None = None) -> Resolution:
         """Have only this group handle the original messages again. Letters that it would not receive remain."""
         settings = (await info_of(self._shell, self._topic)).settings
@@ -451,12 +454,8 @@ async def _by_key(resolve: _Resolver, chunk: Sequence[DeadLetter]) -> list[DeadL
     queues: dict[bytes | int, list[DeadLetter]] = {}
     for letter in chunk:
         queues.setdefault(letter.offset if letter.key is None else letter.key, []).append(letter)
-    remaining: list[DeadLetter] = []
-    for outcome in await asyncio.gather(*[_in_order(resolve, one) for one in queues.values()], return_exceptions=True):
-        if isinstance(outcome, BaseException):
-            raise outcome
-        remaining += outcome
-    return remaining
+    remaining = await gather_writes([_in_order(resolve, one) for one in queues.values()])
+    return [letter for some in remaining for letter in some]
 
 
 def _is_undeliverable(letter: DeadLetter, age_ms: int, now_ms: float) -> bool:

@@ -31,6 +31,7 @@ from corgi.client.messages import Message
 from corgi.client.transport.fetching import FetchTarget, Piece, fetch_first
 from corgi.client.transport.requests import ask_each_node, ask_for, info_of, read_before_write
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.filter_messages import SetFilter, SetFilterReply
 from corgi.wire.group_messages import (
     CursorInfo,
@@ -279,6 +280,7 @@ class Groups:
             found.update([_oldest(piece.messages[0]) for piece in pieces if piece.messages])
         return sorted(found, key=lambda one: (one.timestamp, one[:3]))
 
+    @write_call
     async def reset(
         self,
         name: str,
@@ -319,6 +321,7 @@ class Groups:
         )
         return offsets
 
+    @write_call
     async def delete(self, name: str, *, timeout: Duration = "10s") -> None:
         """Delete a group that has no members, along with its committed offsets and its filters.
 
@@ -342,6 +345,7 @@ class Groups:
             unknown_if_repeated="group-not-empty",
         )
 
+    @write_call
     async def set_filter(self, name: str, topic: str, filter: FilterRules, *, timeout: Duration = "10s") -> None:
         """Give a group only the messages of a topic whose headers match, and replace any filter that it has there.
 
@@ -362,6 +366,7 @@ class Groups:
         """
         await self._store_filter(name, topic, filter_of(filter).text, timeout)
 
+    @write_call
     async def remove_filter(self, name: str, topic: str, *, timeout: Duration = "10s") -> None:
         """Give a group all further messages of a topic. This succeeds also if it has no filter there.
 

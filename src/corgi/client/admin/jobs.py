@@ -33,6 +33,7 @@ from corgi.client.trace.traces import Traces
 from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask, ask_for, error_in, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import gather_writes, write_call
 from corgi.wire import steering_messages as s
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage
@@ -199,6 +200,7 @@ class Jobs:
         await asyncio.gather(*map(use, range(request.partition + 1, route.partitions)))
         return await ask_for(self._shell, request, s.ListJobsReply, group=home, timeout_s=STEER_S)
 
+    @write_call
     async def cancel(self, id: str, *, group: str, topic: str | None = None) -> Cancellation:
         """Cancel a job, so that it is not delivered again.
 
@@ -241,6 +243,7 @@ class Jobs:
             reply = await _unless_over(cancel)
         return Cancellation(reply.started, reply.running)
 
+    @write_call
     async def cancel_all(self, topic: str, *, group: str, task_name: str) -> int:
         """Cancel all tasks of one name that are ready, wait for a retry, or are delayed.
 
@@ -270,6 +273,7 @@ class Jobs:
                 count += await self._cancel_tasks(route, replace(request, partition=partition))
         return count
 
+    @write_call
     async def run_now(self, id: str, *, group: str, topic: str | None = None) -> None:
         """End a job's delay or backoff. It keeps its attempts, and still waits for its key, pauses and limits.
 
@@ -301,6 +305,7 @@ class Jobs:
         async with self._groups.acting_for(route, group):
             await _unless_over(expedite)
 
+    @write_call
     async def run_all_now(self, topic: str, *, group: str, state: WaitingState | None = None) -> int:
         """Like `run_now`, for all jobs of a topic that are delayed or wait for a retry.
 
@@ -319,7 +324,7 @@ class Jobs:
             count += await fire_all_timers(self._shell, route, group if state is None else "")
         if state != "delayed":
             async with self._groups.acting_for(route, group):
-                counts = await asyncio.gather(*[self._expedite(route, one, group) for one in range(route.partitions)])
+                counts = await gather_writes([self._expedite(route, one, group) for one in range(route.partitions)])
             count += sum(counts)
         return count
 

@@ -16,6 +16,7 @@ from corgi.base.mirrors import Finding, MirrorOverview
 from corgi.base.topic_settings import ParsedSettings
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.messages import AlterTopic, Metadata, MetadataReply, TopicInfo, TopicReply
 from corgi.wire.mirror_messages import DescribeMirror, DescribeMirrorReply, HandoverInfo, MirrorInfo
 
@@ -107,6 +108,7 @@ async def frozen_topics(shell: Shell) -> list[TopicInfo]:
     return sorted((info for info in topics if info.settings.freeze), key=lambda info: info.name)
 
 
+@write_call
 async def unfreeze(shell: Shell, name: str) -> None:
     """Undo the freeze of a topic, and wait until all its partitions have followed."""
     await ask_for(shell, AlterTopic(name, 0, dict.fromkeys(handover.SETTINGS)), TopicReply)

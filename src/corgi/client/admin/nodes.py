@@ -20,6 +20,7 @@ from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, between, seconds
 from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.messages import Status, StatusReply
 from corgi.wire.node_messages import (
     ConfigureCluster,
@@ -243,6 +244,7 @@ class Nodes:
             await asyncio.sleep(LINK_POLL_S)
         return {one.node for one in await topics.nodes()}
 
+    @write_call
     async def set_replicas(self, replicas: int) -> None:
         """Set the replication factor of the Paxos groups. Returns without waiting for the moves.
 
@@ -263,6 +265,7 @@ class Nodes:
             return round(count)
         raise levels.not_active("adding Paxos groups", levels.ADDED_GROUPS)
 
+    @write_call
     async def set_groups(self, groups: int) -> None:
         """Add Paxos groups for new topics and partitions, and wait up to 10 s for them to start.
 
@@ -287,6 +290,7 @@ class Nodes:
         reply = await ask_for(self._shell, ListNodes(), ListNodesReply)
         return {key: int(value) for key, value in reply.settings.items()}
 
+    @write_call
     async def configure(self, **settings: int | str | None) -> None:
         """Change cluster settings. This needs feature level 4.
 
@@ -299,14 +303,17 @@ class Nodes:
         changes = {key: None if value is None else str(value) for key, value in settings.items()}
         await ask_for(self._shell, ConfigureCluster(changes), NodesReply)
 
+    @write_call
     async def pause(self) -> None:
         """Stop starting replica moves, including those that restore a missing replica. Moves in progress finish."""
         await ask_for(self._shell, PauseMoves(paused=True), NodesReply)
 
+    @write_call
     async def resume(self) -> None:
         """Resume replica moves."""
         await ask_for(self._shell, PauseMoves(paused=False), NodesReply)
 
+    @write_call
     async def invite(self, *, valid: Duration = INVITE_S, count: int = 1) -> str:
         """Create a join token for new nodes. The cluster stores only its hash.
 
@@ -319,6 +326,7 @@ class Nodes:
         """
         return await self._invite(valid, between(count, "count", 1, NODES_MAX), NodeId(0))
 
+    @write_call
     async def replace(self, node: int, *, valid: Duration = INVITE_S) -> str:
         """Create a join token for one node that replaces ``node``, which is then drained and removed.
 
@@ -337,6 +345,7 @@ class Nodes:
         await ask_for(self._shell, message, NodesReply)
         return word
 
+    @write_call
     async def drain(self, node: int, *, cancel: bool = False, force: bool = False, stay: bool = False) -> None:
         """Move all replicas off a node, to decommission it. Returns without waiting for the moves.
 
@@ -351,6 +360,7 @@ class Nodes:
         """
         await ask_for(self._shell, DrainNode(_node(node), cancel or stay, force=force), NodesReply)
 
+    @write_call
     async def remove(self, node: int, *, force: bool = False) -> int | None:
         """Remove a drained node from the cluster.
 
@@ -390,6 +400,7 @@ class Nodes:
         replies = await ask_each_node(self._shell, DescribeTls(), DescribeTlsReply)
         return tuple(sorted(replies, key=lambda reply: reply.node))
 
+    @write_call
     async def join(self, request: JoinCluster) -> JoinClusterReply:
         """Add an invited node to the cluster. ``corgi server --join`` calls this."""
         return await ask_for(self._shell, request, JoinClusterReply)

@@ -11,6 +11,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.store_messages import ChangeStore, ChangeStoreReply, DescribeStore, DescribeStoreReply, StoreAction
 
 POLL_S = 0.25
@@ -108,6 +109,7 @@ async def _use_replica(
     return ReplicaCounts(sum([one.present for one in replies]), sum([one.absent for one in replies]))
 
 
+@write_call
 async def change_store(shell: Shell, change: ChangeStore) -> ChangeStoreReply:
     return await ask_for(shell, change, ChangeStoreReply, group=change.group, timeout_s=CHANGE_S)
 

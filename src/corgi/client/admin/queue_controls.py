@@ -18,6 +18,7 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.letter_cursors import letter_cursors, letter_route
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import gather_writes
 from corgi.wire import queue_messages as q
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 
@@ -161,7 +162,7 @@ class GroupQueues:
     async def _change_in(self, partitions: Iterable[int], change: ControlChange) -> None:
         route = self._route
         requests = [q.ControlQueues(route.topic, partition, self._group, change, self._by) for partition in partitions]
-        await asyncio.gather(*[self._ask(request, q.ControlQueuesReply) for request in requests])
+        await gather_writes([self._ask(request, q.ControlQueuesReply) for request in requests])
 
     async def purge(self, *, delayed: bool, leased: bool = False) -> int:
         """Cancel the timers first, so that one that fires meanwhile is purged as a message."""
@@ -177,7 +178,7 @@ class GroupQueues:
                 count, before, more = count + reply.count, reply.before, reply.more
             return count
 
-        return sum(await asyncio.gather(*map(purge, partitions)))
+        return sum(await gather_writes(map(purge, partitions)))
 
     async def _count(self, *, paused_keys: bool) -> Sequence[q.CountQueuesReply]:
         route = self._route

@@ -27,6 +27,7 @@ from corgi.client.pages import Page, bad_cursor
 from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.queue_bounds import FOUND_MAX, HOT_MAX
 from corgi.wire.queue_messages import (
@@ -230,6 +231,7 @@ class Queues:
         """
         return await (await self._of(topic, group)).stats()
 
+    @write_call
     async def pause(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
         """Stop delivering messages to a consumer group until `resume`. Messages in flight are not affected.
 
@@ -241,11 +243,13 @@ class Queues:
         async with self._acting_on(topic, group) as queues:
             await queues.change(ControlChange(paused=True, key=as_bytes(key, "key")))
 
+    @write_call
     async def resume(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
         """Undo `pause` with the same arguments. Resuming the group does not resume its paused keys."""
         async with self._acting_on(topic, group) as queues:
             await queues.change(ControlChange(paused=False, key=as_bytes(key, "key")))
 
+    @write_call
     async def configure(self, topic: str, *, group: str, **limits: Unpack[QueueLimits]) -> QueueControls:
         """Set a consumer group's concurrency and rate limits. They apply to all of its workers together.
 
@@ -275,6 +279,7 @@ class Queues:
         """
         return await (await self._of(topic, group)).controls()
 
+    @write_call
     async def purge_all(self, topic: str, *, group: str, delayed: bool = True) -> int:
         """Settle every message of a topic for one consumer group, except those that a worker has started.
 
@@ -291,6 +296,7 @@ class Queues:
         async with self._acting_on(topic, group) as queues, ending_tasks(self._shell, await self._route(topic), group):
             return await queues.purge(delayed=delayed)
 
+    @write_call
     async def purge(self, topic: str, key: str | bytes, *, group: str, until: int | None = None) -> int:
         """Settle the messages of one queue for one consumer group.
 
@@ -325,6 +331,7 @@ class Queues:
             kept.update(stale)
             last = kept.union(offsets)
 
+    @write_call
     async def reopen(self, topic: str, partition: int, offsets: Sequence[int], *, group: str) -> None:
         """Deliver settled or dead-lettered messages again, to one consumer group only.
 
@@ -497,6 +504,7 @@ async def reopen_once(shell: Shell, topic: str, partition: int, offset: int, gro
     await queues._reopen_once(await queues._route(topic), partition, (Offset(offset),), group, token)
 
 
+@write_call
 async def purge_with_leases(queues: Queues, topic: str, group: str, *, delayed: bool = True) -> int:
     """Like `mq.queues.purge_all`, but also purge the messages with timed leases. Pass `mq.queues`."""
     return await (await queues._of(topic, group)).purge(delayed=delayed, leased=True)

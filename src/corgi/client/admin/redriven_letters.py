@@ -8,7 +8,6 @@ Invariant: a letter is settled only after its copy is stored, and a repeated cop
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, Sequence
 
 from corgi.base import dead_letters as letters
@@ -20,6 +19,7 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import gather_writes
 from corgi.wire.queue_messages import CountQueues, CountQueuesReply, SettleMessages, SettleMessagesReply
 
 FETCH_BYTES = 128 * 1024
@@ -106,9 +106,7 @@ class RedrivenLetters:
                     return
                 stored.append(letter)
 
-        for outcome in await asyncio.gather(*map(publish, by_key.values()), return_exceptions=True):
-            if outcome is not None:
-                raise outcome
+        await gather_writes(map(publish, by_key.values()))
         return stored
 
     async def settle(self, chunk: Sequence[Message[bytes]]) -> None:

@@ -22,6 +22,7 @@ from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire import schedule_messages as s
 
 Missed = Literal["once", "all", "skip"]
@@ -71,6 +72,7 @@ class Schedules:
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
 
+    @write_call
     async def put(
         self,
         name: str,
@@ -143,6 +145,7 @@ class Schedules:
         """Return up to `limit` (at most 10,000) schedules of one topic or of all, in the order in which they fire."""
         return await self._find(topic, "", between(limit, "limit", 1, s.LISTED_MAX))
 
+    @write_call
     async def delete(self, name: str, topic: str | None = None) -> None:
         """Delete a schedule. The arguments and errors are those of `get`."""
         s.check_schedule_name(name)

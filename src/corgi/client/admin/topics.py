@@ -37,6 +37,7 @@ from corgi.client.transport.dedup_ids import free_id, partition_of_id
 from corgi.client.transport.fetching import FETCHES_AT_ONCE, FetchTarget, fetch, fetch_each
 from corgi.client.transport.requests import ask, ask_for, info_of, read_before_write, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import gather_writes, write_call
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX
 from corgi.wire.messages import (
     AlterTopic,
@@ -83,6 +84,7 @@ class Topics:
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
 
+    @write_call
     async def create(
         self,
         name: str,
@@ -338,6 +340,7 @@ class Topics:
         found = await fetch_each(self._shell, target_of, checked, bytes_max=READ_BYTES, wait_ms=0)
         return [message for message in found.values() if message is not None]
 
+    @write_call
     async def alter(
         self, name: str, *, partitions: int = 0, timeout: Duration = "10s", **config: Unpack[TopicSettings]
     ) -> TopicDescription:
@@ -364,6 +367,7 @@ class Topics:
         except _RepeatedError as repeated:
             raise repeated.error from None
 
+    @write_call
     async def delete(self, name: str, *, timeout: Duration = "10s") -> None:
         """Delete a topic and all its messages. The results and batches of its jobs are deleted with it.
 
@@ -399,6 +403,7 @@ class Topics:
                 raise
             raise CorgiError(error.code, error.message, hint="list the topics: corgi topic list") from None
 
+    @write_call
     async def free_dedup_id(
         self, name: str, dedup_id: str, *, key: str | bytes | None = None, partition: int | None = None
     ) -> bool:
@@ -431,6 +436,7 @@ class Topics:
             raise CorgiError("invalid-argument", text, hint=hint)
         return await free_id(self._shell, route.topic, partition, int(route.groups[partition]), id_)
 
+    @write_call
     async def trim(self, name: str, before: Mapping[int, int] | str, *, timeout: Duration = "10s") -> dict[int, int]:
         """Permanently delete the records before an offset.
 
@@ -469,7 +475,7 @@ class Topics:
             for at in range(0, len(places), OFFSETS_AT_ONCE)
         ]
         found: dict[int, int] = {}
-        for part in await asyncio.gather(*asked):
+        for part in await gather_writes(asked):
             found.update(part)
         return dict(sorted(found.items()))
 

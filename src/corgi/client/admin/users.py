@@ -29,6 +29,7 @@ from corgi.client.consume.replay import replay
 from corgi.client.pages import Page, cursor_of, numbers_in
 from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire import user_messages as u
 
 LIMIT_MAX = 100_000
@@ -192,6 +193,7 @@ class Users:
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
 
+    @write_call
     async def add(
         self,
         name: str,
@@ -221,6 +223,7 @@ class Users:
         await _change(self._shell, edit, *_rule_edits("grant", rules), ok_if_repeated="user-exists")
         return await self._describe(name, warns=True)
 
+    @write_call
     async def remove(self, name: str) -> None:
         """Remove a user with its rules and tokens, and close its connections.
 
@@ -229,6 +232,7 @@ class Users:
         """
         await _change(self._shell, Edit("remove-user", _name(name)), ok_if_repeated="unknown-user")
 
+    @write_call
     async def grant(self, name: str, **granted: Unpack[Roles]) -> UserInfo:
         """Give a user further roles. Raises CorgiError "unknown-user", or "namespace-in-use" as `add` does."""
         rules = await self._granted(_name(name), granted)
@@ -236,6 +240,7 @@ class Users:
         await _change(self._shell, edit, *_rule_edits("grant", rules))
         return await self._describe(name, warns=True)
 
+    @write_call
     async def revoke(self, name: str, **revoked: Unpack[Roles]) -> UserInfo:
         """Take roles from a user, and end its streams that used them. Patterns must be given as they were granted.
 
@@ -253,6 +258,7 @@ class Users:
         await _change(self._shell, edit, *_rule_edits("revoke", rules))
         return await self.describe(name)
 
+    @write_call
     async def set_password(self, name: str, password: str, *, end_sessions: bool = False) -> None:
         """Replace a user's password.
 
@@ -280,6 +286,7 @@ class Users:
             credentials.options = before
             raise
 
+    @write_call
     async def lock_out(self, name: str) -> None:
         """Close the connections of a provider's subject, refuse its tokens and suspend its schedules, until `unlock`.
 
@@ -296,10 +303,12 @@ class Users:
             logger.warning("%r is the last administrator who can log in; to get another, see: corgi user recover", name)
         await _change(self._shell, *edits)
 
+    @write_call
     async def unlock(self, name: str) -> None:
         """Undo `lock_out`."""
         await _change(self._shell, *_rule_edits("revoke", [lockout_of(_subject(name))]))
 
+    @write_call
     async def set_quota(self, name: str, *, connections: int | None = None, bytes_per_s: int | None = None) -> UserInfo:
         """Change a user's quotas per node. None keeps a quota, and 0 removes it."""
         await _change(self._shell, Edit("update-user", _name(name), (), None, *_quotas(connections, bytes_per_s)))
@@ -313,6 +322,7 @@ class Users:
         """Return all users, ordered by name."""
         return await self._list("")
 
+    @write_call
     async def import_file_users(self) -> builtins.list[UserInfo]:
         """Move the users and rules of the nodes' configuration into the directory, once. Return all users.
 
@@ -401,6 +411,7 @@ class Tokens:
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
 
+    @write_call
     async def create(
         self,
         user: str | None = None,
@@ -442,6 +453,7 @@ class Tokens:
         reply = await ask_for(self._shell, u.ListTokens(user or ""), u.ListTokensReply)
         return [_token(one) for one in reply.tokens]
 
+    @write_call
     async def revoke(self, token_id: str) -> None:
         """Revoke a token by its id, and close its connections. Raises CorgiError "unknown-token"."""
         try:

@@ -5,11 +5,13 @@
                            v |   lost or retryable error: resend all in-flight batches of the queue, in order
                           stale
 
-A record shares the outcome of its batch, so no state is kept per record.
+A record shares the outcome of its batch, so no state is kept per record. The exception is a record whose publisher has
+a shorter timeout than the batch. It is withdrawn, and left out when the batch is next encoded.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol
@@ -17,7 +19,7 @@ from typing import Protocol
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, TopicId
-from corgi.base.records import BatchBuilder, restamped
+from corgi.base.records import BatchBuilder, restamped, without_records
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.options import QUORUM
 from corgi.client.core.routing import NO_NODE
@@ -67,6 +69,7 @@ class Outcome:
         "timestamp_ms",
         "topic",
         "unobserved",
+        "withdrawn",
     )
 
     def __init__(self, topic: str, partition: int) -> None:
@@ -79,6 +82,7 @@ class Outcome:
         self.done = False
         self.given_up = 0  # number of publishers that have timed out
         self.unobserved: Callable[[Outcome], None] | None = None
+        self.withdrawn: list[int] | None = None  # the sorted indexes of the records that are not sent
         self._callbacks: list[Callable[[], None]] | None = None
         self._waiters: list[Waiter] | None = None
 
@@ -91,6 +95,10 @@ class Outcome:
     def awaited(self) -> bool:
         """Whether any publisher may still be waiting for the result."""
         return self.given_up < self.count
+
+    def position_of(self, index: int) -> int:
+        """Return the position in the stored batch of the record that was added with this index."""
+        return index - bisect_left(self.withdrawn or (), index)
 
     def give_up(self) -> None:
         """Record that the publisher of one record has timed out."""
@@ -147,6 +155,7 @@ class OutgoingBatch(Outcome):
     """A batch of one partition's records. It may stay in flight after its publisher has timed out."""
 
     __slots__ = (
+        "_left_out",
         "attempt",
         "awaits_identity",
         "builder",
@@ -155,6 +164,7 @@ class OutgoingBatch(Outcome):
         "encoded",
         "gone",
         "live",
+        "on_answer",
         "queue",
         "record_count",
         "refusals",
@@ -179,20 +189,49 @@ class OutgoingBatch(Outcome):
         self.awaits_identity = False  # its sequence number is unusable; it waits for a new identity
         self.gone = False  # permanently removed from its queue
         self.record_count = 0  # set when encoded
+        self.on_answer: list[Callable[[], None]] | None = None  # called once the latest attempt has failed
+        self._left_out: tuple[int, ...] = ()  # the withdrawn records that ``encoded`` lacks
 
     @property
     def count(self) -> int:
-        return self.record_count or self.builder.count
+        count = self.record_count or self.builder.count
+        return count if self.withdrawn is None else count + len(self._left_out) - len(self.withdrawn)
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether an attempt may have stored the batch, or may still do so."""
+        return self.unknown or self.live
+
+    def when_refused(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` if the attempt in flight is refused or lost."""
+        if self.on_answer is None:
+            self.on_answer = []
+        self.on_answer.append(callback)
+
+    def withdraw(self, index: int) -> None:
+        """Leave a record out from the next ``encode`` on. Another record must remain."""
+        if self.withdrawn is None:
+            self.withdrawn = []
+        insort(self.withdrawn, index)
 
     def encode(self, identity: Identity, sequence: int) -> None:
         """Encode the batch, or restamp it with a new identity and sequence if it is already encoded."""
         self.sequence = sequence
         if self.builder is _SPENT:
             self.encoded = restamped(self.encoded, identity.producer_id, identity.epoch, sequence)
-            return
-        self.record_count = self.builder.count
-        self.encoded = self.builder.build(identity.producer_id, identity.epoch, sequence)
-        self.builder = _SPENT  # releases the builder's buffer
+        else:
+            self.record_count = self.builder.count
+            self.encoded = self.builder.build(identity.producer_id, identity.epoch, sequence)
+            self.builder = _SPENT  # releases the builder's buffer
+        if self.withdrawn is not None and len(self.withdrawn) > len(self._left_out):
+            self._leave_out(self.withdrawn)
+
+    def _leave_out(self, withdrawn: list[int]) -> None:
+        earlier = self._left_out
+        positions = {index - bisect_left(earlier, index) for index in set(withdrawn).difference(earlier)}
+        self.encoded = without_records(self.encoded, positions)
+        self.record_count -= len(positions)
+        self._left_out = tuple(withdrawn)
 
 
 class AnswerTimes:

@@ -15,6 +15,7 @@ PROMPT_BYTES = 16 * KIB  # this much delays no ping
 REQUEST_BYTES = 256  # what a request counts besides its payload, since a node also limits their number
 SLOWEST_BYTES_PER_S = 8 * KIB
 PATIENCE_S = 120.0  # the longest wait for a leader that may be merely slow
+LAST_ANSWER_S = 1.0  # how long after its deadline a write that was always refused waits for its last answer
 
 
 def grace_s(routing: Routing, node: NodeId, unanswered_bytes: int) -> float:

@@ -16,6 +16,7 @@ class Deferred(Outcome):
         "bytes",
         "deadline",
         "headers",
+        "index",
         "key",
         "lookup_error",
         "timeout_s",
@@ -48,6 +49,7 @@ class Deferred(Outcome):
         self.bytes = size
         self.lookup_error: CorgiError | None = None  # the latest error of the metadata lookup
         self.batch: Outcome | None = None
+        self.index = 0  # in ``batch``
 
     def give_up(self) -> None:
         super().give_up()
@@ -56,6 +58,7 @@ class Deferred(Outcome):
 
     def follow(self, outcome: Outcome, index: int) -> None:
         self.batch = outcome
+        self.index = index
         if not self.awaited:
             outcome.give_up()
 
@@ -70,6 +73,6 @@ class Deferred(Outcome):
             elif outcome.base_offset < 0:
                 self.succeed(outcome.base_offset, outcome.timestamp_ms)
             else:
-                self.succeed(outcome.base_offset + index, outcome.timestamp_ms)
+                self.succeed(outcome.base_offset + outcome.position_of(index), outcome.timestamp_ms)
 
         outcome.when_done(done)

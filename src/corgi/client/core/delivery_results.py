@@ -17,9 +17,11 @@ from corgi.base.errors import (
     TIMEOUT,
     CorgiError,
     error_from_number,
+    write_error,
 )
 from corgi.base.ids import NodeId
 from corgi.client.core.batch import OutgoingBatch, PartitionQueue
+from corgi.client.core.congestion import LAST_ANSWER_S
 from corgi.client.core.routing import Routing
 
 OUTCOME_UNKNOWN = BY_CODE["outcome-unknown"].number
@@ -30,7 +32,6 @@ REFUSALS_MAX = 3  # sequence errors on the first in-flight batch before the prod
 THROTTLED_S = 3.0  # after an overloaded node has refused a batch, it would refuse a window of them too
 ANSWER_FACTOR = 2.0  # the time that a batch needs, in usual answer times
 EARLY_MAX_S = 5.0  # how long before its deadline a batch may fail for lack of that time
-LAST_ANSWER_S = 1.0  # how long after its deadline a batch of a full topic waits for the answer to its last attempt
 
 
 class SenderCounters:
@@ -100,6 +101,9 @@ class DeliveryResults:
         if number in NODE_TROUBLE:
             queue.group.refused_by.add(node)
         batch.live = False
+        callbacks, batch.on_answer = batch.on_answer, None
+        for callback in callbacks or ():
+            callback()
         error = error_from_number(number, message)
         queue.last_error = error
         if number in UNSURE:
@@ -157,6 +161,8 @@ class DeliveryResults:
         """Schedule the queue's next step. A resend waits until all of its attempts are answered."""
         if (queue.stale or queue.renew) and not queue.is_answered:
             return
+        if queue.refused:
+            self.expire(queue, now)  # before another attempt puts an overdue batch in doubt
         if queue.doubtful:
             queue.doubtful = False
             for batch in [batch for batch in queue.in_flight if batch.awaits_identity and batch.unknown]:
@@ -197,6 +203,36 @@ class DeliveryResults:
         if not batch.done:
             batch.fail(error)
 
+    def expects_refusal(self, batch: OutgoingBatch) -> bool:
+        """Return whether only the attempt in flight is in doubt, and will probably be refused like earlier ones."""
+        was_refused = batch.attempt > 1 or batch.awaits_identity or batch.queue in self.full
+        return batch.live and not batch.unknown and was_refused
+
+    def withdraw(self, batch: OutgoingBatch, index: int, error: CorgiError) -> None:
+        """Drop one record of a batch that is not in doubt. If it is the last one, the batch fails with ``error``.
+
+        A batch that was sent now takes fewer sequence numbers, so it is renumbered as after a rejection.
+        """
+        queue = batch.queue
+        if batch.count == 1:
+            batch.unobserved = None
+            self._drop(batch, error)
+            if not queue:
+                self.active.pop(queue, None)
+            return
+        batch.withdraw(index)
+        if batch.attempt and queue.safe and not queue.spooling:
+            self._hold_from(queue, queue.in_flight.index(batch))
+        elif batch.attempt:
+            batch.encode(queue.identity, batch.sequence)
+
+    def _drop(self, batch: OutgoingBatch, error: CorgiError) -> None:
+        """Fail a batch that was never sent or always refused, so that it is never stored."""
+        if batch.attempt:
+            self._reject(batch, error)
+        else:
+            self.end(batch, error)
+
     # Timers
 
     def advance(self, now: float) -> None:
@@ -210,9 +246,9 @@ class DeliveryResults:
         return self._retries[0][0] if self._retries else None
 
     def expire(self, queue: PartitionQueue, now: float) -> None:
-        """Fail the batches whose deadline has passed. Idempotent ones stay in flight (``sender``, point 4).
+        """Fail the batches whose deadline has passed. Idempotent ones in doubt stay in flight (``sender``, point 4).
 
-        A batch that a full topic or disk has always refused is dropped, so that it is not stored after it has failed.
+        A batch that was never sent or always refused is dropped, so that it is not stored after it has failed.
 
         While answers are slow, an unsent batch that would not get one in time fails early, if a newer one can use its
         turn. Otherwise each batch would be sent just before its deadline, and be stored after it had failed.
@@ -223,26 +259,25 @@ class DeliveryResults:
         for batch in batches:
             if batch.done or batch.deadline > (now if batch.attempt else unsent_due):
                 continue
-            is_refused = queue in self.full and batch.attempt > 0 and not batch.unknown
-            if is_refused and batch.live and now < batch.deadline + LAST_ANSWER_S:
+            if self.expects_refusal(batch) and now < batch.deadline + LAST_ANSWER_S:
                 break
-            is_refused = is_refused and not batch.live
-            error = self._routing.with_login_failure(self._timeout_error(queue, batch, is_refused=is_refused))
-            if is_refused:
-                self._reject(batch, error)
-            elif batch.attempt and queue.safe:
+            error = self._routing.with_login_failure(self._timeout_error(queue, batch))
+            error = write_error(error, in_doubt=batch.in_doubt)
+            if not batch.in_doubt:
+                self._drop(batch, error)
+            elif queue.safe:
                 batch.fail(error)
             else:
                 self.end(batch, error)
         if not queue:
             self.active.pop(queue, None)
 
-    def _timeout_error(self, queue: PartitionQueue, batch: OutgoingBatch, *, is_refused: bool) -> CorgiError:
+    def _timeout_error(self, queue: PartitionQueue, batch: OutgoingBatch) -> CorgiError:
         last_error = queue.last_error
         if last_error is not None and last_error.kind.number == OUTCOME_UNKNOWN:
             last_error = None
-        fate = "it may be stored or not" if batch.attempt else "it was never sent"
-        fate = "it was not stored" if is_refused else fate
+        fate = "it was not stored" if batch.attempt else "it was never sent"
+        fate = "it may be stored or not" if batch.in_doubt else fate
         alone = self._routing.no_majority(self._routing.group_of(queue.topic_name, queue.partition), fate)
         if alone is not None and (last_error is None or last_error.kind.number in NODE_TROUBLE):
             return alone

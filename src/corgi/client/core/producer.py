@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from corgi.base.batch import HEADER_BYTES
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, write_error
 from corgi.base.job_headers import check_job_headers
 from corgi.base.limits import KIB
 from corgi.base.records import RECORD_OVERHEAD_MAX, BatchBuilder, Header, encode_batch
@@ -236,6 +236,31 @@ class Producer:
             places.append(batch.builder.count - 1)
         return outcomes, places
 
+    # Timeouts of single records
+
+    def expects_refusal(self, outcome: Outcome) -> OutgoingBatch | None:
+        """Return a pending record's batch if the answer to its attempt in flight is worth a short wait."""
+        batch = outcome.batch if isinstance(outcome, Deferred) else outcome
+        return batch if isinstance(batch, OutgoingBatch) and self.sender.expects_refusal(batch) else None
+
+    def withdraw(self, outcome: Outcome, index: int, error: CorgiError) -> bool:
+        """Drop a pending record whose publisher gets ``error``, and return True. Return False if it is in doubt."""
+        batch = outcome
+        if isinstance(outcome, Deferred):
+            if outcome.batch is None:
+                outcome.unobserved = None
+                self._give_up(outcome.topic, [outcome])
+                return True
+            batch, index = outcome.batch, outcome.index
+        assert isinstance(batch, OutgoingBatch)
+        if batch.in_doubt:
+            outcome.give_up()
+            return False
+        outcome.unobserved = outcome.unobserved if outcome is batch else None
+        self.sender.withdraw(batch, index, error)
+        self._wake()
+        return True
+
     # Events
 
     def knows(self, topic: str) -> bool:
@@ -319,7 +344,7 @@ class Producer:
             else:
                 text = f"{last_error.message} (the publish timed out: it was never sent)"
                 error = CorgiError(last_error.code, text, hint=last_error.hint)
-            record.fail(self._routing.with_login_failure(error))
+            record.fail(write_error(self._routing.with_login_failure(error), in_doubt=False))
         if self._space_waiters:
             self._notify_space()
 
@@ -356,7 +381,7 @@ class Producer:
         self._buffer_bytes = CLOSED
         self._refusal = error
         for outcome in self.unfinished():
-            outcome.fail(error.copy())
+            outcome.fail(write_error(error.copy(), in_doubt=isinstance(outcome, OutgoingBatch) and outcome.in_doubt))
         self.sender.forget()
         self._notify_space()
 

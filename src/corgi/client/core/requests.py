@@ -8,6 +8,9 @@ A late retry also states that limit in the cluster's time, because the nodes' cl
 Callers that would repeat a request after its timeout make it ``patient``. It then outlasts its timeout while the leader
 has it and is alive. So does a fetch or poll whose node is sending data: the response is then on its way.
 A delayed or deduplicated publish keeps its timeout, but its first attempt may use all of it at the leader.
+
+A request that has ended is never sent again. Its error keeps the code of its last failure, and is ``in_doubt`` if it is
+a write of which any attempt may take effect. ``transport.write_calls`` turns that into the error for the caller.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import MIB, REPEAT_S
 from corgi.client.core.backoff import Backoff
-from corgi.client.core.congestion import PATIENCE_S, REQUEST_BYTES
+from corgi.client.core.congestion import LAST_ANSWER_S, PATIENCE_S, REQUEST_BYTES
 from corgi.client.core.links import Answer, Chance, Clock
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.routing import NO_NODE, Routing
@@ -36,6 +39,7 @@ from corgi.wire.poll_messages import Poll
 from corgi.wire.queue_messages import SettleMessages, Work
 from corgi.wire.together_messages import PublishTogether
 from corgi.wire.transaction_messages import Atomic, EndTransaction, OpenTransaction, Prepare, Settle, Transact
+from corgi.wire.writes import is_write
 
 ErrorExtractor = Callable[[WireMessage], CorgiError | None]  # extracts the error from a response, if any
 _Remembered = PublishLater | PublishOnce | PublishTogether  # the cluster recognises their retries for a limited time
@@ -55,7 +59,13 @@ DISK_FULL_WARNING_S = 60.0  # between warnings that consumers wait for disk spac
 
 
 class PendingRequest:
-    """One request. ``repeated`` means that an earlier attempt was lost, so the cluster may have acted on it."""
+    """One request.
+
+    Attributes:
+        repeated: An earlier attempt was lost, so the cluster may have acted on it.
+        in_doubt: An attempt has neither succeeded nor been refused. Unlike ``repeated``, this includes the last one.
+        is_overdue: Its deadline has passed, and it only waits for the answer to its last attempt.
+    """
 
     __slots__ = (
         "backoff",
@@ -64,6 +74,8 @@ class PendingRequest:
         "done",
         "epoch_s",
         "group",
+        "in_doubt",
+        "is_overdue",
         "judge",
         "last_error",
         "message",
@@ -100,6 +112,8 @@ class PendingRequest:
         self.backoff = backoff
         self.node = NO_NODE  # the node of the latest attempt
         self.repeated = False
+        self.in_doubt = False
+        self.is_overdue = False
         self.repeat_until = inf
         self.epoch_s: float | None = None  # that of the tracker, at the first attempt that may have been stored
         self.retry_at = 0.0
@@ -146,7 +160,7 @@ class RequestTracker:
         deadline = self._clock.now() + (timeout_s or self._options.request_timeout_s)
         ask = PendingRequest(message, group, deadline, judge, done, backoff, payload, beside, patient)
         if self._refusal is not None:
-            done(ask, self._refusal.copy(), memoryview(b""))
+            self._finish(ask, self._refusal, memoryview(b""))
         else:
             self._waiting[ask] = None
             self._timeout_at = min(self._timeout_at, deadline)
@@ -187,9 +201,11 @@ class RequestTracker:
             for ask in [ask for ask in (*self._waiting, *self._out) if ask.deadline <= now]:
                 if self._is_on_its_way(ask, now):
                     ask.deadline = now + EXTENSION_S
+                elif self._expects_refusal(ask):
+                    ask.is_overdue = True
+                    ask.deadline = now + LAST_ANSWER_S
                 else:
-                    error = self._routing.with_login_failure(self._timeout_error(ask))
-                    self._finish(ask, error, memoryview(b""))
+                    self._time_out(ask)
             self._timeout_at = min([ask.deadline for ask in (*self._waiting, *self._out)], default=inf)
         for ask in [ask for ask in self._hedged if self._hedge_at(ask) <= now]:
             self._in_doubt(ask)
@@ -211,7 +227,18 @@ class RequestTracker:
     def fail_all(self, error: CorgiError) -> None:
         """Fail the pending requests with ``error``."""
         for ask in (*self._waiting, *self._out):
-            self._finish(ask, error.copy(), memoryview(b""))
+            ask.in_doubt |= ask in self._out
+            self._finish(ask, error, memoryview(b""))
+
+    def _expects_refusal(self, ask: PendingRequest) -> bool:
+        """Return whether only the attempt in flight is in doubt. Otherwise, chance would decide the write's error."""
+        if ask.in_doubt or ask.is_overdue or ask.last_error is None:
+            return False
+        return ask in self._out and is_write(ask.message, ask.payload)
+
+    def _time_out(self, ask: PendingRequest) -> None:
+        ask.in_doubt |= ask in self._out
+        self._finish(ask, self._routing.with_login_failure(self._timeout_error(ask)), memoryview(b""))
 
     def _is_on_its_way(self, ask: PendingRequest, now: float) -> bool:
         """Return whether a request is probably only slow. ``peers`` closes the link if its node is dead.
@@ -244,7 +271,9 @@ class RequestTracker:
         if error is None:
             self._finish(ask, answer, payload)
             return
+        ask.in_doubt |= error.in_doubt
         if error.code == "timer-over" and isinstance(ask.message, _Remembered):
+            ask.in_doubt = True
             self._finish(ask, CorgiError("outcome-unknown", _FORGOTTEN, hint="check the nodes' clocks"), payload)
             return
         lost = error.code == "outcome-unknown"
@@ -262,6 +291,8 @@ class RequestTracker:
         del self._out[ask]
         self._hedged.pop(ask, None)
         self._waiting[ask] = None
+        if ask.is_overdue:
+            self._time_out(ask)
 
     def _warn(self, error: CorgiError) -> None:
         if self._clock.now() - self._warned_at >= DISK_FULL_WARNING_S:
@@ -270,7 +301,7 @@ class RequestTracker:
 
     def _in_doubt(self, ask: PendingRequest) -> None:
         """Record that the cluster may have acted on the latest attempt."""
-        ask.repeated = True
+        ask.repeated = ask.in_doubt = True
         ask.repeat_until = min(ask.repeat_until, ask.sent_at + _repeatable_s(ask.message))
         ask.deadline = min(ask.deadline, ask.repeat_until)
         self._timeout_at = min(self._timeout_at, ask.deadline)
@@ -281,6 +312,9 @@ class RequestTracker:
         self._hedged.pop(ask, None)
         if not self._waiting and not self._out:
             self._timeout_at = inf
+        if isinstance(answer, CorgiError):
+            answer = answer.copy()
+            answer.in_doubt = ask.in_doubt and is_write(ask.message, ask.payload)
         ask.done(ask, answer, payload)
 
     def _timeout_error(self, ask: PendingRequest) -> CorgiError:

@@ -9,9 +9,10 @@ How order is preserved and duplicates are avoided:
    lost, all its in-flight batches are resent in order. The state machine drops the duplicates.
 4. A batch whose outcome is still unknown at its deadline fails for its publisher, but stays in flight. Dropping it
    would leave a sequence break that blocks later batches, and renumbering those could store them twice.
-5. A permanently rejected batch does leave such a break. Earlier batches are answered first. Later batches cannot have
-   been stored, so they are resent with the producer's next epoch, which fences delayed requests of the old one. But if
-   the rejected batch had an attempt with an unknown outcome, later batches that also had one fail as unknown.
+5. A batch that is rejected permanently, or until its deadline, does leave such a break.
+   Earlier batches are answered first. Later batches cannot have been stored, so they are resent with the producer's
+   next epoch, which fences delayed requests of the old one. But if the rejected batch had an attempt with an unknown
+   outcome, later batches that also had one fail as unknown.
 6. After a node has refused a batch as overloaded, the queue sends one batch at a time for a while.
 7. ``spooling`` adds rules for topics that accept messages without a quorum.
 8. The queues of a deleted topic are dropped once they are empty. If that topic returns, its new queues count from 0,
@@ -24,7 +25,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from math import inf
 
-from corgi.base.errors import DISK_FULL, CorgiError
+from corgi.base.errors import DISK_FULL, CorgiError, write_error
 from corgi.base.ids import NodeId, TopicId
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.batch import (
@@ -131,6 +132,14 @@ class Sender:
         sizes = [len(batch.encoded) for sending in requests for batch in sending.batches]
         return sum(sizes) + len(requests) * REQUEST_BYTES
 
+    def expects_refusal(self, batch: OutgoingBatch) -> bool:
+        """See ``DeliveryResults.expects_refusal``."""
+        return self._results.expects_refusal(batch)
+
+    def withdraw(self, batch: OutgoingBatch, index: int, error: CorgiError) -> None:
+        """See ``DeliveryResults.withdraw``."""
+        self._results.withdraw(batch, index, error)
+
     # Events
 
     def identity_known(self, identity: Identity) -> None:
@@ -195,7 +204,7 @@ class Sender:
                     error = CorgiError("outcome-unknown", "the client was closed before the response arrived")
                 else:
                     error = CorgiError("closed", "the client was closed before this was sent")
-                self._results.end(batch, error)
+                self._results.end(batch, write_error(error, in_doubt=batch.in_doubt))
         self.forget()
 
     def forget(self) -> None:
@@ -306,7 +315,7 @@ class Sender:
             queue.sealed.popleft()
         else:
             queue.filling = None
-        queue.next_sequence += count
+        queue.next_sequence += batch.record_count
         return batch
 
     def _renew(self, queue: PartitionQueue) -> bool:

@@ -43,6 +43,7 @@ from corgi.client.publish.transactions import Identity, OwnProducers, Part, Part
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire import transaction_messages as t
 from corgi.wire.transaction_bounds import BATCHES_MAX
 
@@ -235,6 +236,7 @@ class AtomicBlocks:
             raise CorgiError("invalid-argument", f"timeout must be at most {LIFE_S_MAX:.0f} s, not {timeout!r}")
         return Atomic(self, name, timeout_s, self._shell.core.routing.history)
 
+    @write_call
     async def commit(
         self,
         name: str,

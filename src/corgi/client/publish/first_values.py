@@ -11,11 +11,13 @@ from corgi.base.records import Header, encode_batch
 from corgi.client.admin.topics import Topics
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import ask
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.lookup_messages import PublishFirst, PublishFirstReply
 
 VALUE_BYTES_MAX = 16 * KIB  # a refused value is sent again
 
 
+@write_call
 async def publish_first(topics: Topics, topic: str, key: bytes, value: bytes, headers: Sequence[Header]) -> bool:
     """Store a message in a compacted topic if its leader can tell at once that the key is new. Pass `mq.topics`.
 

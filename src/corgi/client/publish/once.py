@@ -15,6 +15,7 @@ from corgi.client.publish.timers import timer_id as public_timer_id
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, route_of, time_left
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX, TOKEN_BYTES, WINDOW_MS_MAX, PublishOnce, PublishOnceReply
 
 DEDUP_FOR_DEFAULT = "10m"
@@ -30,6 +31,7 @@ class Once(NamedTuple):
     deliver_at: Time | None
 
 
+@write_call
 async def publish_once(
     shell: Shell,
     timers: Timers,

@@ -38,6 +38,7 @@ from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, error_in, info_of, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire import transaction_messages as t
 
 if TYPE_CHECKING:
@@ -112,6 +113,7 @@ class Prepared:
         self.id = id_
         self.partition = partition
 
+    @write_call
     async def commit(self) -> Receipt:
         """Make the message visible. It is safe to call this again.
 
@@ -125,6 +127,7 @@ class Prepared:
         reply = await self._messages.settle(self.id, self._route.topic, self.partition, commit=True, group=self._group)
         return Receipt(self._route.name, self.partition, reply.offset, reply.timestamp_ms)
 
+    @write_call
     async def rollback(self) -> None:
         """Discard the message. It is safe to call this again.
 
@@ -199,6 +202,7 @@ class PreparedMessages:
         """Return a topic's route, for a draft of several messages. Raises CorgiError."""
         return await route_of(self._shell, topic)
 
+    @write_call
     async def store(self, draft: Draft, id_: str, producer: str, check_ms: int, checks: int) -> Prepared:
         """Prepare a draft. Raises CorgiError."""
         route, partition, _, batch = draft
@@ -206,6 +210,7 @@ class PreparedMessages:
         await ask_for(self._shell, message, t.PrepareReply, group=int(route.groups[partition]), payload=(batch,))
         return Prepared(self, id_, route, partition)
 
+    @write_call
     async def settle(self, id_: str, topic: TopicId, partition: int, *, commit: bool, group: int = 0) -> t.SettleReply:
         return await ask_for(self._shell, t.Settle(id_, topic, partition, commit), t.SettleReply, group=group)
 

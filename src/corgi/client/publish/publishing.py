@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypedDict, TypeVar, Unpack, overload
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, write_error
 from corgi.base.job_headers import check_job_options
 from corgi.base.records import Header
 from corgi.client.arguments import (
@@ -24,6 +24,7 @@ from corgi.client.arguments import (
     topic_name,
 )
 from corgi.client.core.batch import Outcome
+from corgi.client.core.congestion import LAST_ANSWER_S
 from corgi.client.core.options import QUORUM
 from corgi.client.core.producer import Handle, Producer
 from corgi.client.messages import Message, Receipt
@@ -155,8 +156,8 @@ class Publisher:
             A `Receipt`, or for a delayed message a `Timer`, which can cancel it.
 
         Raises:
-            CorgiError: For example `unknown-topic`, `record-too-large` or `overloaded`. After `timeout` the message may
-                or may not be stored, and one that was sent may still be stored later, in order.
+            CorgiError: For example `unknown-topic`, `record-too-large` or `overloaded`. If the error is `in_doubt`, the
+                message may be stored, also later and in order. Otherwise it never is.
         """
         self._shell.check_loop()
         timeout_s = 0.0 if timeout is None else seconds(timeout, "timeout")
@@ -202,15 +203,9 @@ class Publisher:
             async with asyncio.timeout(timeout_s):
                 await known
         except TimeoutError:
-            outcome.give_up()
-            consequence = "the message may be stored or not"
-            if refusal := self._producer.sender.full_topics().get(outcome.topic):
-                raise CorgiError(refusal.code, f"{refusal.message}; the message may still be stored later") from None
-            routing = self._shell.core.routing
-            no_majority_error = routing.no_majority(routing.group_of(outcome.topic, outcome.partition), consequence)
-            raise no_majority_error or CorgiError(
-                "timeout", f"no answer within {timeout_s:g} s; {consequence}"
-            ) from None
+            await self._wait_for_refusal(outcome)
+            if not outcome.done:
+                raise self._withdraw(outcome, index, timeout_s) from None
         return receipt_of(outcome, index)
 
     def publish_nowait(
@@ -302,6 +297,32 @@ class Publisher:
             await self._wait_for_space(None)
 
     # One item
+
+    async def _wait_for_refusal(self, outcome: Outcome) -> None:
+        """Wait briefly for the last attempt of a message that was always refused, so that it does not end in doubt."""
+        batch = None if outcome.done else self._producer.expects_refusal(outcome)
+        if batch is None:
+            return
+        answered = asyncio.Event()
+        outcome.when_done(answered.set)
+        batch.when_refused(answered.set)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LAST_ANSWER_S):
+                await answered.wait()
+
+    def _withdraw(self, outcome: Outcome, index: int, timeout_s: float) -> CorgiError:
+        """Drop a message whose timeout has passed, unless it is in doubt. Return its error."""
+        refusal = write_error(self._timeout_error(outcome, timeout_s, "the message was not stored"), in_doubt=False)
+        if self._producer.withdraw(outcome, index, refusal):
+            return refusal
+        return write_error(self._timeout_error(outcome, timeout_s, "the message may be stored or not"), in_doubt=True)
+
+    def _timeout_error(self, outcome: Outcome, timeout_s: float, consequence: str) -> CorgiError:
+        if refusal := self._producer.sender.full_topics().get(outcome.topic):
+            return CorgiError(refusal.code, f"{refusal.message}; {consequence}")
+        routing = self._shell.core.routing
+        no_majority_error = routing.no_majority(routing.group_of(outcome.topic, outcome.partition), consequence)
+        return no_majority_error or CorgiError("timeout", f"no answer within {timeout_s:g} s; {consequence}")
 
     async def _replace(
         self,

@@ -25,6 +25,8 @@ def receipt_of(outcome: Outcome, index: int) -> Receipt:
         raise error
     offset = outcome.base_offset
     if offset >= 0:
+        if outcome.withdrawn is not None:
+            index = outcome.position_of(index)
         return Receipt(outcome.topic, outcome.partition, offset + index, outcome.timestamp_ms)
     node = outcome.spooled_on
     return Receipt(outcome.topic, outcome.partition, offset, -1 if node else outcome.timestamp_ms, node)
@@ -164,6 +166,7 @@ def _result_only(outcome: Outcome) -> Outcome:
     plain = Outcome(outcome.topic, outcome.partition)
     plain.done, plain.error, plain.spooled_on = outcome.done, outcome.observe_error(), outcome.spooled_on
     plain.base_offset, plain.timestamp_ms = outcome.base_offset, outcome.timestamp_ms
+    plain.withdrawn = outcome.withdrawn
     return plain
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
@@ -32,6 +31,7 @@ from corgi.client.pages import Page, bad_cursor
 from corgi.client.publish.timer_order import LaneEntry, Lanes
 from corgi.client.transport.requests import ask_for, error_in, route_of, time_left
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import gather_writes, write_call
 from corgi.wire.delay_bounds import LISTED_MAX
 from corgi.wire.delay_messages import (
     CancelTimer,
@@ -184,6 +184,7 @@ class Timers:
         ]
         return TimerList(reply.total, tuple(timers)), reply.timers[-1] if len(reply.timers) == limit else None
 
+    @write_call
     async def cancel(self, id: str, *, topic: str | None = None) -> None:
         """Cancel a delayed message. The call may be repeated for a minute, unless the message has a `timer_id`.
 
@@ -216,6 +217,7 @@ class Timers:
         if not cancelled:
             raise CorgiError("timer-over", f"{topic} has no pending timer {name.decode()!r}")
 
+    @write_call
     async def fire(self, id: str, *, topic: str | None = None) -> None:
         """Publish a delayed message now, on any kind of topic. The arguments are those of `cancel`.
 
@@ -244,6 +246,7 @@ class Timers:
         if not fired:
             raise failure
 
+    @write_call
     async def fire_all(self, topic: str) -> int:
         """Publish all delayed messages of a topic now, in the order of their due times in each partition.
 
@@ -255,6 +258,7 @@ class Timers:
         """
         return await fire_all_timers(self._shell, await route_of(self._shell, topic_name(topic)))
 
+    @write_call
     async def start(
         self,
         topic: str,
@@ -334,7 +338,7 @@ async def _route_with(shell: Shell, topic: str, partition: int) -> TopicRoute:
 async def fire_all_timers(shell: Shell, route: TopicRoute, group: str = "") -> int:
     """Fire a topic's timers, and return their number. A ``group`` makes the nodes check the right to it first."""
     partitions = {home: partition for partition, home in enumerate(route.groups)}.values()
-    return sum(await asyncio.gather(*[_fire(shell, route, one, None, group) for one in partitions]))
+    return sum(await gather_writes([_fire(shell, route, one, None, group) for one in partitions]))
 
 
 async def fire_timer(shell: Shell, route: TopicRoute, partition: int, id_: bytes, offset: int = -1) -> None:

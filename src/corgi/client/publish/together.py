@@ -20,6 +20,7 @@ from corgi.client.publish.timers import Timer, Timers, due_time, timer_id
 from corgi.client.transport.dedup_ids import partition_of_id
 from corgi.client.transport.requests import ask_for, route_of, time_left
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.dedup_messages import TOKEN_BYTES
 from corgi.wire.together_messages import PublishTogether, PublishTogetherReply, TimedBatch
 
@@ -62,6 +63,7 @@ def timing_of(delay: Duration | None, deliver_at: Time | None, name: str | None,
     return Timing(due_ms, delay_ms, b"" if name is None else short_id(name, "timer_id", TIMER_NAME_BYTES_MAX), replace)
 
 
+@write_call
 async def publish_together(
     shell: Shell, timers: Timers, items: Sequence[TimedMessage], timeout_s: float
 ) -> list[Receipt | Timer]:

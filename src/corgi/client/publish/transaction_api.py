@@ -15,6 +15,7 @@ from corgi.client.publish.atomic import Atomic, AtomicBlocks
 from corgi.client.publish.prepared import Check, Decide, OpenTransaction, Prepared, PreparedMessages
 from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 
 
 class TransactionApi(Publisher):
@@ -97,6 +98,7 @@ class TransactionApi(Publisher):
         """Return the open transactions and prepared messages of all clients."""
         return await self._prepared.transactions()
 
+    @write_call
     async def settle(self, prepared: OpenTransaction | Check, *, commit: bool) -> None:
         """Commit or roll back a prepared message on behalf of its producer.
 

@@ -15,6 +15,7 @@ from corgi.client.results.ids import JobAddress
 from corgi.client.results.job import CANCEL_S
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import gather_writes, write_call
 from corgi.wire.batch_cancel_messages import CancelBatchJobs, CancelBatchJobsReply, ReadBatch, ReadBatchReply
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 
@@ -42,6 +43,7 @@ async def read_members(shell: Shell, batch: JobAddress) -> Members:
     raise CorgiError("result-expired", f"the batch {batch.id} is no longer stored, so its jobs are unknown", hint=hint)
 
 
+@write_call
 async def cancel_members(shell: Shell, members: Members) -> None:
     """Cancel the jobs in all partitions at once. If one partition fails, the others are still completed."""
     offsets: dict[int, list[int]] = {}
@@ -60,5 +62,4 @@ async def cancel_members(shell: Shell, members: Members) -> None:
         await ask_for(shell, request, CancelBatchJobsReply, group=int(route.groups[partition]), timeout_s=CANCEL_S)
 
     existing = [partition for partition in offsets if partition < route.partitions]  # the topic may be a new one
-    for error in filter(None, await asyncio.gather(*map(cancel, existing), return_exceptions=True)):
-        raise error
+    await gather_writes(map(cancel, existing))

@@ -42,6 +42,7 @@ from corgi.client.results.submitting import route_with_results, with_token
 from corgi.client.results.watch import JobWatch
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import route_of
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.outcome_messages import JobQuery, scope_of
 
 BATCH_BYTES_MAX = 256 * MIB  # of all items
@@ -167,6 +168,7 @@ class BatchSubmitter:
             raise CorgiError("invalid-argument", f"{id_!r} is the ID of a job, not of a batch", hint="use mq.job(id)")
         return JobBatch(self._watch, address, decode)
 
+    @write_call
     async def submit(
         self, topic: str, items: Iterable[Item], decode: Callable[[bytes], R], options: BatchOptions
     ) -> JobBatch[R]:

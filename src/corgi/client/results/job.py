@@ -17,6 +17,7 @@ from corgi.client.results.ids import JobAddress
 from corgi.client.results.watch import JobWatch, Report, ask_about
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.delay_messages import CancelTimer, CancelTimerReply
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.outcome_messages import CancelSubmittedJob, CancelSubmittedJobReply, JobQuery, JobReport
@@ -137,6 +138,7 @@ class SubmittedJob(Generic[R]):
             status = _status_of(report, status.progress)
             yield status
 
+    @write_call
     async def cancel(self) -> bool:
         """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended."""
         shell = self._watch.shell

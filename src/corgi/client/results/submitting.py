@@ -10,7 +10,7 @@ from typing import TypedDict, TypeVar, cast
 from msgspec.structs import replace
 
 from corgi.base import job_results
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, write_error
 from corgi.base.job_headers import check_job_options, expiry_of
 from corgi.base.records import Header
 from corgi.base.settlements import EXPIRED_LETTER, NOT_RECEIVED_IN_TIME, NOT_STARTED_IN_TIME
@@ -26,6 +26,7 @@ from corgi.client.results.watch import JobWatch
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import route_of, time_left
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.outcome_messages import JobQuery, scope_of
 
 R = TypeVar("R")
@@ -124,8 +125,14 @@ class Submitter:
             return await self._await_reply(submitting, deadline, timeout_s)
         except JobFailed:
             raise
-        except (CorgiError, asyncio.CancelledError):
+        except asyncio.CancelledError:
             self.watch.finish_later(_withdraw(submitting))
+            raise
+        except CorgiError as error:
+            self.watch.finish_later(_withdraw(submitting))
+            is_stored = submitting.done() and not submitting.cancelled() and submitting.exception() is None
+            if is_stored and error.code != "codec":  # that reports a result, so the outcome is known
+                raise write_error(error, in_doubt=True) from error.__cause__
             raise
 
     def _scope(self, topic: str) -> str:
@@ -183,6 +190,7 @@ class Submitter:
         query = JobQuery(job_results.token_of(headers) or b"", timer=name, due_ms=timer.due, scope=self._scope(topic))
         return SubmittedJob(self.watch, JobAddress(topic, partition, query), decode)
 
+    @write_call
     async def _submit_once(
         self,
         topic: str,

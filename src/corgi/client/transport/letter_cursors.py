@@ -14,6 +14,7 @@ from corgi.base.offset_ranges import Ranges
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import bookkeeping
 from corgi.wire.group_messages import CursorInfo, Cursors, CursorsReply
 from corgi.wire.messages import AlterTopic, TopicReply
 
@@ -68,7 +69,8 @@ async def letter_route(shell: Shell, name: str, group: str) -> TopicRoute:
         if error.code != "permission-denied" or not label or shell.core.routing.level < levels.LETTER_GROUP_LABELS:
             raise
         try:
-            await ask_for(shell, AlterTopic(name, config=dict(label)), TopicReply)
+            with bookkeeping():
+                await ask_for(shell, AlterTopic(name, config=dict(label)), TopicReply)
         except CorgiError as refusal:
             raise (error if refusal.code == "permission-denied" else refusal) from None
     return await route_of(shell, name)

@@ -12,6 +12,7 @@ from corgi.client.core.links import Answer
 from corgi.client.core.requests import ErrorExtractor, PendingRequest
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import current_call
 from corgi.wire.catalog import REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_header
@@ -22,6 +23,7 @@ from corgi.wire.messages import (
     TopicInfo,
     WireMessage,
 )
+from corgi.wire.writes import is_write
 
 T = TypeVar("T")
 R = TypeVar("R", bound=WireMessage)
@@ -60,10 +62,15 @@ async def ask(
         if not future.done():
             future.set_result((answer, asked))
 
+    call = current_call() if is_write(message, payload) else None
+    if call is not None:
+        call.unfinished += 1
     shell.core.ask(
         message, done, group=group, judge=judge, timeout_s=timeout_s, payload=payload, beside=beside, patient=patient
     )
     answer, asked = await future
+    if call is not None:
+        call.finished(asked, answer, answer if isinstance(answer, CorgiError) else error_in(answer))
     if isinstance(answer, CorgiError):
         raise answer
     return answer, asked
@@ -149,7 +156,7 @@ async def read_before_write(shell: Shell, read: Awaitable[T], timeout_s: float) 
     except TimeoutError:
         if not shell.core.routing.links:
             raise shell.core.unreachable() from None
-        raise CorgiError("timeout", f"no answer within {timeout_s:g} s; nothing was changed") from None
+        raise CorgiError("timeout", f"no answer within {timeout_s:g} s; nothing was changed", in_doubt=False) from None
 
 
 def time_left(shell: Shell, timeout_s: float, began: float) -> float:

@@ -230,7 +230,8 @@ async def _publish_plain(
         if (error := outcome.observe_error()) is not None:
             errors += [error] * count
             results += [Published(error=problem_of(error))] * count
-        elif (first := outcome.base_offset + position) >= position:
+        elif outcome.base_offset >= 0:
+            first = outcome.base_offset + outcome.position_of(position)
             results += map(Published, repeat(outcome.partition), range(first, first + count))
         else:
             results += [Published(outcome.partition, spooled_on=outcome.spooled_on or None)] * count

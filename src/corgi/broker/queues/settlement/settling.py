@@ -23,7 +23,17 @@ from corgi.base.batch import check_batch
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.dead_letters import COPY_WINDOW_MS
 from corgi.base.end_notices import PURGED
-from corgi.base.errors import BY_CODE, BY_NUMBER, CHECKPOINT_MOVED, NOT_LEADER, OK, UNSETTLED, CorgiError
+from corgi.base.errors import (
+    BY_CODE,
+    BY_NUMBER,
+    CHECKPOINT_MOVED,
+    NOT_LEADER,
+    OK,
+    UNSETTLED,
+    CorgiError,
+    error_from_number,
+    write_error,
+)
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
@@ -132,6 +142,7 @@ class Settling(Service):
         self._heard(client)
         if message.cause is None:
             message = legacy_settlements.decode_request(message)
+        has_waited = False
 
         def reply(
             error: int,
@@ -141,6 +152,7 @@ class Settling(Service):
             refused: tuple[int, ...] = (),
             stale: tuple[int, ...] = (),
         ) -> None:
+            error, text = _in_doubt(error, text) if error == NOT_LEADER and has_waited else (error, text)
             self._audit_settlement(client, message, error)
             if not client.closed:
                 text = text or (BY_NUMBER[error].meaning if error else "")
@@ -172,6 +184,7 @@ class Settling(Service):
                 self._confirm_leadership(part, message, confirmed)
 
         self._led.with_partition(message.topic, message.partition, go_if_known, reply)
+        has_waited = True
 
     def _audit_settlement(self, client: ClientSession, message: SettleMessages, error: int) -> None:
         if error or not (message.reopened or message.cause == Cause.PURGE):
@@ -204,6 +217,9 @@ class Settling(Service):
             outcomes.append((error, text))
             if len(outcomes) > len(writes):
                 error, text = next((outcome for outcome in outcomes if outcome[0]), (OK, ""))
+                succeeded = [number for number, _ in outcomes].count(OK) - (not ordinary.done and not ordinary.again)
+                if error and succeeded > 0:
+                    error, text = _in_doubt(error, text)
                 if message.dead and not error:
                     if part.ended:
                         reply(NOT_LEADER)
@@ -492,6 +508,12 @@ def _tracebacks(message: SettleMessages) -> RetryTracebacks:
     """Return the tracebacks of the retries that remain in a request."""
     tracebacks = tracebacks_by_offset(message.retry_tracebacks)
     return group_tracebacks([(offset, tracebacks.get(offset, "")) for offset, _ in message.again])
+
+
+def _in_doubt(error: int, text: str) -> tuple[int, str]:
+    """Return the error of a settlement that may be stored, at least in part (``service.doubts``)."""
+    doubt = write_error(error_from_number(error, text), in_doubt=True)
+    return doubt.kind.number, doubt.message
 
 
 def _last_offset(message: SettleMessages) -> int:

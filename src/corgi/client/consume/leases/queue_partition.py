@@ -16,7 +16,7 @@ from hashlib import blake2b
 from typing import Any, Protocol, cast
 
 from corgi.base import legacy_settlements
-from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.errors import CorgiError, error_from_number, write_error
 from corgi.base.ids import Offset
 from corgi.base.settlements import Cause
 from corgi.client.consume.delivered import Delivered, Result, Settler
@@ -96,6 +96,7 @@ class QueuePartition(HeldMessages):
         self.run_starts = 0
         self.attached_once = False
         self.watchers: dict[int, Watcher] = {}
+        self._watched_in_doubt: set[int] = set()  # those offsets whose settlement may have been stored
         self._release_watchers: list[Watcher] = []
         # Orders a start in another thread and the withdrawal of its message. A signal handler may interrupt its holder.
         self._starting = threading.RLock()
@@ -456,10 +457,12 @@ class QueuePartition(HeldMessages):
         request = batch.request(spec, self._worker_name(), self.work.resets, patient=not (self.watchers or self.open))
         request = legacy_settlements.encode_request(request, self._shell.core.routing.level, NAME_CHARS_MAX)
 
-        def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:
+        def answered(asked: PendingRequest, answer: Answer, __: memoryview) -> None:
             offsets = pending.answered()
             self.work.spent.update(offsets)
             error = answer if isinstance(answer, CorgiError) else _error_in(answer)
+            if error is not None and (asked.in_doubt or error.in_doubt):
+                self._watched_in_doubt |= offsets.intersection(self.watchers)
             if parts and error is not None and not is_passing(error) and error.code != "consumer-fenced":
                 self._results_refused(acks, answer, error, is_current=revocations == self._revocations)
             elif error is not None and error.code in _ENTRY_ERRORS and not self.work.ended:
@@ -522,7 +525,9 @@ class QueuePartition(HeldMessages):
     def _report(self, offsets: Iterable[int], error: CorgiError | None) -> None:
         for offset in offsets:
             if (watcher := self.watchers.pop(offset, None)) is not None:
-                watcher(error)
+                in_doubt = offset in self._watched_in_doubt or offset in self._pending.in_flight
+                self._watched_in_doubt.discard(offset)
+                watcher(None if error is None else write_error(error, in_doubt=in_doubt))
 
     def _report_releases(self, error: CorgiError | None) -> None:
         watchers, self._release_watchers = self._release_watchers, []

@@ -41,6 +41,7 @@ from corgi.client.messages import Message
 from corgi.client.publish.transactions import Part
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.queue_bounds import DELAY_MS_MAX, LEASE_MS_MAX, REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
 
@@ -261,6 +262,7 @@ def _mode_for(entries: Iterable[_Entry], *, as_worker: bool) -> Mode:
     return Mode.SESSION
 
 
+@write_call
 async def _send(
     shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_worker: bool, results: Sequence[Part] = ()
 ) -> list[CorgiError | None]:

@@ -1,0 +1,39 @@
+"""Errors of requests that have already written something, and so must not report a refusal (ADR 81)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from corgi.base.errors import CorgiError, write_error
+from corgi.broker.service.scopes import is_refusal
+from corgi.wire.batch_cancel_messages import CancelBatchJobs
+from corgi.wire.queue_messages import PurgeQueues
+from corgi.wire.steering_messages import CancelTasks, ExpediteJobs
+from corgi.wire.writes import is_write
+
+_IN_PORTIONS = (CancelBatchJobs, CancelTasks, ExpediteJobs, PurgeQueues)  # any portion can meet a concurrent change
+
+
+@contextmanager
+def after_write() -> Iterator[None]:
+    """Report an error of the block as in doubt, because an earlier step has taken effect."""
+    try:
+        yield
+    except CorgiError as error:
+        if error.in_doubt or not is_refusal(error):
+            raise
+        raise write_error(error, in_doubt=True) from error
+
+
+def after_wait(request: object, error: CorgiError) -> CorgiError:
+    """Return the error for a request that this node has accepted and worked on.
+
+    Its "not-leader" is not a refusal:
+
+    1. The leader proposes the request's command.
+    2. It is deposed, and ends the request before it has learned the outcome.
+    3. Its successor finds the command on a replica, and commits it.
+    """
+    is_interrupted = error.code == "not-leader" or (error.code == "unsettled" and isinstance(request, _IN_PORTIONS))
+    return write_error(error, in_doubt=True) if is_interrupted and is_write(request) else error
