@@ -10,6 +10,7 @@ from full_cluster import JOB, SETTLED, connect, fill, has_space, nodes, run_work
 from corgi.base import levels
 from corgi.base.limits import KIB
 from corgi.broker.storage.rewrite_plan import RewritePlan
+from corgi.broker.storage.space_use import SpaceUse
 from corgi.log.writer import Journal
 
 pytestmark = [
@@ -234,5 +235,6 @@ async def test_restarts_give_results_no_further_part_of_the_reserve(virtual_clus
             virtual_cluster.outage(0.5)
             await asyncio.sleep(20)
     assert (await mq.groups.describe("workers")).lag == waiting > 0
+    assert nodes(virtual_cluster)[0].disk_space.admitted < SpaceUse.RESULT
     await mq.topics.delete("debug")
     await until(lambda: has_space(virtual_cluster))
