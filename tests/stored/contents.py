@@ -624,8 +624,12 @@ async def _consume_one(mq, topic):
 
 
 async def _group_config_request(key, version, group, rest):
-    """Send a Kafka request about one group's settings, and return the response."""
-    request = struct.pack(">hhihibh", key, version, 1, 0, 1, 32, len(group)) + group.encode() + rest
+    return await _config_request(key, version, 32, group, rest)
+
+
+async def _config_request(key, version, kind, name, rest):
+    """Send a Kafka request about the settings of one group or topic, and return the response."""
+    request = struct.pack(">hhihibh", key, version, 1, 0, 1, kind, len(name)) + name.encode() + rest
     reader, writer = await asyncio.open_connection(*_kafka_address)
     with closing(writer):
         writer.write(len(request).to_bytes(4) + request)
@@ -716,11 +720,25 @@ async def check_level_8(mq, prefix):
     assert (await mq.queues.stats(f"{prefix}-continued", group="audit")).ready == 1
 
 
+async def _write_partitioned_topic(mq, topic):
+    """Create a topic with a partitioner, and give it a setting that only DescribeConfigs reports."""
+    await mq.topics.create(topic, partitions=12, queues=True, partitioner="crc32")
+    await mq.publish(topic, b"job", key="grace")
+    await _config_request(44, 0, 2, topic, b"\0\0\0\1\0\x16message.format.version\0\0\x072.8-IV1\0")
+
+
+async def _check_partitioned_topic(mq, topic):
+    assert (await mq.publish(topic, b"job", key="grace")).partition == 3
+    assert b"2.8-IV1" in await _config_request(32, 1, 2, topic, struct.pack(">i?", -1, False))
+
+
 async def write_level_9(mq, prefix):
+    await _write_partitioned_topic(mq, f"{prefix}-crc32")
     await mq.nodes.configure(transactional_id_expiry_ms=3_600 * 86_400_000)
 
 
 async def check_level_9(mq, prefix):
+    await _check_partitioned_topic(mq, f"{prefix}-crc32")
     assert (await mq.nodes.settings())["transactional_id_expiry_ms"] == 3_600 * 86_400_000
 
 
