@@ -234,7 +234,7 @@ async def test_restarts_give_results_no_further_part_of_the_reserve(virtual_clus
         for _ in range(3):
             virtual_cluster.outage(0.5)
             await asyncio.sleep(20)
+            assert nodes(virtual_cluster)[0].disk_space.admitted < SpaceUse.RESULT
     assert (await mq.groups.describe("workers")).lag == waiting > 0
-    assert nodes(virtual_cluster)[0].disk_space.admitted < SpaceUse.RESULT
     await mq.topics.delete("debug")
     await until(lambda: has_space(virtual_cluster))
