@@ -49,12 +49,17 @@ def settling(level: int = levels.NEWEST) -> tuple[RestartingDriver, Callable[...
     return driver, lambda key=SET, **fields: append(driver, encode_settlement(key, Settlement(**fields), 0))
 
 
-def test_cursor_limit_spares_existing_cursors(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cursors, "CURSORS_MAX", 2)
+@pytest.mark.parametrize(
+    ("level", "limit", "code"), [(8, "LEVEL_8_CURSORS_MAX", "overloaded"), (9, "CURSORS_MAX", "too-many-groups")]
+)
+def test_cursor_limit_spares_existing_cursors(
+    level: int, limit: str, code: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cursors, limit, 2)
     found = Cursors()
-    assert [code_of(found.own, KEY._replace(slice=n), 1, "m") for n in range(3)] == ["ok", "ok", "overloaded"]
-    assert code_of(found.own, KEY, 2, "m") == "ok"
-    assert code_of(found.move, KEY._replace(slice=2), (0, ""), (0, (), ""), 0, 0) == "overloaded"
+    assert [code_of(found.own, KEY._replace(slice=n), 1, "m", level) for n in range(3)] == ["ok", "ok", code]
+    assert code_of(found.own, KEY, 2, "m", level) == "ok"
+    assert code_of(lambda: found.move(KEY._replace(slice=2), (0, ""), (0, (), ""), 0, 0, level=level)) == code
 
 
 def test_guard_and_claim_compare_both_epoch_and_member() -> None:

@@ -260,7 +260,12 @@ def test_timers_are_replaced_and_ended_only_in_their_partition():
     [
         (timers, "TIMERS_MAX", lambda name: {"records": [timer(name)]}, "overloaded"),
         (dedup, "IDS_MAX", lambda name: {"items": [ids(name)]}, "too-many-dedup-ids"),
-        (settled_sets, "SETS_MAX", lambda name: {"items": [GroupControls(name.decode(), Controls())]}, "overloaded"),
+        (
+            settled_sets,
+            "LEVEL_8_SETS_MAX",
+            lambda name: {"items": [GroupControls(name.decode(), Controls())]},
+            "overloaded",
+        ),
         (
             schedules,
             "SCHEDULES_MAX",

@@ -187,6 +187,8 @@ _IN_GROUPS = {
     "recovering": Code.NOT_COORDINATOR,
     "invalid-argument": Code.INVALID_GROUP_ID,
     "record-too-large": Code.UNKNOWN_SERVER_ERROR,
+    "too-many-groups": Code.POLICY_VIOLATION,
+    "too-many-members": Code.GROUP_MAX_SIZE_REACHED,
 }
 
 group_code_of = _mapping(_IN_GROUPS)
@@ -215,7 +217,6 @@ consumer_group_code_of = _mapping(
     {
         "member-epoch-over": Code.FENCED_MEMBER_EPOCH,
         "instance-fenced": Code.UNRELEASED_INSTANCE_ID,
-        "too-many-members": Code.GROUP_MAX_SIZE_REACHED,
         "invalid-argument": Code.INVALID_REQUEST,
         "too-many-partitions": Code.INVALID_REQUEST,
         "too-many-groups": Code.INVALID_REQUEST,

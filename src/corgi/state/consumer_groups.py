@@ -10,15 +10,20 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import NamedTuple
 
+from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.levels import Level
+from corgi.base.limits import KIB, MIB
 from corgi.base.records import decode_internal_batch, encode_batch
 
-GROUP_BYTES_MAX = 512 * 1024  # per record
+GROUP_BYTES_MAX = 4 * MIB  # per record
+LEVEL_8_GROUP_BYTES_MAX = 512 * KIB
 GROUP_NAME_MAX = 249
 ABSENT = -1  # the version of a group that does not exist
 SETTINGS_PREFIX = "\0settings/"  # of the keys of all records that are not groups
+DELETE_IDLE_GROUPS = "delete unused consumer groups: corgi group delete --idle-for 30d"  # hints are not sent
 _FENCE_PREFIX = SETTINGS_PREFIX + "deletion/"
 
 
@@ -33,6 +38,11 @@ Changes = dict[str, StoredGroup | None]
 def encode_group(name: str, body: bytes | None, timestamp_ms: int) -> bytes:
     """Return the batch to append to `__groups`. A body of None deletes the group."""
     return encode_batch([(name.encode(), body, (), timestamp_ms)])
+
+
+def group_bytes_max(level: Level) -> int:
+    """Return the size limit of a record."""
+    return GROUP_BYTES_MAX if level >= levels.MANY_GROUPS else LEVEL_8_GROUP_BYTES_MAX
 
 
 def fence_key(group: str) -> str:
@@ -56,10 +66,11 @@ class ConsumerGroups:
         found = self.by_name.get(name)
         return ABSENT if found is None else found.version
 
-    def stage(self, batch: Buffer, base_offset: Offset) -> Changes:
+    def stage(self, batch: Buffer, base_offset: Offset, level: Level = levels.NEWEST) -> Changes:
         """Return the changes that a batch would make. Raises CorgiError, the same on every replica."""
         records = decode_internal_batch(batch, "__groups")
         changes: Changes = {}
+        bytes_max = group_bytes_max(level)
         for offset, record in enumerate(records, base_offset):
             try:
                 name = (record.key or b"").decode()
@@ -67,8 +78,8 @@ class ConsumerGroups:
                 raise CorgiError("invalid-argument", "a record of __groups has an invalid group name") from None
             if not 1 <= len(name) <= GROUP_NAME_MAX:
                 raise CorgiError("invalid-argument", "a record of __groups has an invalid group name")
-            if record.value is not None and len(record.value) > GROUP_BYTES_MAX:
-                raise CorgiError("record-too-large", f"a consumer group's record has at most {GROUP_BYTES_MAX} bytes")
+            if record.value is not None and len(record.value) > bytes_max:
+                raise CorgiError("record-too-large", f"a consumer group's record has at most {bytes_max} bytes")
             changes[name] = None if record.value is None else StoredGroup(Offset(offset), record.value)
         return changes
 

@@ -159,7 +159,7 @@ def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:
         key = SettledKey(item.group, log.topic, log.partition)
         present = state.settled.find(key)
         groups = state.settled.by_partition.get((log.topic, log.partition), ())
-        if present is None and len(groups) >= settled_sets.SETS_MAX:
+        if present is None and len(groups) >= settled_sets.sets_max(state.level):
             raise CorgiError("overloaded")
         state.settled.put(key, copied_set(present or Settled(), item, log.end, state.elapsed_ms))
         if isinstance(item, Retries) and item.lease_flags:

@@ -25,13 +25,15 @@ from corgi.base.levels import Level
 from corgi.base.records import encode_batch, read_batch
 from corgi.base.tuples import new
 from corgi.state.commands import CursorGuard, Natural, Unsigned32
+from corgi.state.consumer_groups import DELETE_IDLE_GROUPS
 from corgi.state.coordinators import Coordinators
 from corgi.state.index import PartitionLog
 
 NAME_MAX = 249  # characters in the name of a consumer group or member
 METADATA_MAX = 4096  # characters of metadata in a checkpoint
 RANGES_MAX = 1000  # completed ranges above a checkpoint
-CURSORS_MAX = 10_000  # per partition, over all consumer groups and slices
+CURSORS_MAX = 100_000  # per partition, over all consumer groups and slices
+LEVEL_8_CURSORS_MAX = 10_000
 NO_CHECKPOINT = Offset(-1)
 NO_HOLDER = -1
 ANYWHERE = Offset(2**63 - 1)
@@ -109,6 +111,7 @@ _key = msgspec.msgpack.Decoder(CheckpointKey).decode
 _record = msgspec.msgpack.Decoder(CheckpointRecord).decode
 
 Change = tuple[CursorKey, Cursor | None]
+ByPartition = dict[tuple[TopicId, int], dict[tuple[str, int], Cursor]]  # then by consumer group and slice
 
 
 def encode_checkpoint(key: CursorKey, record: CheckpointRecord | None, timestamp_ms: int) -> bytes:
@@ -125,7 +128,7 @@ class Cursors:
     def __init__(self) -> None:
         self._by_group: dict[str, dict[tuple[TopicId, int, int], None]] = {}  # each consumer group's cursors
         self._locked: dict[CursorKey, int] = {}  # the producer whose open transaction has locked each cursor
-        self.by_partition: dict[tuple[TopicId, int], dict[tuple[str, int], Cursor]] = {}
+        self.by_partition: ByPartition = {}
         self.coordinators = Coordinators()
 
     def find(self, key: CursorKey) -> Cursor | None:
@@ -169,9 +172,11 @@ class Cursors:
             del self._by_group[group]
 
     def items(self) -> Iterator[tuple[CursorKey, Cursor]]:
-        for (topic, partition), cursors in self.by_partition.items():
-            for (group, number), cursor in cursors.items():
-                yield CursorKey(group, topic, partition, number), cursor
+        return _items(self.by_partition)
+
+    def captured(self) -> Iterator[tuple[CursorKey, Cursor]]:
+        """Like ``items``, but unaffected by later changes. Only the dictionaries are copied now, which is fast."""
+        return _items({place: cursors.copy() for place, cursors in self.by_partition.items()})
 
     def groups(self) -> Collection[str]:
         """Return the consumer groups that have cursors here."""
@@ -193,10 +198,10 @@ class Cursors:
 
     # -- rules ----------------------------------------------------------------------------------------------------
 
-    def own(self, key: CursorKey, owner_epoch: int, member: str) -> None:
+    def own(self, key: CursorKey, owner_epoch: int, member: str, level: Level = levels.NEWEST) -> None:
         """Assign the cursor to ``member``, or to no one if that is empty.
 
-        Raises "consumer-fenced" unless the epoch is higher, or equal with the same member. Also raises "overloaded".
+        Raises "consumer-fenced" unless the epoch is higher, or equal with the same member. Also raises at the limit.
         """
         cursor = self.get(key)
         if owner_epoch == cursor.owner_epoch and member == cursor.member and owner_epoch:
@@ -204,7 +209,7 @@ class Cursors:
         if owner_epoch <= cursor.owner_epoch:
             raise CorgiError("consumer-fenced", f"owner epoch {owner_epoch} is not above {cursor.owner_epoch}")
         self._check_free(key)
-        self._check_capacity(key)
+        self._check_capacity(key, level)
         self.put(key, cursor._replace(owner_epoch=owner_epoch, member=member))
 
     def stage(
@@ -228,7 +233,7 @@ class Cursors:
         log = partitions.get((key.topic, key.partition))
         end = None if log is None else end_for(log, beyond=record.beyond, level=level)
         owner, checkpoint = (record.owner_epoch, record.member), (record.offset, record.ranges, record.metadata)
-        cursor = self.move(key, owner, checkpoint, end, log_time_ms, reset=record.reset)
+        cursor = self.move(key, owner, checkpoint, end, log_time_ms, reset=record.reset, level=level)
         return key, cursor if record.leader_epoch < 0 else cursor._replace(leader_epoch=record.leader_epoch)
 
     def move(
@@ -241,6 +246,7 @@ class Cursors:
         *,
         reset: bool = False,
         holder: int = NO_HOLDER,
+        level: Level = levels.NEWEST,
     ) -> Cursor:
         """Return the cursor with a new checkpoint, or raise CorgiError if that is not allowed.
 
@@ -259,7 +265,7 @@ class Cursors:
             raise CorgiError("offset-out-of-range", f"the checkpoint at {last} is past the end of the partition, {end}")
         if offset < cursor.offset and not reset:
             raise CorgiError("checkpoint-moved", f"the checkpoint is already at {cursor.offset}, past {offset}")
-        self._check_capacity(key)
+        self._check_capacity(key, level)
         epoch, member = owner
         moved = (epoch, member, cursor.version + 1, offset, ranges, metadata, log_time_ms, NO_LEADER_EPOCH)
         return new(Cursor, moved)
@@ -297,10 +303,22 @@ class Cursors:
             return False
         raise CorgiError("checkpoint-moved", f"the checkpoint has version {cursor.version}, not {guard.version}")
 
-    def _check_capacity(self, key: CursorKey) -> None:
+    def _check_capacity(self, key: CursorKey, level: Level) -> None:
         present = self.by_partition.get((key.topic, key.partition))
-        if present is not None and len(present) >= CURSORS_MAX and (key.group, key.slice) not in present:
-            raise CorgiError("overloaded", f"a partition has at most {CURSORS_MAX} cursors")
+        if present is None or (key.group, key.slice) in present:
+            return
+        if level < levels.MANY_GROUPS:
+            if len(present) >= LEVEL_8_CURSORS_MAX:
+                raise CorgiError("overloaded", f"a partition has at most {LEVEL_8_CURSORS_MAX} cursors")
+        elif len(present) >= CURSORS_MAX:
+            text = f"a partition stores at most {CURSORS_MAX} committed offsets; {DELETE_IDLE_GROUPS}"
+            raise CorgiError("too-many-groups", text)
+
+
+def _items(by_partition: ByPartition) -> Iterator[tuple[CursorKey, Cursor]]:
+    for (topic, partition), cursors in by_partition.items():
+        for (group, number), cursor in cursors.items():
+            yield CursorKey(group, topic, partition, number), cursor
 
 
 def end_for(log: PartitionLog, *, beyond: bool, level: Level) -> Offset:

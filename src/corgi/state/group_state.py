@@ -565,7 +565,7 @@ class GroupState:
 
     def _change_group(self, batch: Buffer, base_offset: Offset) -> Undo:
         groups = self.consumer_groups
-        before = groups.commit(groups.stage(batch, base_offset))
+        before = groups.commit(groups.stage(batch, base_offset, self.level))
         return lambda: groups.commit(before)
 
 

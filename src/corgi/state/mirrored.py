@@ -235,8 +235,9 @@ def _copy_cursors(state: GroupState, log: PartitionLog, mirror: MirrorState, ent
         checkpoint = (wanted.offset, wanted.ranges, wanted.metadata)
         try:
             check_ranges(wanted.offset, wanted.ranges)
+            owner = present.owner_epoch, present.member
             moved = state.cursors.move(
-                key, (present.owner_epoch, present.member), checkpoint, log.end, state.log_time_ms, reset=True
+                key, owner, checkpoint, log.end, state.log_time_ms, reset=True, level=state.level
             )
         except CorgiError:  # locked by a transaction, or too many; the sender reads the cursors again
             continue

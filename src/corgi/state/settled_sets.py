@@ -22,7 +22,8 @@ from corgi.state.retry_table import NO_RETRIES, RetryTable, RunFields, Try, is_m
 from corgi.state.settled import NOTHING, Settled, settle, with_examination, with_ranges
 from corgi.state.settlement_records import SettledKey, Settlement, as_applied, lease_runs, leases_by_offset
 
-SETS_MAX = 10_000  # consumer groups of one partition
+SETS_MAX = 50_000  # consumer groups of one partition
+LEVEL_8_SETS_MAX = 10_000
 # Makes the partition's leader time the sessions of a set. It is refused, since no group was reset so often.
 SESSION_PROBE = Settlement(resets=2**62)
 _BROKER_CAUSES = (Cause.LIMITS, Cause.RETENTION, Cause.EXPIRY, Cause.NOTHING_TO_DELIVER)
@@ -66,6 +67,11 @@ class Changes:
     def refilter(self, log: PartitionLog, groups: Iterable[str] = ()) -> None:
         """Note that a partition may have messages to examine, and the consumer groups that gained or lost a filter."""
         self.refiltered.setdefault((log.topic, log.partition), []).extend(groups)
+
+
+def sets_max(level: Level) -> int:
+    """Return how many consumer groups may have a settled set in one partition."""
+    return SETS_MAX if level >= levels.MANY_GROUPS else LEVEL_8_SETS_MAX
 
 
 def is_standby(log: PartitionLog, level: Level) -> bool:
@@ -143,9 +149,11 @@ class SettledSets:
                 self.changed.unrecorded.append(Unrecorded(key, (first, log.start), is_acknowledged=False))
 
     def items(self) -> Iterator[tuple[SettledKey, Settled]]:
-        for (topic, partition), sets in self.by_partition.items():
-            for group, settled in sets.items():
-                yield SettledKey(group, topic, partition), settled
+        return _items(self.by_partition)
+
+    def captured(self) -> Iterator[tuple[SettledKey, Settled]]:
+        """Like ``items``, but unaffected by later changes. Only the dictionaries are copied now, which is fast."""
+        return _items({place: sets.copy() for place, sets in self.by_partition.items()})
 
     def groups(self) -> set[str]:
         """Return the consumer groups that have a set here."""
@@ -231,8 +239,8 @@ class SettledSets:
     def _create(
         self, key: SettledKey, settlement: Settlement, log: PartitionLog, level: Level, elapsed_ms: int
     ) -> Settled:
-        if len(self.by_partition.get((key.topic, key.partition), ())) >= SETS_MAX:
-            raise CorgiError("overloaded", f"a partition can have at most {SETS_MAX} consumer groups")
+        if len(self.by_partition.get((key.topic, key.partition), ())) >= sets_max(level):
+            raise CorgiError("overloaded", f"a partition can have at most {sets_max(level)} consumer groups")
         if log.filters:
             self.changed.refilter(log)
         return _new_set(settlement, log, level, elapsed_ms)
@@ -280,6 +288,12 @@ class SettledSets:
                 tries = settled.tries.moved(log_time_ms, lambda _: log_time_ms)
             if tries is not settled.tries:
                 self.put(key, settled._replace(tries=tries))
+
+
+def _items(by_partition: dict[tuple[TopicId, int], dict[str, Settled]]) -> Iterator[tuple[SettledKey, Settled]]:
+    for (topic, partition), sets in by_partition.items():
+        for group, settled in sets.items():
+            yield SettledKey(group, topic, partition), settled
 
 
 def _new_set(settlement: Settlement, log: PartitionLog, level: Level, elapsed_ms: int) -> Settled:

@@ -82,13 +82,13 @@ class Scalars(NamedTuple):
     nodes: View
     windows: list[tuple[int, int, list[Outcome]]]
     topics: list[Topic]
-    cursors: list[tuple[CursorKey, Cursor]]
+    cursors: Iterator[tuple[CursorKey, Cursor]]
     coordinators: list[CoordinatorTerm]
-    settled: list[tuple[SettledKey, Settled]]
+    settled: Iterator[tuple[SettledKey, Settled]]
     timers: CapturedTimers
     dedup_ids: CapturedIds
     schedules: list[Schedule]
-    consumer_groups: list[tuple[str, StoredGroup]]
+    consumer_groups: dict[str, StoredGroup]
     producer_names: list[tuple[bytes, str]]
     fences: Iterator[StoredFence]
     records: list[tuple[bytes, StoredRecord]]
@@ -128,13 +128,13 @@ class Capture:
             machine.nodes.view,
             [(window.origin, window.resolved, list(window.outcomes.values())) for window in machine.windows.values()],
             list(topics.by_name.values()) if topics else [],
-            list(machine.cursors.items()),
+            machine.cursors.captured(),
             list(machine.cursors.coordinators.by_home.values()),
-            list(machine.settled.items()),
+            machine.settled.captured(),
             CapturedTimers(machine.timers.by_id.freeze(), machine.timers.history.freeze()),
             machine.dedup_ids.freeze(),
             list(machine.schedules.by_key.values()),
-            list(machine.consumer_groups.by_name.items()),
+            machine.consumer_groups.by_name.copy(),
             list(machine.producer_names.by_producer.items()),
             machine.transactions.stored(),
             list(machine.transaction_records.by_key.items()),
@@ -165,7 +165,7 @@ class Capture:
         self._seen.clear()
 
     def sections(self) -> Iterator[Section]:
-        """Yield all sections. The machine may apply more values between two sections."""
+        """Yield all sections, once. The machine may apply more values between two sections."""
         fields = msgspec.structs.astuple(self._scalars.state)
         yield SectionKind.STATE, [_encode(fields if self._scalars.state.deleted_names else fields[:-1])]
         yield from _level_sections(self._scalars)
@@ -174,14 +174,13 @@ class Capture:
         topics = self._scalars.topics
         for first in range(0, len(topics), PIECE):
             yield SectionKind.TOPICS, [_encode(topics[first : first + PIECE])]
-        cursors = self._scalars.cursors
-        for first in range(0, len(cursors), PIECE):
-            yield SectionKind.CURSORS, [_encode(cursors[first : first + PIECE])]
+        while cursors := list(islice(self._scalars.cursors, PIECE)):
+            yield SectionKind.CURSORS, [_encode(cursors)]
         for key, one in self._scalars.settled:
             yield from _settled_sections(key, one)
         for section in self._scalars.timers.sections(self._scalars.level):
             yield SectionKind.TIMERS, [section]
-        for named in self._scalars.consumer_groups:
+        for named in self._scalars.consumer_groups.items():
             yield SectionKind.CONSUMER_GROUPS, [_encode([named])]
         yield from _record_sections(self._scalars)
         for piece in directory.sections(self._directory):

@@ -243,6 +243,7 @@ def _stage(state: GroupState, producer_id: int, wanted: StagedCheckpoint) -> tup
         state.log_time_ms,
         reset=wanted.reset,
         holder=producer_id,
+        level=state.level,
     )
     return key, moved if wanted.leader_epoch < 0 else moved._replace(leader_epoch=wanted.leader_epoch)
 

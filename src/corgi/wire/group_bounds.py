@@ -4,7 +4,7 @@ from __future__ import annotations
 
 NAME_CHARS_MAX = 249
 METADATA_CHARS_MAX = 4096
-TOPICS_MAX = 1_000  # per member
+TOPICS_MAX = 10_000  # per member
 UNITS_MAX = 100_000  # per member or request
 ENTRIES_MAX = 1_000  # checkpoints per Commit
 RESULTS_MAX = 512  # batches per Commit

@@ -21,7 +21,7 @@ from corgi.broker.consumers.protocol import (
     topics_wanted,
 )
 from corgi.broker.consumers.records import StoredClassic, decode_record
-from corgi.state.consumer_groups import GROUP_BYTES_MAX
+from corgi.state import consumer_groups
 from effort import cases
 
 SESSION_S, REBALANCE_S, DELAY_S = 10.0, 60.0, 0.25
@@ -288,7 +288,8 @@ def test_a_leader_that_never_assigns_loses_its_membership() -> None:
     assert world.beat(leader) == "unknown-member"
 
 
-def test_the_record_of_members_with_long_names_stays_within_its_bound() -> None:
+def test_the_record_of_members_with_long_names_stays_within_its_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(consumer_groups, "GROUP_BYTES_MAX", 512 * 1024)
     world = ClassicGroupFixture()
     client = "c" * 249
     for number in range(800):
@@ -298,12 +299,12 @@ def test_the_record_of_members_with_long_names_stays_within_its_bound() -> None:
     world.wait(REBALANCE_S)  # the first member is asked to rejoin, but does not
     members = dict(world.group.members)
     assert 400 < len(members) < 800, "members that do not fit in the record are refused"
-    assert len(world.group.record()[1]) <= GROUP_BYTES_MAX
+    assert len(world.group.record()[1]) <= consumer_groups.GROUP_BYTES_MAX
     leader = world.group.leader
     shares = dict.fromkeys(members, b"a" * 230)
     log = world.sync(leader, world.group.generation, shares)
     assert log.error == "record-too-large"
-    assert len(world.group.record()[1]) <= GROUP_BYTES_MAX
+    assert len(world.group.record()[1]) <= consumer_groups.GROUP_BYTES_MAX
 
 
 def test_returning_static_member_keeps_its_assignment() -> None:

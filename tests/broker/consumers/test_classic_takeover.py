@@ -263,15 +263,15 @@ def test_group_changes_kind_only_after_all_replies(world: ClassicFixture) -> Non
 
 
 def test_empty_group_does_not_count_against_the_limit(world: ClassicFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("corgi.broker.consumers.classic.groups.GROUPS_MAX", 2)
+    monkeypatch.setattr("corgi.broker.consumers.coordinator.GROUPS_MAX", 2)
     names = [name for name in map(str, range(100)) if kept_in(name, 4) == kept_in(GROUP, 4)]
     for name in names[:2]:
         assert code(world.wait(world.ask_join(group=name, takes_ids=True)).error) == "member-id-required"
-    assert code(world.wait(world.ask_join(group=names[2], takes_ids=True)).error) == "overloaded"
+    assert code(world.wait(world.ask_join(group=names[2], takes_ids=True)).error) == "too-many-groups"
     world.cluster.run(6.0)  # none of the clients rejoins with its ID
     for name in names[2:4]:
         assert not world.wait(world.ask_join(group=name)).error
-    assert code(world.wait(world.ask_join(group=names[4])).error) == "overloaded"
+    assert code(world.wait(world.ask_join(group=names[4])).error) == "too-many-groups"
 
 
 def test_members_continue_with_a_new_coordinator(world: ClassicFixture) -> None:

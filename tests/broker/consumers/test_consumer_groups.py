@@ -562,7 +562,7 @@ def test_large_assignment_spans_several_iterations() -> None:
     settle(*members)
     assert sorted(len(member.held) for member in members) == [300, 300]
     assert describe(node).state == "stable"
-    node.create("wide", 64)
+    node.create("wide", 250)
     greedy = Consumer(node, "three", "wide", slices=200)
     greedy.beat()
     assert greedy.error == "too-many-partitions"

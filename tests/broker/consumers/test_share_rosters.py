@@ -138,7 +138,7 @@ def test_earlier_members_count_towards_the_limit(monkeypatch) -> None:
     inbox = Inbox()
     inbox.beat("one", JOIN)
     inbox.move()
-    assert (inbox.beat("two", JOIN), inbox.beat("one", JOIN)) == ("overloaded", "")
+    assert (inbox.beat("two", JOIN), inbox.beat("one", JOIN)) == ("too-many-members", "")
 
 
 def test_roster_is_stored_only_once_the_level_allows_it(monkeypatch) -> None:

@@ -82,7 +82,12 @@ def assigning(
         load[owner] += 1
     alike: dict[tuple[str, ...], _MemberHeap] = {}
     takers: dict[TopicId, _MemberHeap] = {}
+    work = 0
     for topic, members in subscribers.items():
+        work += 1 + len(members) // 50
+        if work >= STEP:
+            work = 0
+            yield
         names = tuple(members)
         if names not in alike:
             alike[names] = _MemberHeap(names, load)

@@ -36,8 +36,9 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.service import Service
-from corgi.broker.service.waits import error_number_of
+from corgi.broker.service.waits import error_number_of, failure_of
 from corgi.state.commands import Owner
+from corgi.state.consumer_groups import DELETE_IDLE_GROUPS
 from corgi.state.cursors import NEW, Cursor
 from corgi.state.topics import Topics
 from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, GroupHeartbeatReply
@@ -45,11 +46,22 @@ from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, Gr
 CHECK_S = 0.1  # how late an expired session may be noticed
 GROUPS_PER_CHECK = 1_000  # with more groups than this, each is checked less often
 TURN_S = 0.002  # time budget for driving groups in one event loop iteration
-MEMBERS_MAX = 1_000
-UNITS_MAX = 5_000  # per consumer group
-GROUPS_MAX = 10_000  # per Paxos group
+MEMBERS_MAX = 10_000
+UNITS_MAX = 50_000  # per consumer group
+GROUPS_MAX = 100_000  # per Paxos group
 UNITS_AGAIN_S = 1.0  # delay before checking again for partitions that were not open
 QUERY_S = 5.0  # timeout for queries about a group's progress
+
+
+def check_space_for_group(host: ServiceHost, term: Term, name: str) -> None:
+    """Raise "too-many-groups" if the consumer group needs a record, and its Paxos group has no space for one."""
+    kept = host.groups[term.group].machine.consumer_groups.by_name
+    if name in kept or len(kept) + len(term.classic) < GROUPS_MAX:
+        return
+    unwritten = [other for other in term.classic if other not in kept]
+    if len(kept) + len(unwritten) >= GROUPS_MAX:
+        text = f"a Paxos group stores at most {GROUPS_MAX} consumer groups; {DELETE_IDLE_GROUPS}"
+        raise CorgiError("too-many-groups", text)
 
 
 class Coordinator(Service):
@@ -86,6 +98,9 @@ class Coordinator(Service):
         member = group.members.get(message.member)
         if member is None:
             raise CorgiError("unknown-member")
+        if member.refusal is not None:
+            self._leave(term, message)
+            raise member.refusal
         missing = tuple(topic for topic in member.stored.topics if self._topics.get(topic) is None)
         interval_ms = min(member.stored.session_ms // 3, INTERVAL_MS_MAX)
         serial = member.serial
@@ -191,6 +206,8 @@ class Coordinator(Service):
                     group.forget_units()
                 if group.busy:
                     self._mark(term, group.name)
+                elif group.at_rest and not term.has_requests_for(group.name):
+                    del term.groups[group.name]  # ``_group`` reads it from its record again
         del self._unchecked[-GROUPS_PER_CHECK:]
 
     def next_deadline(self) -> float | None:
@@ -308,16 +325,16 @@ class Coordinator(Service):
 
     def _check_limits(self, term: Term, group: ConsumerGroup, message: GroupHeartbeat, *, known: bool) -> None:
         """Raise "too-many-members", "too-many-groups" or "too-many-partitions" if the heartbeat exceeds a limit."""
-        if known and group.members[message.member].stored.topics == message.topics and group.has_space_for(message):
+        has_space = group.has_space_for(message, self._host.groups[term.group].level)
+        if known and group.members[message.member].stored.topics == message.topics and has_space:
             return
         if not known and len(group.members) >= MEMBERS_MAX:
             raise CorgiError("too-many-members", f"a consumer group has at most {MEMBERS_MAX} members")
-        kept = self._host.groups[term.group].machine.consumer_groups.by_name
-        if not group.members and group.name not in kept and len(kept) >= GROUPS_MAX:
-            raise CorgiError("too-many-groups", f"a Paxos group stores at most {GROUPS_MAX} consumer groups")
-        if not group.has_space_for(message):
+        if not group.members:
+            check_space_for_group(self._host, term, group.name)
+        if not has_space:
             raise CorgiError("too-many-members", "the member ids and subscriptions exceed the group's size limit")
-        wanted = {text for member in group.members.values() for text in member.stored.topics}.union(message.topics)
+        wanted = group.topics().union(message.topics)
         found = [topic for text in wanted if (topic := self._topics.get(text)) is not None]
         units = sum(topic.partitions for topic in found) * message.slices
         if units > UNITS_MAX:
@@ -412,7 +429,7 @@ class Coordinator(Service):
     def _begin_plan(self, term: Term, group: ConsumerGroup) -> None:
         """Start a plan, or first query the units if they are not known."""
         subscriptions = self._subscriptions(group)
-        wanted: set[TopicId] = set().union(*subscriptions.values()) if subscriptions else set()
+        wanted: set[TopicId] = set().union(*set(subscriptions.values()))
         key = (frozenset(wanted), group.slices)
         if group.units_of != key and group.units_asked != key:
             self._host.driver.spawn(self._query_units(term, group, key))
@@ -422,10 +439,11 @@ class Coordinator(Service):
 
     def _subscriptions(self, group: ConsumerGroup) -> dict[str, frozenset[TopicId]]:
         topics = self._topics
-        return {
-            name: frozenset(found.topic for text in member.stored.topics if (found := topics.get(text)) is not None)
-            for name, member in group.members.items()
+        ids = {
+            one: frozenset(found.topic for text in one.topics if (found := topics.get(text)) is not None)
+            for one in group.size.subscriptions
         }
+        return {name: ids[member.stored.subscription] for name, member in group.members.items()}
 
     async def _query_units(self, term: Term, group: ConsumerGroup, key: tuple[frozenset[TopicId], int]) -> None:
         """Find the units of the open partitions of these topics: locally if possible, otherwise from their leaders."""
@@ -464,8 +482,10 @@ class Coordinator(Service):
         owner = Owner(group.name, topic, partition, slice_, transfer.owner_epoch, transfer.member)
         self._host.count("group_claims")
         number = self._topics.group_of(topic, partition)
-        error = await error_number_of(term.owners.transfer(number, owner, SUBMIT_TIMEOUT_S))
-        known = error in (OK, errors.CONSUMER_FENCED)
+        failure = await failure_of(term.owners.transfer(number, owner, SUBMIT_TIMEOUT_S))
+        if failure is not None and failure.code == "too-many-groups" and transfer.member in group.members:
+            group.members[transfer.member].refusal = failure
+        known = failure is None or failure.code == "consumer-fenced"
         group.transferred(transfer.unit, known=known)
         if known:
             self._mark(term, group.name)
@@ -475,7 +495,7 @@ class Coordinator(Service):
         name = group.name
         roster, members = group.roster()
         epoch = group.epoch + 1
-        body = encode_members(StoredGroup(max(group.slices, 1), epoch, members))
+        body = encode_members(StoredGroup(max(group.slices, 1), epoch, members), self._host.groups[term.group].level)
         covered = len(term.joining.get(name, ()))  # later heartbeats wait for the next write
         term.saving.add(name)
         try:

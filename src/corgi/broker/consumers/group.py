@@ -19,13 +19,16 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from itertools import islice
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import ASSIGNORS, RANGE, STEP, Unit, assigning, assigning_ranges
 from corgi.broker.consumers.member_epochs import MemberEpochs
-from corgi.broker.consumers.records import StoredGroup, StoredMember, encode_record
-from corgi.state.consumer_groups import GROUP_BYTES_MAX
+from corgi.broker.consumers.record_sizes import REFERENCE_BYTES, MemberSize, RecordSize, record_bytes_max
+from corgi.broker.consumers.records import StoredGroup, StoredMember, Subscription, encode_record
 from corgi.state.cursors import Cursor
 from corgi.wire.group_messages import GroupHeartbeat
 
@@ -35,7 +38,6 @@ INTERVAL_MS_MAX = 3_000  # between two heartbeats
 PATROL_S = 1.0
 PATROL_UNITS = 100
 CHECKS_MAX = 250  # units checked, and transfers started, in one iteration
-RECORD_BYTES_MAX = GROUP_BYTES_MAX - 1024  # for all members together
 
 
 class KafkaHeartbeat(GroupHeartbeat, frozen=True, array_like=True, gc=False):
@@ -58,17 +60,18 @@ class Member:
     """A member's soft state.
 
     ``serial`` identifies the assignment last shown to it. ``epochs`` is set for a KIP-848 member once this coordinator
-    has heard from it.
+    has heard from it. ``refusal`` is the limit that has kept it from a unit, which its next heartbeat reports.
     """
 
     __slots__ = (
-        "closed_at", "due", "epochs", "grace_s", "heard_at", "held", "is_kafka", "joined_at", "replaced", "seen",
-        "serial", "session", "shown", "size", "stored",
+        "closed_at", "due", "epochs", "grace_s", "heard_at", "held", "is_kafka", "joined_at", "refusal", "replaced",
+        "seen", "serial", "session", "shown", "size", "stored",
     )  # fmt: skip
 
     def __init__(self, stored: StoredMember, now: float, serial: int) -> None:
         self.stored = stored
-        self.size = len(encode_record(stored))
+        self.size = _size_of(stored)
+        self.refusal: CorgiError | None = None
         self.heard_at = self.joined_at = now
         self.closed_at: float | None = None
         self.grace_s = CLOSED_GRACE_S
@@ -121,7 +124,7 @@ class ConsumerGroup:
         self.seen_through = False  # true once ``shown`` is complete; it means nothing before
         self.transferring: dict[Unit, str] = {}
         self._given: set[Unit] = set()  # every unit that this coordinator has transferred
-        self.bytes = 0  # size of the members in the record
+        self.size: RecordSize[Subscription] = RecordSize()
         self._roster = self._roster_saved = 0  # revision of the member list, and the last one saved
         self._by_session: dict[ClientSession, dict[str, None]] = {}
         self._target: dict[Unit, str] = {}
@@ -139,17 +142,17 @@ class ConsumerGroup:
         self._serials = serials
         for one in self.stored:
             member = self.members[one.member] = Member(one, now, serials())
-            self.bytes += member.size
+            self.size.add(member.size)
 
     # -- members --------------------------------------------------------------------------------------------------
 
-    def has_space_for(self, message: GroupHeartbeat) -> bool:
+    def has_space_for(self, message: GroupHeartbeat, level: Level) -> bool:
         """Return whether the group's record stays within its size limit after this heartbeat."""
         known = self.members.get(message.member)
         stored = _stored(message)
         if known is not None and known.stored == stored:
             return True
-        return self.bytes + len(encode_record(stored)) - (known.size if known else 0) <= RECORD_BYTES_MAX
+        return self.size.admits(_size_of(stored), known.size if known else None, level, record_bytes_max(level))
 
     def heard(self, message: GroupHeartbeat, session: ClientSession, now: float) -> bool:
         """Process the heartbeat of a new or existing member. Return whether the group's record must change."""
@@ -157,16 +160,19 @@ class ConsumerGroup:
         stored = _stored(message)
         member = self.members.get(name)
         changed = member is None or member.stored != stored
+        if changed:
+            wanted = self.size.shared(stored.subscription)
+            stored = replace(stored, topics=wanted.topics, named=wanted.named)
         if member is None:
             member = Member(stored, now, self._serials())
             if message.instance:
                 member.replaced = self._replace(message.instance)
             self.members[name] = member
-            self.bytes += member.size
+            self.size.add(member.size)
         elif changed:
-            self.bytes -= member.size
-            member.stored, member.size = stored, len(encode_record(stored))
-            self.bytes += member.size
+            self.size.remove(member.size)
+            member.stored, member.size = stored, _size_of(stored)
+            self.size.add(member.size)
         if changed:
             self._roster += 1
             self.stale |= self._first() == name
@@ -205,7 +211,7 @@ class ConsumerGroup:
         for unit in self._leaving.pop(name, ()):
             del self._leaves[unit]
         self._news.pop(name, None)
-        self.bytes -= member.size
+        self.size.remove(member.size)
         self._roster += 1
         self.stale = True
         return True
@@ -259,7 +265,11 @@ class ConsumerGroup:
 
     def wants(self, topics: Collection[str]) -> bool:
         """Return whether any member subscribes to one of these topics."""
-        return any(topic in topics for member in self.members.values() for topic in member.stored.topics)
+        return any(topic in topics for one in self.size.subscriptions for topic in one.topics)
+
+    def topics(self) -> set[str]:
+        """Return the topics to which any member subscribes."""
+        return {topic for one in self.size.subscriptions for topic in one.topics}
 
     def roster(self) -> tuple[int, tuple[StoredMember, ...]]:
         """Return the revision of the member list, and the members to store."""
@@ -343,6 +353,11 @@ class ConsumerGroup:
     def busy(self) -> bool:
         """Whether the group has work to do now."""
         return bool(self._to_check or self.stale or self.planning or self.unsaved or self._news)
+
+    @property
+    def at_rest(self) -> bool:
+        """Whether the group is empty, and has nothing that its record lacks."""
+        return self.seen_through and not (self.members or self.busy or self.barred or self.transferring)
 
     @property
     def planning(self) -> bool:
@@ -581,6 +596,12 @@ class ConsumerGroup:
             del self._leaving[name][unit]
             if not self._leaving[name]:
                 del self._leaving[name]
+
+
+def _size_of(stored: StoredMember) -> MemberSize[Subscription]:
+    subscription = stored.subscription
+    full_bytes, shared_bytes = len(encode_record(stored)), len(encode_record(subscription))
+    return MemberSize(full_bytes, full_bytes - shared_bytes + REFERENCE_BYTES, {subscription: shared_bytes})
 
 
 def _stored(message: GroupHeartbeat) -> StoredMember:

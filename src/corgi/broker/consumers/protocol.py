@@ -13,8 +13,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
+from itertools import islice
 
 TYPE = "consumer"
+KNOWN_MAX = 8  # lists of topics with which a subscription is compared before it is parsed
 _I16, _I32 = struct.Struct(">h"), struct.Struct(">i")
 EMPTY_ASSIGNMENT = _I16.pack(0) + _I32.pack(0) + _I32.pack(-1)  # some clients reject an assignment of zero bytes
 
@@ -34,6 +36,31 @@ def topics_wanted(subscription: bytes) -> tuple[str, ...]:
     except (struct.error, ValueError):
         return ()
     return tuple(topics)
+
+
+def topics_prefix(subscription: bytes, known: Iterable[bytes] = ()) -> bytes:
+    """Return a subscription up to the end of its topics, or b"" if it does not decode.
+
+    Members with the same topics share this part. The rest differs, since it has the partitions that each one owns.
+    ``known`` are earlier results, which are much faster to compare than to parse.
+    """
+    for prefix in islice(known, KNOWN_MAX):
+        if prefix and subscription.startswith(prefix):
+            return prefix
+    try:
+        count, at = _array(subscription, 2)
+        for _ in range(count):
+            _, at = _string(subscription, at)
+    except (struct.error, ValueError):
+        return b""
+    return subscription[:at]
+
+
+def topics_wanted_by_any(subscriptions: Iterable[bytes]) -> set[str]:
+    prefixes: set[bytes] = set()
+    for subscription in subscriptions:
+        prefixes.add(topics_prefix(subscription, prefixes))
+    return {topic for prefix in prefixes for topic in topics_wanted(prefix)}
 
 
 def partitions_assigned(assignment: bytes) -> tuple[tuple[str, int], ...]:

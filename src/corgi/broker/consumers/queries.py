@@ -13,13 +13,14 @@ from collections.abc import Iterator
 import msgspec
 
 from corgi.base.ids import GroupId, LeaderEpoch, Offset, TopicId
-from corgi.broker.consumers.protocol import topics_wanted
+from corgi.broker.consumers.protocol import topics_wanted_by_any
 from corgi.broker.consumers.records import (
     StoredClassic,
     StoredGroup,
     StoredRoster,
     StoredShare,
     decode_record,
+    decode_settings,
     roster_key,
 )
 from corgi.broker.service.answers import QueryKind
@@ -200,16 +201,17 @@ def _names(group: PaxosGroup, asked: NamesOf) -> Iterator[Named | None]:
     def wanted(name: str) -> bool:
         return homes is None or kept_in(name, asked.groups) in homes
 
-    for name, kept in list(machine.consumer_groups.by_name.items()):
+    for name, kept in machine.consumer_groups.by_name.copy().items():
         is_listed = wanted(name) and not name.startswith(SETTINGS_PREFIX)
         yield Named(name, _recorded(kept.body, _roster_size(group, name))) if is_listed else None
     for name in list(machine.cursors.groups()):
         yield Named(name) if wanted(name) else None
     settling: dict[str, tuple[dict[TopicId, None], dict[str, None]]] = {}
-    for key, settled in list(machine.settled.items()):
+    for key, settled in machine.settled.captured():
         topics, workers = settling.setdefault(key.group, ({}, {}))
         topics[key.topic] = None
         workers.update(dict.fromkeys(settled.workers))
+        yield None
     for name, (topics, workers) in settling.items():
         yield Named(name, None, Settles(tuple(topics), tuple(workers))) if wanted(name) else None
 
@@ -237,8 +239,8 @@ def _shares(group: PaxosGroup, names: list[str]) -> Iterator[ShareRecord | None]
         if kept is None:
             yield None
             continue
-        stored = decode_record(kept.body)
-        yield ShareRecord(name, kept.version, dict(stored.settings) if isinstance(stored, StoredShare) else None)
+        stored = decode_settings(kept.body)
+        yield ShareRecord(name, kept.version, None if stored is None else dict(stored.settings))
 
 
 def _roster_size(group: PaxosGroup, name: str) -> int:
@@ -252,10 +254,10 @@ def _recorded(body: bytes, share_members: int) -> Recorded:
     if share_members and isinstance(stored, StoredClassic | StoredGroup) and not stored.members:
         return Recorded("share")
     if isinstance(stored, StoredClassic):
-        topics = {topic for one in stored.members for topic in topics_wanted(one.protocols[0][1])}
+        topics = topics_wanted_by_any([one.protocols[0][1] for one in stored.members])
         return Recorded("classic", len(stored.members) + share_members, tuple(sorted(topics)), 1, stored.protocol_type)
     if isinstance(stored, StoredGroup):
-        topics = {topic for one in stored.members for topic in one.topics}
+        topics = {topic for wanted in {one.topics for one in stored.members} for topic in wanted}
         return Recorded("native", len(stored.members) + share_members, tuple(sorted(topics)), stored.slices)
     return Recorded("share" if isinstance(stored, StoredShare) else "")
 

@@ -2,18 +2,24 @@
 
 The first element is the format, and new fields are only ever appended. A record that this release cannot decode is read
 as None, and the group's members rejoin.
+
+From feature level 9, a group with members is written in a packed format, which has each distinct subscription once.
+``decode_record`` unpacks it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import sha256
 
 import msgspec
 from msgspec.structs import astuple, replace
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
+from corgi.base.levels import Level
 from corgi.state.consumer_groups import GROUP_NAME_MAX, SETTINGS_PREFIX
 
 _LEVEL_2_MEMBER_FIELDS = 6
@@ -43,6 +49,14 @@ def check_group_name(group: str) -> None:
         raise CorgiError("invalid-argument", f"group names that start with {SETTINGS_PREFIX!r} are reserved")
 
 
+class Subscription(msgspec.Struct, frozen=True, array_like=True, cache_hash=True):
+    """The fields of a ``StoredMember`` that members usually have in common."""
+
+    topics: tuple[str, ...]
+    pattern: str
+    named: tuple[str, ...]
+
+
 class StoredMember(msgspec.Struct, frozen=True, array_like=True):
     """The part of a member that survives a change of coordinator.
 
@@ -64,6 +78,10 @@ class StoredMember(msgspec.Struct, frozen=True, array_like=True):
     def named_topics(self) -> tuple[str, ...]:
         """The topics that the member subscribed to by name."""
         return self.named if self.pattern else self.topics
+
+    @property
+    def subscription(self) -> Subscription:
+        return Subscription(self.topics, self.pattern, self.named)
 
 
 class StoredGroup(msgspec.Struct, frozen=True, array_like=True, tag=1, tag_field="format"):
@@ -122,21 +140,115 @@ class StoredDeletion(msgspec.Struct, frozen=True, array_like=True, tag=5, tag_fi
     is_decided: bool = False
 
 
+class _PackedMember(msgspec.Struct, frozen=True, array_like=True):
+    """A ``StoredMember`` with the index of its subscription."""
+
+    member: str
+    instance: str
+    client: str
+    subscription: int
+    session_ms: int
+    rebalance_ms: int
+    assignor: str
+
+
+class _PackedGroup(msgspec.Struct, frozen=True, array_like=True, tag=6, tag_field="format"):
+    """A ``StoredGroup``, from feature level 9 on."""
+
+    slices: int
+    epoch: int
+    subscriptions: tuple[Subscription, ...]
+    members: tuple[_PackedMember, ...]
+
+
+class _PackedClassic(msgspec.Struct, frozen=True, array_like=True, tag=7, tag_field="format"):
+    """A ``StoredClassic`` whose members' metadata lacks its start, from feature level 9 on.
+
+    ``references`` has an index into ``prefixes`` for each protocol of each member.
+    """
+
+    group: StoredClassic
+    prefixes: tuple[bytes, ...]
+    references: tuple[tuple[int, ...], ...]
+
+
 Stored = StoredGroup | StoredClassic | StoredShare | StoredRoster | StoredDeletion
 
 encode_record = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Stored).decode
+_decode = msgspec.msgpack.Decoder(Stored | _PackedGroup | _PackedClassic).decode
+_decode_settings = msgspec.msgpack.Decoder(StoredShare).decode
 
 
-def encode_members(group: StoredGroup) -> bytes:
+def encode_members(group: StoredGroup, level: Level) -> bytes:
     """Encode a group's record. Members that use nothing of feature level 3 get the bytes that release 0.2.0 writes."""
+    if group.members and level >= levels.SHARED_SUBSCRIPTIONS:
+        return encode_record(_packed(group))
     members = [one if one.assignor or one.pattern else astuple(one)[:_LEVEL_2_MEMBER_FIELDS] for one in group.members]
     return encode_record(replace(group, members=members))
 
 
+def encode_classic(group: StoredClassic, prefixes: Sequence[Sequence[bytes]], level: Level) -> bytes:
+    """Encode a classic group's record. ``prefixes`` has the ``topics_prefix`` of each protocol of each member."""
+    if not group.members or level < levels.SHARED_SUBSCRIPTIONS:
+        return encode_record(group)
+    indexes: dict[bytes, int] = {}
+    members, references = [], []
+    for member, its_prefixes in zip(group.members, prefixes, strict=True):
+        pairs = zip(member.protocols, its_prefixes, strict=True)
+        protocols = tuple([(name, metadata[len(prefix) :]) for (name, metadata), prefix in pairs])
+        members.append(replace(member, protocols=protocols))
+        references.append(tuple([indexes.setdefault(prefix, len(indexes)) for prefix in its_prefixes]))
+    return encode_record(_PackedClassic(replace(group, members=tuple(members)), tuple(indexes), tuple(references)))
+
+
 def decode_record(body: bytes) -> Stored | None:
     try:
-        found: Stored = _decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+        found: Stored | _PackedGroup | _PackedClassic = _decode(body)
+        if isinstance(found, _PackedGroup):
+            return _unpacked(found)
+        if isinstance(found, _PackedClassic):
+            return _unpacked_classic(found)
+    except (msgspec.DecodeError, ValueError, IndexError):
         return None
     return found
+
+
+def decode_settings(body: bytes) -> StoredShare | None:
+    """Return the settings in a record, or None for another format. A large group's record is not decoded."""
+    try:
+        return _decode_settings(body)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+def _packed(group: StoredGroup) -> _PackedGroup:
+    indexes: dict[Subscription, int] = {}
+    members = []
+    for one in group.members:
+        index = indexes.setdefault(one.subscription, len(indexes))
+        members.append(
+            _PackedMember(one.member, one.instance, one.client, index, one.session_ms, one.rebalance_ms, one.assignor)
+        )
+    return _PackedGroup(group.slices, group.epoch, tuple(indexes), tuple(members))
+
+
+def _unpacked(group: _PackedGroup) -> StoredGroup:
+    members = []
+    for one in group.members:
+        wanted = group.subscriptions[one.subscription]
+        members.append(
+            StoredMember(
+                one.member, one.instance, one.client, wanted.topics, one.session_ms, one.rebalance_ms, one.assignor,
+                wanted.pattern, wanted.named,
+            )
+        )  # fmt: skip
+    return StoredGroup(group.slices, group.epoch, tuple(members))
+
+
+def _unpacked_classic(packed: _PackedClassic) -> StoredClassic:
+    members = []
+    for member, indexes in zip(packed.group.members, packed.references, strict=True):
+        pairs = zip(member.protocols, indexes, strict=True)
+        protocols = tuple([(name, packed.prefixes[index] + rest) for (name, rest), index in pairs])
+        members.append(replace(member, protocols=protocols))
+    return replace(packed.group, members=tuple(members))

@@ -28,7 +28,7 @@ from corgi.broker.service.waits import failure_of
 DEFAULT_INTERVAL_MS = 5_000
 MEMBERS_MAX = 1_000
 GROUPS_MAX = 10_000  # with members, per node
-TOPICS_MAX = 1_000
+TOPICS_MAX = 10_000
 NAME_MAX = 249
 EXPIRY_CHECK_S = 1.0
 
@@ -183,11 +183,12 @@ class ShareGroups(Service):
         if not 1 <= len(request.member) <= NAME_MAX:
             raise CorgiError("invalid-argument", f"a member id must have 1 to {NAME_MAX} characters")
         if self._rosters.size(name) >= MEMBERS_MAX and not self._rosters.has(name, request.member):
-            raise CorgiError("overloaded", f"a share group may have at most {MEMBERS_MAX} members")
+            raise CorgiError("too-many-members", f"a share group may have at most {MEMBERS_MAX} members")
         group = self._groups.get(name)
         if group is None:
             if len(self._groups) >= GROUPS_MAX:
-                raise CorgiError("overloaded", f"a node coordinates at most {GROUPS_MAX} share groups with members")
+                text = f"a node coordinates at most {GROUPS_MAX} share groups with members"
+                raise CorgiError("too-many-groups", text)
             group = self._groups[name] = ShareGroup(name, term)
             self.wake()
         self._rosters.add(term, name, request.member)

@@ -12,7 +12,7 @@ Invariant: nothing is coordinated in a term before it has begun or after it has 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from typing import NamedTuple
 
 from corgi.base import levels
@@ -26,16 +26,25 @@ from corgi.broker.consumers.classic.transfers import Transfers
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.late_transfers import LateTransfers
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
-from corgi.broker.consumers.protocol import topics_wanted
+from corgi.broker.consumers.protocol import topics_wanted_by_any
 from corgi.broker.consumers.queries import HELD, Held, NamesOf
-from corgi.broker.consumers.records import Stored, StoredShare, check_group_name, decode_record, share_settings_key
+from corgi.broker.consumers.records import (
+    Stored,
+    StoredClassic,
+    StoredGroup,
+    StoredRoster,
+    check_group_name,
+    decode_record,
+    decode_settings,
+    share_settings_key,
+)
 from corgi.broker.consumers.term_fence import TermFence
 from corgi.broker.service.barriers import memory_in_use
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
-from corgi.broker.service.steps import STEP
+from corgi.broker.service.steps import in_steps
 from corgi.broker.service.waits import stepwise, write
 from corgi.state.commands import CoordinatorTerm, guard_group_at
 from corgi.state.consumer_groups import encode_group
@@ -45,11 +54,11 @@ from corgi.state.outcomes import Outcome
 MEMORY_PATIENCE_S = 1.0  # timeout for memory groups, where a majority may have lost its votes
 UNSEEN_RETRY_S = 5.0  # between queries to stalled Paxos groups
 WAITING_MAX = 10_000  # requests that wait for a term to begin
-GROUP_COST = 3  # the cost of loading one group, in the units of STEP
+BYTES_PER_COST = 500  # decoding this much of a record counts as one item of a step
 RESUMED_PER_STEP = 20
 
 
-Records = Mapping[str, Stored | None]  # by group; None if this release cannot decode the record
+Records = Mapping[str, Stored]  # the rosters, and the groups that have members. The others are read on demand.
 
 
 class Waiting(NamedTuple):
@@ -107,6 +116,10 @@ class Term:
         native = self.groups.get(name)
         return native is not None and bool(native.barred)
 
+    def has_requests_for(self, name: str) -> bool:
+        """Return whether a heartbeat waits for a native group, or its record is being written."""
+        return name in self.saving or name in self.joining or name in self.asking
+
     def reset_ended(self, name: str) -> None:
         """Resume the requests that wait for the consumer group's resets, unless another one still runs."""
         if name in self.after_resets and not self.is_resetting(name):
@@ -116,9 +129,9 @@ class Term:
         """Return the topics of a group's native, KIP-848 and classic members."""
         topics: set[str] = set()
         if (native := self.groups.get(name)) is not None:
-            topics.update(*[member.stored.topics for member in native.members.values()])
+            topics.update(native.topics())
         if (classic := self.classic.get(name)) is not None:
-            topics.update(*[topics_wanted(member.protocols[0][1]) for member in classic.group.members.values()])
+            topics.update(topics_wanted_by_any([member.protocols[0][1] for member in classic.group.members.values()]))
         return topics
 
     def next_serial(self) -> int:
@@ -159,7 +172,7 @@ class CoordinatedGroup:
 class Terms(Service):
     """This node's terms, in ``current`` by Paxos group.
 
-    The ``when_begun`` callbacks receive each new term with the records of its groups, and ``when_ended`` each ended
+    The ``when_begun`` callbacks receive each new term with the records in use, and ``when_ended`` each ended
     one.
     """
 
@@ -290,8 +303,8 @@ class Terms(Service):
             return {}
         if deletes:
             return {share_settings_key(name): None}
-        stored = decode_record(kept.body)
-        if isinstance(stored, StoredShare) and stored.settings:
+        stored = decode_settings(kept.body)
+        if stored is not None and stored.settings:
             return {share_settings_key(name): kept.body}
         return {}
 
@@ -368,12 +381,9 @@ class Terms(Service):
         """
         for result in results:
             yield from term.owners.load(result)
-        kept = self._host.groups[term.group].machine.consumer_groups.by_name
-        for _ in range(len(kept) * GROUP_COST // STEP):
-            yield
+        records = yield from self._records_in_use(term)
         if term.ended:
             return
-        records = {name: decode_record(record.body) for name, record in kept.items()}
         term.begun = True
         term.recheck_at = self._host.clock.now() + UNSEEN_RETRY_S
         for begun in self.when_begun:
@@ -382,6 +392,27 @@ class Terms(Service):
             term.waiting.popleft().turn.resolve(None)
             if not len(term.waiting) % RESUMED_PER_STEP:
                 yield
+
+    def _records_in_use(self, term: Term) -> Generator[None, None, Records]:
+        """Decode the records in steps. Those that change meanwhile are decoded again at the end."""
+        home = self._host.groups[term.group]
+        records: dict[str, Stored] = {}
+
+        def take(name: str, body: bytes) -> int:
+            stored = decode_record(body)
+            if isinstance(stored, StoredRoster) or (isinstance(stored, StoredGroup | StoredClassic) and stored.members):
+                records[name] = stored
+            else:
+                records.pop(name, None)
+            return 1 + len(body) // BYTES_PER_COST
+
+        before = home.machine.consumer_groups.by_name.copy()
+        yield from in_steps(before, lambda name: take(name, before[name].body))
+        kept = home.machine.consumer_groups.by_name
+        for name, record in kept.items():
+            if before.get(name) is not record:
+                take(name, record.body)
+        return {name: stored for name, stored in records.items() if name in kept}
 
     async def _end_if_recovered(self, term: Term, number: GroupId) -> None:
         results = await self._query_owners(term, (number,), SUBMIT_TIMEOUT_S)

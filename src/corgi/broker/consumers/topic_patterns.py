@@ -14,7 +14,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.patterns import CompiledPattern, compile_pattern
 
 PATTERNS_MAX = 1_000  # cached per node; the least recently used one is matched again when it is needed
-MATCHES_MAX = 10_000
+MATCHES_MAX = 20_000  # above the limit of a member's topics, so that exceeding that is noticed
 STEP_COST = 100_000  # instructions times characters in one step: at most about 1 ms
 
 _CALL_COST = 500  # the fixed cost of matching one name, in the same unit

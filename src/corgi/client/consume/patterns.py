@@ -16,11 +16,10 @@ from corgi.client.core.names import WILDCARD
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
-from corgi.wire.group_bounds import TOPICS_MAX
 from corgi.wire.messages import Metadata, MetadataReply, TopicInfo
 
 logger = logging.getLogger("corgi.client")
-FOLLOWED_MAX = TOPICS_MAX // 2  # each may have a retry topic
+FOLLOWED_MAX = 500  # each may have a retry topic, and nodes before 0.9.0 accept 1,000 topics per member
 _PATTERN = re.compile(rf"[A-Za-z0-9._-]{{0,{TOPIC_NAME_MAX}}}\*")
 _UNKNOWN_TOPIC = BY_CODE["unknown-topic"].number
 

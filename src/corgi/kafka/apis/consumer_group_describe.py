@@ -88,6 +88,8 @@ async def _describe(call: Call[Request], name: str) -> Group:
     if refused:
         return Group(refused, None, name)
     term = await call.context.services.terms.attend(name, call.session)
+    if name not in term.classic:
+        call.context.services.coordinator.find(name)  # an empty group is loaded on demand
     if name not in term.groups or name in term.classic:
         return Group(Code.GROUP_ID_NOT_FOUND, f"there is no native or KIP-848 consumer group {name!r}", name, "Dead")
     return _group(call, term.groups[name])

@@ -1,28 +1,26 @@
 """OffsetCommit (8), versions 2 to 9: commits offsets for a member, or for any client while the group is empty.
 
 These are the checkpoints of native consumers, extended with Kafka's leader epoch and metadata. An offset beyond the end
-of the partition is accepted from feature level 2 on. The retention time of versions 2 to 4 is ignored: offsets are kept
-until the group or the topic is deleted.
+of the partition is accepted from feature level 2 on. The retention time of versions 2 to 4 is ignored: only the cluster
+setting ``offset_expiry_ms`` makes offsets expire.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Protocol
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.classic.commits import Committer, Entry
 from corgi.broker.service.futures import Future
-from corgi.broker.service.steps import in_parts
+from corgi.broker.service.steps import in_parts, in_steps
 from corgi.broker.service.waits import stepwise
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since, Until
 from corgi.kafka.errors import Code, group_code_of
 
 PATIENCE_S = 5.0  # the default of Kafka's offsets.commit.timeout.ms
-PARTITIONS_MAX = 10_000
 _FLEXIBLE = 8
 
 
@@ -93,33 +91,35 @@ async def handle(call: Call[Request]) -> Response:
     """Respond once the offsets are applied."""
     request = call.request
     places = [(topic.name, place) for topic in request.topics for place in topic.partitions]
-    if len(places) > PARTITIONS_MAX:
-        raise CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions")
     no_group = call.refusal(Operation.READ, Kind.GROUP, request.group)
+    who = Committer(request.group, request.member, request.instance or "", request.generation)
+    node = call.context.node
     codes: dict[tuple[str, int], int] = {}
     entries: list[Entry] = []
     asked: list[tuple[str, int]] = []
-    for name, place in places:
+    commits: list[Future[list[int]]] = []
+
+    def check(named: tuple[str, RequestPartition]) -> None:
+        name, place = named
         topic = call.context.topic_with(name, place.partition)
         refused = no_group or call.refusal(Operation.READ, Kind.TOPIC, name)
         if refused or topic is None:
             codes[name, place.partition] = refused or Code.UNKNOWN_TOPIC_OR_PARTITION
-            continue
+            return
         asked.append((name, place.partition))
         entries.append(
             Entry(TopicId(topic.topic), place.partition, place.offset, place.leader_epoch, place.metadata or "")
         )
 
-    if no_group:
-        return Response(0, results_in_order(request.topics, codes))
-    who = Committer(request.group, request.member, request.instance or "", request.generation)
-    node = call.context.node
-    commits: list[Future[list[int]]] = []
-
     def start_commit(_first: int, part: Sequence[Entry]) -> None:
         commits.append(node.driver.start(node.services.classic_commits.commit(call.session, who, part, PATIENCE_S)))
 
-    await stepwise(node, in_parts(entries, start_commit), in_order_for=call.session)
+    def check_and_start() -> Iterator[None]:
+        yield from in_steps(places, check)
+        if not no_group:
+            yield from in_parts(entries, start_commit)
+
+    await stepwise(node, check_and_start(), in_order_for=call.session)
     errors: list[int] = []
     for commit in commits:
         errors += await commit

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.classic.commits import Found
 from corgi.broker.service.waits import error_number_of
@@ -21,7 +20,6 @@ from corgi.kafka.errors import Code, offset_fetch_code_of
 from corgi.kafka.results import results_of
 
 PATIENCE_S = 5.0
-PARTITIONS_MAX = 10_000
 _FLEXIBLE = 6
 _GROUPS_SINCE = 8
 _TRANSIENT = (Code.NOT_COORDINATOR, Code.COORDINATOR_LOAD_IN_PROGRESS)
@@ -77,8 +75,6 @@ async def handle(call: Call[Request]) -> Response:
     """Respond once all groups are read."""
     request = call.request
     groups = request.groups if call.version >= _GROUPS_SINCE else (Group(request.group, topics=request.topics),)
-    if sum(len(topic.partitions) for group in groups for topic in group.topics or ()) > PARTITIONS_MAX:
-        raise CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions")
     results = await results_of(call, groups, partial(_read, call))
     if call.version >= _GROUPS_SINCE:
         return Response(groups=results)

@@ -30,7 +30,7 @@ from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.classic.member import Fault
 from corgi.broker.consumers.classic.transfers import generation_of, owns, transfer_epoch
 from corgi.broker.consumers.group import ConsumerGroup
-from corgi.broker.consumers.protocol import TYPE, partitions_assigned, topics_wanted
+from corgi.broker.consumers.protocol import TYPE, partitions_assigned, topics_wanted_by_any
 from corgi.broker.consumers.queries import CURSORS, CursorsOf, Partition, PartitionCursors
 from corgi.broker.consumers.terms import CoordinatedGroup, Term, Terms
 from corgi.broker.service.fence import Unfenced
@@ -282,11 +282,13 @@ class ClassicCommits:
         native = term.groups.get(name)
         names: set[str] = set()
         held: set[TopicId] = set()
+        if coordinated is not None:
+            names.update(topics_wanted_by_any(coordinated.group.size.subscriptions))
         for classic in () if coordinated is None else coordinated.group.members.values():
-            names.update(*[topics_wanted(subscription) for _, subscription in classic.protocols])
             names.update([topic for topic, _ in partitions_assigned(classic.assignment)])
+        if native is not None:
+            names.update(native.topics())
         for member in () if native is None else native.members.values():
-            names.update(member.stored.topics)
             held.update([topic for topic, _, _ in member.shown])
         return held | {found.topic for one in names if (found := self._router.topics.get(one)) is not None}
 

@@ -15,10 +15,13 @@ protocol and leader, even across coordinators. Every callback is called exactly 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from enum import Enum
 
+from corgi.base import levels
 from corgi.base.errors import OK
+from corgi.base.levels import Level
 from corgi.broker.consumers.classic.member import (
     NEVER,
     Fault,
@@ -29,16 +32,14 @@ from corgi.broker.consumers.classic.member import (
     OnSynced,
     Sync,
     Synced,
-    bytes_of,
     common,
 )
 from corgi.broker.consumers.classic.responses import PendingResponses
-from corgi.broker.consumers.records import StoredClassic, encode_record
-from corgi.state.consumer_groups import GROUP_BYTES_MAX
+from corgi.broker.consumers.record_sizes import RecordSize, record_bytes_max
+from corgi.broker.consumers.records import StoredClassic, encode_classic
 
-MEMBERS_MAX = 1_000
-RECORD_BYTES_MAX = GROUP_BYTES_MAX - 4096  # for all members together
-JOINED_BYTES_MAX = RECORD_BYTES_MAX * 3 // 4  # the same, without their assignments
+MEMBERS_MAX = 10_000
+JOINED_PERCENT = 75  # of the record, for the members without their assignments
 ASSIGNMENT_BYTES = 16  # framing of an assignment, or the size of an empty one
 WAIT_AGAIN_S = 1.0  # minimum extra wait when no static member has rejoined
 
@@ -56,7 +57,7 @@ class ClassicGroup:
     """One classic group. Times are monotonic seconds.
 
     ``join_delay_s`` is how long the first members of an empty group wait for others. Generations start above ``floor``.
-    ``empty_assignment`` is for members that the leader leaves out.
+    ``empty_assignment`` is for members that the leader leaves out. ``level`` returns the record's feature level.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class ClassicGroup:
         join_delay_s: float,
         floor: int = 0,
         empty_assignment: Callable[[str], bytes] = lambda _: b"",
+        level: Callable[[], Level] = lambda: levels.NEWEST,
     ) -> None:
         self.state = State.EMPTY
         self.generation = stored.generation if stored else floor
@@ -74,6 +76,9 @@ class ClassicGroup:
         self.protocol = stored.protocol if stored else ""
         self.leader = stored.leader if stored else ""
         self.members: dict[str, Member] = {}
+        self.size: RecordSize[bytes] = RecordSize()
+        self._supporters: Counter[str] = Counter()  # how many members support each protocol
+        self._level = level
         self.transferring = False  # the assignments are in the record, and units are being transferred
         self.due_at = NEVER  # when ``expire`` must next be called
         self._is_assigned = True  # the current generation has its assignments
@@ -98,7 +103,7 @@ class ClassicGroup:
                 one.member, one.instance, one.client, one.host, one.session_ms, one.rebalance_ms, stored.protocol_type,
                 one.protocols,
             )  # fmt: skip
-            member = self.members[one.member] = Member(one.member, request, now)
+            member = self._admit(one.member, request, now)
             member.assignment = one.assignment
             member.joined = True
             if one.instance:
@@ -119,7 +124,7 @@ class ClassicGroup:
 
     def join(self, request: Join, name: str, done: OnJoined, now: float) -> None:
         """Handle JoinGroup. ``name`` is a fresh member id, used if the client has none."""
-        fault = self._join_error(request, request.member or name)
+        fault = self._join_error(request, request.member or name, now)
         if fault:
             self._responses.refuse_join(done, fault, request.member)
         elif request.member:
@@ -127,7 +132,7 @@ class ClassicGroup:
         elif request.instance in self._instances:
             self._replace(request, name, done, now)
         elif len(self.members) + len(self._named) >= MEMBERS_MAX:
-            self._responses.refuse_join(done, Fault.OVERLOADED, "")
+            self._responses.refuse_join(done, Fault.TOO_MANY_MEMBERS, "")
         elif request.takes_ids and not request.instance:
             self._named[name] = now + request.session_ms / 1000
             self._wake(self._named[name])
@@ -135,16 +140,39 @@ class ClassicGroup:
         else:
             self._add(name, request, done, now)
 
-    def _join_error(self, request: Join, name: str) -> int:
+    def _join_error(self, request: Join, name: str, now: float) -> int:
         names = {name for name, _ in request.protocols}
-        own = request.member or self._instances.get(request.instance, "")
-        others = [member for member in self.members.values() if member.name != own]
+        own = self.members.get(request.member or self._instances.get(request.instance, ""))
         if not request.protocol_type or not names:
             return Fault.INCONSISTENT_PROTOCOL
-        if others and (request.protocol_type != self.protocol_type or not names & common(others)):
+        others = len(self.members) - (own is not None)
+        supported = set() if own is None else own.protocol_names
+        has_common = any(self._supporters[one] - (one in supported) == others for one in names)
+        if others and (request.protocol_type != self.protocol_type or not has_common):
             return Fault.INCONSISTENT_PROTOCOL
-        size = sum(member.size for member in others) + bytes_of(name, request)
-        return Fault.OVERLOADED if size > JOINED_BYTES_MAX else OK
+        level = self._level()
+        size = Member(name, request, now, self.size.subscriptions).size
+        bytes_max = record_bytes_max(level) * JOINED_PERCENT // 100
+        fits = self.size.admits(size, None if own is None else own.size, level, bytes_max)
+        return OK if fits else Fault.TOO_MANY_MEMBERS
+
+    def _admit(self, name: str, request: Join, now: float) -> Member:
+        member = self.members[name] = Member(name, request, now, self.size.subscriptions)
+        self._count(member)
+        return member
+
+    def _update(self, member: Member, request: Join) -> None:
+        self._discount(member)
+        member.update(request, self.size.subscriptions)
+        self._count(member)
+
+    def _count(self, member: Member) -> None:
+        self.size.add(member.size)
+        self._supporters.update(member.protocol_names)
+
+    def _discount(self, member: Member) -> None:
+        self.size.remove(member.size)
+        self._supporters -= Counter(member.protocol_names)
 
     def _join_again(self, request: Join, done: OnJoined, now: float) -> None:
         name = request.member
@@ -161,7 +189,7 @@ class ClassicGroup:
         if same and (
             self.state is State.COMPLETING or (self.state is State.STABLE and name != self.leader and member.joined)
         ):  # the response was lost, or nothing has changed
-            member.update(request)
+            self._update(member, request)
             self._responses.joined(self._revision, member, done, self._joined(member))
         else:
             self._wait(member, request, done, now)
@@ -169,14 +197,14 @@ class ClassicGroup:
     def _add(self, name: str, request: Join, done: OnJoined, now: float) -> None:
         if not self.members:
             self.protocol_type = request.protocol_type
-        member = self.members[name] = Member(name, request, now)
+        member = self._admit(name, request, now)
         if request.instance:
             self._instances[request.instance] = name
         self._more_came = True
         self._wait(member, request, done, now)
 
     def _wait(self, member: Member, request: Join, done: OnJoined, now: float) -> None:
-        member.update(request)
+        self._update(member, request)
         if member.join is not None:
             self._responses.refuse_join(member.join, Fault.REBALANCING, member.name)
         member.join = done
@@ -190,7 +218,8 @@ class ClassicGroup:
         old_leader, old_name = self.leader, self._instances[request.instance]
         old = self.members.pop(old_name)
         self._cut(old, Fault.INSTANCE_FENCED)
-        member = self.members[name] = Member(name, request, now)
+        self._discount(old)
+        member = self._admit(name, request, now)
         member.assignment, member.joined, member.synced = old.assignment, old.joined, old.synced
         self._instances[request.instance] = name
         if old_leader == old_name:
@@ -312,8 +341,9 @@ class ClassicGroup:
 
     def _assign(self, assignments: Mapping[str, bytes], now: float) -> None:
         members = [member for member in self.members.values() if member.joined]
-        size = sum(one.size + ASSIGNMENT_BYTES + len(assignments.get(one.name, b"")) for one in members)
-        if size > RECORD_BYTES_MAX:
+        level = self._level()
+        assigned_bytes = sum(ASSIGNMENT_BYTES + len(assignments.get(one.name, b"")) for one in members)
+        if self.size.stored_bytes(level) + assigned_bytes > record_bytes_max(level):
             self._cut(self.members[self.leader], Fault.TOO_LARGE)
             self._prepare(now)
             return
@@ -387,6 +417,7 @@ class ClassicGroup:
     def _forget(self, member: Member) -> None:
         """Delete the member and fail its pending requests."""
         del self.members[member.name]
+        self._discount(member)
         if self._instances.get(member.instance) == member.name:
             del self._instances[member.instance]
         self._cut(member, Fault.UNKNOWN_MEMBER)
@@ -485,4 +516,4 @@ class ClassicGroup:
         stored = StoredClassic(
             self.generation, self._is_assigned, self.protocol_type, self.protocol, self.leader, members
         )
-        self._body = encode_record(stored)
+        self._body = encode_classic(stored, [member.prefixes for member in self.members.values()], self._level())

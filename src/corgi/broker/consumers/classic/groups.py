@@ -14,13 +14,13 @@ from heapq import heappop, heappush
 from corgi.base.errors import NOT_LEADER, UNSETTLED, CorgiError
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.classic.group import ClassicGroup
+from corgi.broker.consumers.classic.group import ClassicGroup, State
 from corgi.broker.consumers.classic.member import NEVER, Fault, Join, Joined, Sync, Synced
 from corgi.broker.consumers.classic.transfers import RETRY_S, Transfers, generation_of
-from corgi.broker.consumers.coordinator import GROUPS_MAX
+from corgi.broker.consumers.coordinator import check_space_for_group
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.consumers.protocol import TYPE, empty_assignment, partitions_assigned, topics_wanted
-from corgi.broker.consumers.records import StoredClassic, decode_record
+from corgi.broker.consumers.records import Stored, StoredClassic, StoredGroup, decode_record
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import CoordinatedGroup, Records, Term, Terms
 from corgi.broker.service.futures import Future
@@ -102,8 +102,7 @@ class ClassicGroups(Service):
         """Return the group if it is a classic one."""
         coordinated = term.classic.get(name)
         if coordinated is None and name not in term.groups:
-            kept = self._host.groups[term.group].machine.consumer_groups.by_name.get(name)
-            stored = None if kept is None else decode_record(kept.body)
+            stored = self._stored(term, name)
             if isinstance(stored, StoredClassic):
                 coordinated = self._register(term, name, stored, 0)
         return coordinated
@@ -119,7 +118,7 @@ class ClassicGroups(Service):
         return term is not None and name in term.groups
 
     def coordinated(self) -> Iterable[CoordinatedGroup]:
-        """Yield every classic group that this node coordinates."""
+        """Yield the classic groups in use that this node coordinates."""
         for term in self._terms.all():
             if term.begun:
                 yield from term.classic.values()
@@ -167,6 +166,10 @@ class ClassicGroups(Service):
             self._dirty.pop(coordinated, None)
             coordinated.group.fail(NOT_LEADER)
 
+    def _stored(self, term: Term, name: str) -> Stored | None:
+        kept = self._host.groups[term.group].machine.consumer_groups.by_name.get(name)
+        return None if kept is None else decode_record(kept.body)
+
     def _with_members(self, term: Term, name: str) -> CoordinatedGroup:
         coordinated = self.find(term, name)
         if coordinated is None:
@@ -182,6 +185,7 @@ class ClassicGroups(Service):
                 raise CorgiError("inconsistent-protocol", f"{name!r} has native or KIP-848 members")
             if native.unsaved or name in term.saving or name in term.joining:
                 raise CorgiError("unsettled", f"the last member of {name!r} has just left")
+        if native is not None or isinstance(self._stored(term, name), StoredGroup):
             term.check_all_seen(name)
         if any(slice_ for _, _, slice_ in owned):
             raise CorgiError(
@@ -189,9 +193,7 @@ class ClassicGroups(Service):
                 f"the consumer group {name!r} splits partitions into slices, which Kafka's protocol does not support",
                 hint=f"corgi group delete {name}, or use another group",
             )
-        kept = self._host.groups[term.group].machine.consumer_groups.by_name
-        if name not in kept and len(kept.keys() | term.classic.keys()) >= GROUPS_MAX:
-            raise CorgiError("overloaded", f"a Paxos group stores at most {GROUPS_MAX} consumer groups")
+        check_space_for_group(self._host, term, name)
         if native is not None:
             del term.groups[name]
         floor = max((generation_of(cursor.owner_epoch) for cursor in owned.values()), default=0)
@@ -204,6 +206,7 @@ class ClassicGroups(Service):
             join_delay_s=self._host.options.classic_join_delay_s,
             floor=floor,
             empty_assignment=empty_assignment,
+            level=lambda: self._host.groups[term.group].level,
         )
         transfers = Transfers(self._host, name, term.owners, lambda: self._mark(coordinated))
         coordinated = term.classic[name] = CoordinatedGroup(name, term, group, transfers)
@@ -244,16 +247,18 @@ class ClassicGroups(Service):
             coordinated.transferring = False
             group.transferred()
         group.release(now)
-        if (
-            not coordinated.occupied
-            and not coordinated.busy
-            and self._terms.version(coordinated.term, coordinated.name) == ABSENT
-        ):
-            del coordinated.term.classic[coordinated.name]  # empty, and it has no record
+        if not coordinated.occupied and not coordinated.busy and self._can_unload(coordinated):
+            del coordinated.term.classic[coordinated.name]
             return
         if coordinated.transfers.ready:
             self._mark(coordinated)
         self._arm(coordinated)
+
+    def _can_unload(self, coordinated: CoordinatedGroup) -> bool:
+        """Return whether an empty group has nothing that ``find`` could not read from its record."""
+        if self._terms.version(coordinated.term, coordinated.name) == ABSENT:
+            return True
+        return coordinated.group.state is State.EMPTY
 
     def _arm(self, coordinated: CoordinatedGroup) -> None:
         when = min(coordinated.group.due_at, coordinated.retry_at, coordinated.transfers.retry_at)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from corgi.base.errors import BY_CODE
+from corgi.broker.consumers.protocol import topics_prefix
+from corgi.broker.consumers.record_sizes import REFERENCE_BYTES, MemberSize
 from corgi.broker.consumers.records import StoredClassicMember, encode_record
 
 NEW_MEMBER_S = 300.0  # a new member expires if it waits longer than this for its first generation
@@ -22,7 +24,7 @@ class Fault:
     GENERATION_OVER = BY_CODE["generation-over"].number
     REBALANCING = BY_CODE["rebalancing"].number
     INSTANCE_FENCED = BY_CODE["instance-fenced"].number
-    OVERLOADED = BY_CODE["overloaded"].number
+    TOO_MANY_MEMBERS = BY_CODE["too-many-members"].number
     TOO_LARGE = BY_CODE["record-too-large"].number
 
 
@@ -84,15 +86,15 @@ class Member:
     """One member.
 
     ``joined``: it belongs to the current generation. ``answers``: its responses that are waiting for the record.
-    ``size``: its ``bytes_of``.
+    ``prefixes``: the ``topics_prefix`` of each protocol. ``known`` are those of the other members.
     """
 
     __slots__ = (
-        "answers", "assignment", "client", "heard_at", "host", "instance", "join", "joined", "name", "protocols",
-        "rebalance_ms", "session_ms", "size", "sync", "synced",
+        "answers", "assignment", "client", "heard_at", "host", "instance", "join", "joined", "name", "prefixes",
+        "protocols", "rebalance_ms", "session_ms", "size", "sync", "synced",
     )  # fmt: skip
 
-    def __init__(self, name: str, request: Join, now: float) -> None:
+    def __init__(self, name: str, request: Join, now: float, known: Collection[bytes]) -> None:
         self.name = name
         self.heard_at = now
         self.assignment = b""
@@ -102,15 +104,20 @@ class Member:
         self.sync: OnSynced | None = None
         self.answers = 0
         self.instance = request.instance  # permanent: a member that rejoins by id may omit it
-        self.update(request)
+        self.update(request, known)
 
-    def update(self, request: Join) -> None:
+    def update(self, request: Join, known: Collection[bytes]) -> None:
         self.client = request.client
         self.host = request.host
         self.session_ms = request.session_ms
         self.rebalance_ms = request.rebalance_ms
         self.protocols = request.protocols
-        self.size = bytes_of(self.name, request)
+        self.prefixes = tuple([topics_prefix(metadata, known) for _, metadata in request.protocols])
+        self.size = self._size()
+
+    @property
+    def protocol_names(self) -> set[str]:
+        return {name for name, _ in self.protocols}
 
     def metadata(self, protocol: str) -> bytes:
         return next((metadata for name, metadata in self.protocols if name == protocol), b"")
@@ -129,25 +136,14 @@ class Member:
             self.assignment,
         )  # fmt: skip
 
+    def _size(self) -> MemberSize[bytes]:
+        """Return the member's size in the record, without its assignment."""
+        full_bytes = len(encode_record(self.stored())) - len(self.assignment)
+        own_bytes = full_bytes - sum(map(len, self.prefixes)) + len(self.prefixes) * REFERENCE_BYTES
+        return MemberSize(full_bytes, own_bytes, {prefix: len(prefix) for prefix in self.prefixes})
+
 
 def common(members: Iterable[Member]) -> set[str]:
     """Return the protocols that all members support."""
-    sets = [{name for name, _ in member.protocols} for member in members]
+    sets = [member.protocol_names for member in members]
     return set.intersection(*sets) if sets else set()
-
-
-def bytes_of(name: str, request: Join) -> int:
-    """Return the size of a member in the record, without its assignment."""
-    return len(
-        encode_record(
-            StoredClassicMember(
-                name,
-                request.instance,
-                request.client,
-                request.host,
-                request.session_ms,
-                request.rebalance_ms,
-                request.protocols,
-            )
-        )
-    )
