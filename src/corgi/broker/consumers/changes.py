@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, write_error
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.settlements import Cause
 from corgi.broker.consumers.assignment import Unit
@@ -30,11 +30,13 @@ from corgi.broker.consumers.queries import CURSORS, SETTLED, GroupProgress, Part
 from corgi.broker.consumers.records import share_settings_key
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Term, Terms
+from corgi.broker.service.doubts import was_refused
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.standby import check_own_group
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.tasks import NoClient
@@ -217,13 +219,19 @@ class GroupChanges:
         token: str,
     ) -> None:
         """Call the ``writes`` of a reset, which add to ``commands``. Free the ``barred`` units however that ends."""
+        has_written = False
         with self._coordinator.holding(group):
             try:
                 while part := list(islice(writes, ROUND_UNITS_MAX)):
                     await stepwise(self._host, in_steps(part, call))
                     await _all_applied(commands)
+                    has_written = True
                     commands.clear()
                 self._resets.append((group.name, token))
+            except CorgiError as error:
+                if is_refusal(error) and (has_written or not all(map(was_refused, commands))):
+                    raise write_error(error, in_doubt=True) from None
+                raise
             finally:
                 group.unbar(barred)
 

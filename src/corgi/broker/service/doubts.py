@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from corgi.base.errors import CorgiError, write_error
+from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
 from corgi.wire.batch_cancel_messages import CancelBatchJobs
 from corgi.wire.queue_messages import PurgeQueues
@@ -24,6 +26,11 @@ def after_write() -> Iterator[None]:
         if error.in_doubt or not is_refusal(error):
             raise
         raise write_error(error, in_doubt=True) from error
+
+
+def was_refused(command: Future[Any]) -> bool:
+    """Return whether a command has ended without an effect."""
+    return isinstance(command.error, CorgiError) and not command.error.in_doubt
 
 
 def after_wait(request: object, error: CorgiError) -> CorgiError:
