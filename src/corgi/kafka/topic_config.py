@@ -235,6 +235,11 @@ def list_value(config: Mapping[str, str], declaration: Declaration, key: str) ->
     return [word.strip() for word in text.split(",") if word.strip()]
 
 
+def setting_of(key: str) -> str:
+    """Return the name under which a Kafka key is stored."""
+    return APPLIED[key].setting if key in APPLIED else _OWN.get(key, key)
+
+
 def resets_except(keys: Mapping[str, object]) -> dict[str, str | None]:
     """Return a reset for every setting whose Kafka key is not in ``keys``."""
     left = {setting for setting, key in _BY_SETTING.items() if key not in keys}

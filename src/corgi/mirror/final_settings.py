@@ -14,7 +14,7 @@ import msgspec
 
 from corgi.base import mirrors
 from corgi.base.topic_settings import LABEL, ParsedSettings
-from corgi.kafka.topic_keys import APPLIED
+from corgi.kafka.topic_config import setting_of
 from corgi.mirror.source import Settings
 
 OVERRIDDEN = f"{LABEL}mirror_overrides"  # a JSON array of Kafka's configuration keys
@@ -40,7 +40,7 @@ def final_settings(name: str, config: Mapping[str, str], source: Settings) -> Fi
     if source.refusal and (not source.values or (keys is not None and _refused(source.refusal) - keys)):
         return FinalSettings({}, problem=f"the settings of {name} cannot be copied: {source.refusal}")
     kept = {mirrors.STATE, *mirrors.LINK, OVERRIDDEN}
-    kept |= {APPLIED[key].setting if key in APPLIED else key for key in keys or ()}
+    kept |= {setting_of(key) for key in keys or ()}
     wanted = {**dict.fromkeys(config), **source.values}
     changes = {key: value for key, value in sorted(wanted.items()) if key not in kept and config.get(key) != value}
     if keys is not None or not changes:
