@@ -12,6 +12,7 @@ import pytest
 import sqlalchemy as sa
 
 import corgi
+from corgi.base.partitioners import partition_of
 from corgi.client.publish.prepared import PreparedMessages
 from corgi.contrib.jobs import Connection
 from corgi.contrib.sqlalchemy import stored_outbox_table
@@ -145,6 +146,20 @@ def forget(virtual_cluster):
         await asyncio.sleep(5)
 
     return wait
+
+
+@pytest.mark.parametrize("partitioner", ["crc32", "fnv1a"])
+async def test_keys_follow_the_partitioner_of_their_topic(shop, partitioner):
+    await shop.mq.topics.create("jobs", partitions=3, partitioner=partitioner)
+    values = [f"{key}{number}" for number in range(3) for key in "abcdefgh"]
+    shop.publish(*values, topic="jobs")
+    shop.publish("z", topic="jobs", partition=2)
+    await shop.flush()
+    stored = [message async for message in shop.mq.replay("jobs")]
+    expected = {key.encode(): partition_of(key.encode(), 3, partitioner) for key in "abcdefgh"} | {b"z": 2}
+    assert {(message.key, message.partition) for message in stored} == set(expected.items())
+    by_key = sorted(stored, key=lambda message: message.key)
+    assert [message.value.decode() for message in by_key] == [*sorted(values), "z"]
 
 
 @pytest.mark.parametrize("step", STEPS)

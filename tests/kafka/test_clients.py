@@ -257,6 +257,29 @@ def create(cluster: ProcessCluster, topic: str, setting: str) -> None:
     made.result(PATIENCE_S)
 
 
+@pytest.mark.parametrize(("partitioner", "options"), [("crc32", {}), ("fnv1a", {"partitioner": "fnv1a_random"})])
+async def test_topic_accepts_the_partitioner_that_the_status_suggests(
+    cluster: ProcessCluster, topic: str, partitioner: str, options: dict[str, str]
+) -> None:
+    def publish(name: str, **config: str) -> list[Any]:
+        admin = AdminClient({"bootstrap.servers": cluster.kafka})
+        admin.create_topics([NewTopic(name, 7, config={"corgi.queues": "true", **config})])[name].result(PATIENCE_S)
+        errors: list[Any] = []
+        producer = Producer({"bootstrap.servers": cluster.kafka, "client.id": name, **options})
+        for number in range(100):
+            producer.produce(name, key=f"key-{number}", value=b"job", on_delivery=lambda error, _: errors.append(error))
+        assert producer.flush(PATIENCE_S) == 0
+        return [error for error in errors if error]
+
+    assert await asyncio.to_thread(publish, topic)
+    assert not await asyncio.to_thread(publish, f"{topic}-own", **{"corgi.partitioner": partitioner})
+    async with connect(cluster.native) as mq:
+        (warning,) = [text for text in (await mq.health(connect_wait=PATIENCE_S))["warnings"] if f"{topic} " in text]
+        assert f"client '{topic}'" in warning
+        assert f"created with partitioner={partitioner} " in warning
+        assert all([await mq.get(f"{topic}-own", f"key-{number}") for number in range(10)])
+
+
 async def test_each_key_of_a_kafka_client_is_a_queue(cluster: ProcessCluster, topic: str) -> None:
     await asyncio.to_thread(create, cluster, topic, "corgi.queues")
     await asyncio.to_thread(publish_by_confluent, cluster.kafka, topic, "lz4", partitioner="murmur2_random")

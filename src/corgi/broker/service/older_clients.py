@@ -14,14 +14,13 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
 from corgi.wire.dedup_messages import FreeDedupId, PublishOnce
-from corgi.wire.delay_messages import CancelTimer, PublishLater
+from corgi.wire.delay_messages import PublishLater
 from corgi.wire.group_messages import Commit
 from corgi.wire.lookup_messages import LookUpKey, PublishFirst
 from corgi.wire.messages import PARTITIONERS_VERSION
 from corgi.wire.outcome_messages import ClaimBatchId
 from corgi.wire.queue_messages import ControlQueues, FindQueues, SettleMessages, Work
 from corgi.wire.schedule_messages import ChangeSchedule
-from corgi.wire.steering_messages import FireTimers
 from corgi.wire.together_messages import PublishTogether
 from corgi.wire.trace_messages import FindMessages
 from corgi.wire.transaction_messages import Atomic, Prepare, Transact
@@ -45,14 +44,12 @@ def _listed(batches: Iterable[tuple[TopicId, int, int]]) -> _Partitions:
 # has its own result: ``validation`` checks them.
 KEYED_REQUESTS: dict[type, Callable[[Any], _Partitions]] = {
     Atomic: lambda message: _listed(message.batches),
-    CancelTimer: _own,
     ChangeSchedule: _own_if(lambda message: message.length),
     ClaimBatchId: _own,
     Commit: lambda message: _listed(message.results),
     ControlQueues: _own_if(lambda message: message.change.key is not None),
     FindMessages: _own_if(lambda message: message.key is not None),
     FindQueues: _own_if(lambda message: message.queue is not None),
-    FireTimers: _own_if(lambda message: message.id is not None),
     FreeDedupId: _own,
     LookUpKey: _own,
     Prepare: _own,

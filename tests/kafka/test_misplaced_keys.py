@@ -1,0 +1,97 @@
+"""The status warning about Kafka producers whose partitioner differs from the topic's."""
+
+from __future__ import annotations
+
+import datetime
+
+import pytest
+from kafka_world import KafkaNode, encoded, fields_of, nested, request
+
+from corgi.base import levels
+from corgi.base.partitioners import PARTITIONERS, partition_of
+from corgi.base.records import encode_batch
+from corgi.broker.service.misplaced_keys import CLIENT_ID_CHARACTERS_MAX, PRODUCERS_MAX, RECENT_S
+from corgi.client.admin.health import survey
+from corgi.wire.messages import DeleteTopic
+from one_node import START_MS
+
+PARTITIONS = 12
+KEYS = [b"key-%d" % number for number in range(60)]
+
+
+def world_with(**config: str) -> KafkaNode:
+    world = KafkaNode()
+    for group in world.node.groups:
+        group.machine.level = levels.NEWEST
+    world.node.create("jobs", PARTITIONS, config={"queues": "true", **config})
+    return world
+
+
+def send(world: KafkaNode, partition: int, keys: list[bytes | None], client_id: str = "billing") -> None:
+    cls = request(0, 9)
+    topic = nested(cls, "topic_data")
+    batch = encode_batch([(key, b"job", [], START_MS) for key in keys])
+    data = (fields_of(nested(topic, "partition_data"), index=partition, records=batch),)
+    topics = (fields_of(topic, name="jobs", partition_data=data),)
+    body = fields_of(cls, transactional_id=None, acks=-1, timeout=datetime.timedelta(seconds=1), topic_data=topics)
+    world.client().send(0, 9, encoded(body), client_id)
+    world.node.turns()
+
+
+def send_by(world: KafkaNode, partitioner: str, client_id: str = "billing", keys: list[bytes] = KEYS) -> None:
+    for key in keys:
+        send(world, partition_of(key, PARTITIONS, partitioner), [key], client_id)
+
+
+def warnings(world: KafkaNode, nodes: int = 1) -> list[str]:
+    findings = survey("", [], [world.node.status()] * nodes)["findings"]
+    return [one["text"] for one in findings if (one["code"], one["severity"]) == ("keys-misplaced", "warning")]
+
+
+@pytest.mark.parametrize("of_client", PARTITIONERS)
+@pytest.mark.parametrize("of_topic", PARTITIONERS)
+def test_warning_names_the_client_and_both_remedies(of_topic: str, of_client: str) -> None:
+    world = world_with(partitioner=of_topic)
+    send_by(world, of_client)
+    if of_client == of_topic:
+        assert warnings(world) == []
+        return
+    (text,) = warnings(world, nodes=3)
+    assert "topic jobs" in text
+    assert "'billing'" in text
+    assert f"(librdkafka: partitioner={PARTITIONERS[of_topic].in_librdkafka})" in text
+    assert f"created with partitioner={of_client} (as in {PARTITIONERS[of_client].clients}), which" in text
+
+
+def test_unknown_partitioner_gets_no_suggestion() -> None:
+    world = world_with()
+    for key in KEYS:
+        send(world, 0, [key])
+    (text,) = warnings(world)
+    assert "created with" not in text
+
+
+def test_other_refusals_give_no_warning() -> None:
+    world = world_with()
+    send(world, partition_of(b"k", PARTITIONS, "murmur2"), [b"k", None])
+    assert warnings(world) == []
+
+
+def test_warning_ends_with_the_refusals_or_the_topic() -> None:
+    world = world_with()
+    send_by(world, "crc32")
+    world.node.wait(RECENT_S)
+    assert warnings(world) == []
+    send_by(world, "fnv1a")
+    assert "partitioner=fnv1a" in warnings(world)[0]
+    world.node.client().call(DeleteTopic("jobs"))
+    assert warnings(world) == []
+
+
+def test_record_keeps_the_latest_producers() -> None:
+    world = world_with()
+    for number in range(3 * PRODUCERS_MAX):
+        send_by(world, "crc32", f"{number:03}" + "x" * 1000, KEYS[:3])
+    recent = world.node.services.misplaced_keys.recent()
+    assert [int(one.client_id[:3]) for one in recent] == list(range(2 * PRODUCERS_MAX, 3 * PRODUCERS_MAX))
+    assert {len(one.client_id) for one in recent} == {CLIENT_ID_CHARACTERS_MAX}
