@@ -166,10 +166,11 @@ class Forwarders:
 
     def forwarder(self, function: Function, module: Module) -> str:
         """Return the synchronous form of one method. Raises ValueError if it has to be written by hand."""
-        decorators = [ast.unparse(decorator) for decorator in function.decorator_list]
+        kept = [one for one in function.decorator_list if ast.unparse(one) != "write_call"]  # it runs in the loop
+        decorators = [ast.unparse(decorator) for decorator in kept]
         if function.returns is None or not set(decorators) <= {"property", "overload"}:
             raise self._needs_handwriting(function)
-        for node in (function.args, *function.decorator_list):
+        for node in (function.args, *kept):
             self._import_names(node, module)
         result_type, expression = self._result(function, function.returns, module)
         parameters = ast.unparse(function.args)
