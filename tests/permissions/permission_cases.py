@@ -150,6 +150,13 @@ async def a_group(mq: corgi.Corgi) -> Values:
     return {}
 
 
+async def an_idle_group(mq: corgi.Corgi) -> Values:
+    await a_group(mq)
+    while "old" not in await mq.groups.idle("1ms"):  # noqa: ASYNC110 - nothing reports that a group has become idle
+        await asyncio.sleep(0.01)
+    return {}
+
+
 async def a_job_id(mq: corgi.Corgi) -> Values:
     return {"job": f"jobs/0@{(await a_job(mq))['offset']}"}
 
@@ -304,6 +311,7 @@ cases(
         "topics.list": lambda mq, _: mq.topics.list(),
         "topics.nodes": lambda mq, _: mq.topics.nodes(),
         "groups.list": lambda mq, _: mq.groups.list(),
+        "groups.idle": lambda mq, _: mq.groups.idle("30d"),
         "tokens.create": lambda mq, _: mq.tokens.create(),
         "tokens.list": lambda mq, _: mq.tokens.list(),
     },
@@ -526,6 +534,11 @@ cases(
     {"groups.delete": lambda mq, _: mq.groups.delete("old")},
     *("corgi group delete old --yes", "DELETE /v1/groups/old", "POST /group/delete?name=old typed=old"),
     given=a_group,
+)
+cases(
+    "delete old",
+    {"groups.delete if_idle_for": lambda mq, _: mq.groups.delete("old", if_idle_for="1ms")},
+    given=an_idle_group,
 )
 
 # -- queues -----------------------------------------------------------------------------------------------------------

@@ -732,12 +732,27 @@ async def _check_partitioned_topic(mq, topic):
     assert b"2.8-IV1" in await _config_request(32, 1, 2, topic, struct.pack(">i?", -1, False))
 
 
+async def _write_group_with_member(mq, name):
+    """Write records with a shared subscription, and the times of a commit and of the member's departure."""
+    await mq.topics.create(name, partitions=1)
+    await mq.publish(name, b"first")
+    async with asyncio.timeout(PATIENCE_S), mq.subscribe(name, group=name, start="earliest") as messages:
+        await (await anext(messages)).ack()
+
+
+async def _check_group_with_member(mq, name):
+    assert [unit.checkpoint for unit in (await mq.groups.describe(name)).units] == [1]
+    assert name not in await mq.groups.idle("1d")
+
+
 async def write_level_9(mq, prefix):
+    await _write_group_with_member(mq, f"{prefix}-left")
     await _write_partitioned_topic(mq, f"{prefix}-crc32")
     await mq.nodes.configure(transactional_id_expiry_ms=3_600 * 86_400_000)
 
 
 async def check_level_9(mq, prefix):
+    await _check_group_with_member(mq, f"{prefix}-left")
     await _check_partitioned_topic(mq, f"{prefix}-crc32")
     assert (await mq.nodes.settings())["transactional_id_expiry_ms"] == 3_600 * 86_400_000
 

@@ -24,6 +24,7 @@ def fence_old_clients(machine: Machine) -> None:
     for key, cursor in list(machine.cursors.items()):
         if cursor.member:
             machine.cursors.put(key, cursor._replace(owner_epoch=cursor.owner_epoch + 1, member=""))
+    machine.restart_idle_times()
     groups = machine.consumer_groups.by_name
     machine.consumer_groups.commit({name: one._replace(body=_emptied(one.body)) for name, one in groups.items()})
 

@@ -137,6 +137,7 @@ SEPARATE_IDS = Level(9)  # transactional IDs and prepared messages have separate
 PARTITIONERS = Level(9)  # a topic can have a partitioner
 DECLARED_SETTINGS = Level(9)  # a topic records how its settings were declared, for Kafka's DescribeConfigs
 MANY_GROUPS = Level(9)  # a partition has more cursors and settled sets, and a consumer group a larger record
+IDLE_GROUPS = Level(9)  # a Paxos group records when each consumer group was last used, and a deletion stops commits
 SHARED_SUBSCRIPTIONS = Level(9)  # a consumer group's record has each distinct subscription once
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.

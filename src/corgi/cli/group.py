@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli import group_filter
+from corgi.cli import group_filter, idle_groups
 from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
@@ -189,9 +189,11 @@ def reset(
 
 @app.command(help_epilogue="")
 def delete(
-    group: str,
+    group: str | None = None,
     /,
     *,
+    idle_for: str | None = None,
+    dry_run: Annotated[bool, Parameter(negative=())] = False,
     yes: Annotated[bool, Parameter(name=("--yes", "-y"), negative=())] = False,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
@@ -200,15 +202,30 @@ def delete(
 
     Example: corgi group delete billing
 
-    JSON: {"deleted": "billing"}
+    Example: corgi group delete --idle-for 30d --dry-run
+
+    JSON: {"deleted": "billing"}. With --idle-for: {"idle": [{"group", "idle_ms"}],
+    "deleted": [NAME]}. A group that was used again meanwhile is not deleted.
 
     Parameters
     ----------
     group
         The consumer group.
+    idle_for
+        Instead of one group, delete all that have had no members and no commits for this long, such as 30d.
+        Groups of queues, and those with retries, dead letters or filters, are kept.
+    dry_run
+        With --idle-for, only list the groups.
     yes
         Do not ask for confirmation. The command asks only on a terminal.
     """
+    if group is None and idle_for is not None:
+        return idle_groups.delete(idle_for, cluster, output, dry_run=dry_run, yes=yes)
+    if group is None or idle_for is not None or dry_run:
+        hint = "corgi group delete NAME, or corgi group delete --idle-for 30d [--dry-run]"
+        raise CorgiError(
+            "invalid-argument", "give either a consumer group or --idle-for; --dry-run needs --idle-for", hint=hint
+        )
     if not yes and is_declined(f"delete {group} and its committed offsets?"):
         say("nothing was deleted")
         return Exit.FAILURE

@@ -7,6 +7,7 @@ in a GROUP_AT guard.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -50,17 +51,39 @@ def fence_key(group: str) -> str:
     return _FENCE_PREFIX + sha256(group.encode()).hexdigest()
 
 
-class ConsumerGroups:
-    """The consumer groups stored in one Paxos group, by name. ``deletion_fences`` has those with a ``fence_key``."""
+def set_times(times_ms: dict[str, int], changes: Mapping[str, int | None]) -> dict[str, int | None]:
+    """Set the time of each consumer group, or delete it for None. Return the changes that undo this."""
+    before = {name: times_ms.get(name) for name in changes}
+    for name, time_ms in changes.items():
+        if time_ms is None:
+            times_ms.pop(name, None)
+        else:
+            times_ms[name] = time_ms
+    return before
 
-    __slots__ = ("by_name", "deletion_fences")
+
+class ConsumerGroups:
+    """The consumer groups stored in one Paxos group, by name. ``deletion_fences`` has those with a ``fence_key``.
+
+    From feature level 9 on, ``written_ms`` has the elapsed time at which each record was last written. No consumer
+    group counts as idle before ``idle_from_ms``, because its use was not recorded or it could not be used.
+    """
+
+    __slots__ = ("by_name", "deletion_fences", "idle_from_ms", "written_ms")
 
     def __init__(self) -> None:
         self.by_name: dict[str, StoredGroup] = {}
         self.deletion_fences: dict[str, StoredGroup] = {}
+        self.written_ms: dict[str, int] = {}
+        self.idle_from_ms = 0
 
     def is_fenced(self, name: str) -> bool:
         return bool(self.deletion_fences) and fence_key(name) in self.deletion_fences
+
+    def check_may_commit(self, name: str, level: Level) -> None:
+        """Raise CorgiError "unsettled" while a group is being deleted, which would also delete the new offset."""
+        if level >= levels.IDLE_GROUPS and self.is_fenced(name):
+            raise CorgiError("unsettled", "the consumer group is being deleted")
 
     def version(self, name: str) -> int:
         found = self.by_name.get(name)

@@ -121,14 +121,18 @@ def encode_checkpoint(key: CursorKey, record: CheckpointRecord | None, timestamp
 
 
 class Cursors:
-    """All cursors of one Paxos group, by partition, and the ``coordinators`` that may assign them."""
+    """All cursors of one Paxos group, by partition, and the ``coordinators`` that may assign them.
 
-    __slots__ = ("_by_group", "_locked", "by_partition", "coordinators")
+    ``committed_ms`` has the elapsed time of each consumer group's last commit, from feature level 9 on.
+    """
+
+    __slots__ = ("_by_group", "_locked", "by_partition", "committed_ms", "coordinators")
 
     def __init__(self) -> None:
         self._by_group: dict[str, dict[tuple[TopicId, int, int], None]] = {}  # each consumer group's cursors
         self._locked: dict[CursorKey, int] = {}  # the producer whose open transaction has locked each cursor
         self.by_partition: ByPartition = {}
+        self.committed_ms: dict[str, int] = {}
         self.coordinators = Coordinators()
 
     def find(self, key: CursorKey) -> Cursor | None:
@@ -170,6 +174,7 @@ class Cursors:
         del units[unit]
         if not units:
             del self._by_group[group]
+            self.committed_ms.pop(group, None)
 
     def items(self) -> Iterator[tuple[CursorKey, Cursor]]:
         return _items(self.by_partition)
@@ -319,6 +324,11 @@ def _items(by_partition: ByPartition) -> Iterator[tuple[CursorKey, Cursor]]:
     for (topic, partition), cursors in by_partition.items():
         for (group, number), cursor in cursors.items():
             yield CursorKey(group, topic, partition, number), cursor
+
+
+def cursors_max(level: Level) -> int:
+    """Return how many cursors a partition may have."""
+    return CURSORS_MAX if level >= levels.MANY_GROUPS else LEVEL_8_CURSORS_MAX
 
 
 def end_for(log: PartitionLog, *, beyond: bool, level: Level) -> Offset:

@@ -48,7 +48,8 @@ _DERIVED = frozenset(  # caches and indexes
     {"_full_bytes", "measured", "settings", "filters", "deletion_fences", "id_keys", "prepared_bytes"}
 )
 _OMITTED = _PROCESS_LOCAL | _COMPARED_SEPARATELY | _DERIVED
-_OMITTED_IF_EMPTY = frozenset({"deleted_names"})  # so that the states of earlier releases keep their fingerprints
+# So that the states of earlier releases keep their fingerprints.
+_OMITTED_IF_EMPTY = frozenset({"committed_ms", "deleted_names", "idle_from_ms", "written_ms"})
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode

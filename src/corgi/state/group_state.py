@@ -41,7 +41,7 @@ from corgi.base.limits import BATCH_BYTES_MAX, CLOCK_SKEW_MS_MAX
 from corgi.base.replica_sets import ReplicaSet
 from corgi.base.tuples import new
 from corgi.state.backups import NO_BACKUPS
-from corgi.state.consumer_groups import ConsumerGroups
+from corgi.state.consumer_groups import ConsumerGroups, set_times
 from corgi.state.cursors import SETTLEMENT, Cursors, read_checkpoint
 from corgi.state.dedup import DedupIds
 from corgi.state.freeze import check_not_frozen
@@ -408,6 +408,11 @@ class GroupState:
         """Return whether any of the topic's partitions here follows a mirror, or is frozen."""
         return any(self.partitions[topic, partition].dormant for partition in self.open_partitions.get(topic, ()))
 
+    def restart_idle_times(self) -> None:
+        """Count every consumer group as used now, because until now its consumers could not show that they exist."""
+        if self.level >= levels.IDLE_GROUPS:
+            self.consumer_groups.idle_from_ms = self.elapsed_ms
+
     def tracks_void(self, log: PartitionLog) -> bool:
         """Return whether the partition's offsets that hold no job are settled as they arise."""
         return log.settings.queues and self.level >= levels.QUEUE_TRANSACTIONS
@@ -513,9 +518,18 @@ class GroupState:
             raise CorgiError("topic-frozen")
         cursors = self.cursors
         key, cursor = cursors.stage(record_key, value, self.partitions, self.log_time_ms, self.level)
-        before = cursors.find(key)
+        if cursor is not None and self.consumer_groups.deletion_fences:
+            self.consumer_groups.check_may_commit(key.group, self.level)
+        before, committed_before_ms = cursors.find(key), cursors.committed_ms.get(key.group)
         cursors.put(key, cursor)
-        return lambda: cursors.put(key, before)
+        if cursor is not None and self.level >= levels.IDLE_GROUPS:
+            cursors.committed_ms[key.group] = self.elapsed_ms
+
+        def undo() -> None:
+            cursors.put(key, before)
+            set_times(cursors.committed_ms, {key.group: committed_before_ms})
+
+        return undo
 
     def _settle(self, key: SettledKey, value: bytes | None) -> Undo:
         settled, log = self.settled, self.partitions.get((key.topic, key.partition))
@@ -565,8 +579,13 @@ class GroupState:
 
     def _change_group(self, batch: Buffer, base_offset: Offset) -> Undo:
         groups = self.consumer_groups
-        before = groups.commit(groups.stage(batch, base_offset, self.level))
-        return lambda: groups.commit(before)
+        changes = groups.stage(batch, base_offset, self.level)
+        before = groups.commit(changes)
+        if self.level < levels.IDLE_GROUPS:
+            return lambda: groups.commit(before)
+        times_ms = {name: None if record is None else self.elapsed_ms for name, record in changes.items()}
+        times_before_ms = set_times(groups.written_ms, times_ms)
+        return lambda: (groups.commit(before), set_times(groups.written_ms, times_before_ms))
 
 
 def _answer_when_closed(log: PartitionLog | None, value: Buffer, at: int, length: int) -> AppendResult:

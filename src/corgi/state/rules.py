@@ -252,7 +252,10 @@ def _feature_level(state: GroupState, body: Buffer) -> Verdict:
         restart_incomplete(state)
     if state.level < levels.SPLIT_TIMERS <= wanted.level:
         state.timers.ask_for_split()
+    level_before = state.level
     state.level = max(state.level, Level(wanted.level))
+    if level_before < levels.IDLE_GROUPS:
+        state.restart_idle_times()
     return _DONE
 
 
@@ -296,7 +299,7 @@ def _open(state: GroupState, body: Buffer) -> Verdict:
 def _configure(state: GroupState, log: PartitionLog, config: dict[str, str]) -> None:
     """Give a partition its topic's settings, which may promote it, freeze it or undo that."""
     freeze_before = log.settings.freeze
-    was_frozen = log.frozen
+    was_frozen, was_dormant = log.frozen, log.dormant
     filters_before = log.filters
     log.configure(config)
     if filters_before or log.filters:
@@ -312,6 +315,8 @@ def _configure(state: GroupState, log: PartitionLog, config: dict[str, str]) -> 
         log.mirror = None
         if state.level >= levels.HANDOVERS:
             log.promoted_at = log.end
+    if was_dormant and not log.dormant:
+        state.restart_idle_times()
 
 
 def _close(state: GroupState, body: Buffer) -> Verdict:

@@ -37,6 +37,7 @@ from corgi.state.settled import Settled, encode_piece
 from corgi.state.settlement_records import SettledKey
 from corgi.state.snapshot_sections import (
     BLOCK_HEADER,
+    GroupUseSection,
     LogTimeSection,
     MirroredPartitionSection,
     PartitionSection,
@@ -89,6 +90,7 @@ class Scalars(NamedTuple):
     dedup_ids: CapturedIds
     schedules: list[Schedule]
     consumer_groups: dict[str, StoredGroup]
+    group_use: GroupUseSection
     producer_names: list[tuple[bytes, str]]
     fences: Iterator[StoredFence]
     records: list[tuple[bytes, StoredRecord]]
@@ -135,6 +137,10 @@ class Capture:
             machine.dedup_ids.freeze(),
             list(machine.schedules.by_key.values()),
             machine.consumer_groups.by_name.copy(),
+            GroupUseSection(
+                machine.consumer_groups.idle_from_ms, machine.cursors.committed_ms.copy(),
+                machine.consumer_groups.written_ms.copy(),
+            ),
             list(machine.producer_names.by_producer.items()),
             machine.transactions.stored(),
             list(machine.transaction_records.by_key.items()),
@@ -182,6 +188,7 @@ class Capture:
             yield SectionKind.TIMERS, [section]
         for named in self._scalars.consumer_groups.items():
             yield SectionKind.CONSUMER_GROUPS, [_encode([named])]
+        yield from _group_use_sections(self._scalars.group_use)
         yield from _record_sections(self._scalars)
         for piece in directory.sections(self._directory):
             yield SectionKind.DIRECTORY, [piece]
@@ -246,6 +253,13 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
     entries = settled.tries.rows()
     while tries := list(islice(entries, PIECE)):
         yield SectionKind.SETTLED, [_encode(SettledSection(*head, tries))]
+
+
+def _group_use_sections(use: GroupUseSection) -> Iterator[Section]:
+    committed, written = iter(use.committed_ms.items()), iter(use.written_ms.items())
+    for _ in range(0, max(len(use.committed_ms), len(use.written_ms), bool(use.idle_from_ms)), PIECE):
+        part = GroupUseSection(use.idle_from_ms, dict(islice(committed, PIECE)), dict(islice(written, PIECE)))
+        yield SectionKind.GROUP_USE, [_encode(part)]
 
 
 def _record_sections(scalars: Scalars) -> Iterator[Section]:

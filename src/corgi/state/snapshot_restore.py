@@ -35,6 +35,7 @@ from corgi.state.schedules import Schedule
 from corgi.state.settled import Settled, decode_piece
 from corgi.state.snapshot_sections import (
     BLOCK_HEADER,
+    GroupUseSection,
     LogTimeSection,
     PromotedPartitionSection,
     SectionKind,
@@ -172,6 +173,11 @@ class Restorer:
     def _take_groups(self, groups: list[tuple[str, StoredGroup]]) -> None:
         self.state.consumer_groups.commit(dict(groups))
 
+    def _take_group_use(self, section: GroupUseSection) -> None:
+        self.state.consumer_groups.idle_from_ms = section.idle_from_ms
+        self.state.consumer_groups.written_ms.update(section.written_ms)
+        self.state.cursors.committed_ms.update(section.committed_ms)
+
     def _take_producer_names(self, names: list[tuple[bytes, str]]) -> None:
         self.state.producer_names.put(names)
 
@@ -266,6 +272,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.SCHEDULES: (list[Schedule], Restorer._take_schedules),
     SectionKind.SETTLED: (SettledSectionOfLevel8, Restorer._take_settled),
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
+    SectionKind.GROUP_USE: (GroupUseSection, Restorer._take_group_use),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
     SectionKind.TRANSACTIONS: (TransactionsSection, Restorer._take_transactions),
     SectionKind.QUEUE_TRANSACTIONS: (QueueTransactionSection, Restorer._take_queue_transactions),

@@ -49,11 +49,20 @@ class SectionKind(IntEnum):
     OBJECTS = 30  # msgpack: the numbers and folders of objects; since levels.OBJECT_STORAGE, omitted if empty
     STORE = 31  # msgpack: the object store's owner, and lost objects; since levels.OWNED_STORE, omitted if empty
     QUEUE_TRANSACTIONS = 32  # msgpack: void offsets and open transactions of queues; since levels.QUEUE_TRANSACTIONS
+    GROUP_USE = 35  # msgpack: when consumer groups were last used; since levels.IDLE_GROUPS, omitted if empty
     DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian
 
 
 Section = tuple[int, Sequence[Buffer]]
+
+
+class GroupUseSection(msgspec.Struct, frozen=True, array_like=True):
+    """A part of the elapsed times of ``Cursors`` and ``ConsumerGroups``."""
+
+    idle_from_ms: int
+    committed_ms: dict[str, int]
+    written_ms: dict[str, int]
 
 
 class StateSection(msgspec.Struct, frozen=True, array_like=True):

@@ -232,6 +232,7 @@ def _stage(state: GroupState, producer_id: int, wanted: StagedCheckpoint) -> tup
     log = state.partitions.get((key.topic, key.partition))
     if log is None:
         raise CorgiError("partition-not-open")
+    state.consumer_groups.check_may_commit(key.group, state.level)
     cursor = state.cursors.get(key)
     if wanted.version not in (-1, cursor.version):
         raise CorgiError("checkpoint-moved", f"the checkpoint has version {cursor.version}, not {wanted.version}")
@@ -286,6 +287,8 @@ def apply_marker(state: GroupState, value: Buffer, at: int, end: int) -> Verdict
             state.cursors.release(cursor_key)
             if wanted.commit and (cursor_key.topic, cursor_key.partition) in state.partitions:
                 state.cursors.put(cursor_key, cursor._replace(log_time_ms=state.log_time_ms))
+                if state.level >= levels.IDLE_GROUPS:
+                    state.cursors.committed_ms[cursor_key.group] = state.elapsed_ms
     state.transactions.end(wanted.producer_id, wanted.epoch, wanted.number, state.elapsed_ms)
     return _DONE
 

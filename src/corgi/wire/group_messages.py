@@ -311,6 +311,49 @@ class DeleteGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
+class ListIdleGroups(WireRequest, frozen=True, array_like=True, gc=False):
+    """Lists the consumer groups that have had no members and no commits for at least ``idle_ms``."""
+
+    TYPE: ClassVar[int] = 370
+    idle_ms: int
+    timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_range("idle_ms", self.idle_ms, 1, I64)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+
+
+class IdleGroupInfo(WireMessage, frozen=True, array_like=True, gc=False):
+    name: str
+    idle_ms: int
+
+
+class ListIdleGroupsReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 498
+    error: int
+    message: str = ""
+    groups: tuple[IdleGroupInfo, ...] = ()
+
+
+class DeleteIdleGroup(WireRequest, frozen=True, array_like=True, gc=False):
+    """Like DeleteGroup, but refused with "group-not-empty" unless the group has been idle for at least ``idle_ms``."""
+
+    TYPE: ClassVar[int] = 371
+    group: str
+    idle_ms: int
+    timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        _check_group_request(self)
+        check_range("idle_ms", self.idle_ms, 1, I64)
+
+
+class DeleteIdleGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 499
+    error: int
+    message: str = ""
+
+
 class ResetGroup(WireRequest, frozen=True, array_like=True, gc=False):
     """Sets the checkpoints of all slices of each (topic, partition) to an offset.
 
@@ -379,7 +422,7 @@ class GroupChanged(WireMessage, frozen=True, array_like=True, gc=False):
     member: str
 
 
-def _check_group_request(message: DescribeGroup | DeleteGroup | ResetGroup) -> None:
+def _check_group_request(message: DescribeGroup | DeleteGroup | DeleteIdleGroup | ResetGroup) -> None:
     _check_group(message.group)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
 

@@ -2,7 +2,8 @@
 
 Workers of queues join at the leaders of their partitions, so the coordinator alone cannot keep a group empty:
 
-1. Fence. It writes a fence record in its own Paxos group, and then in each one with progress. Joins are retried.
+1. Fence. It writes a fence record in its own Paxos group, and then in each one with progress. Joins are retried,
+   and from feature level 9 commits too.
 2. Decide. If the group is still empty, it marks its own fence as decided.
 3. Delete the filters, the progress and the group's record.
 4. Lift its own fence, and then the others. A refusal continues here from step 2.
@@ -15,7 +16,7 @@ Invariant: nothing is deleted before the decision, and no settled set after its 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -42,6 +43,7 @@ from corgi.state.coordinators import kept_in
 from corgi.state.outcomes import Outcome
 
 Fences = dict[GroupId, int]  # the version of the fence record in each Paxos group
+Condition = Callable[[], Awaitable[None]]  # raises CorgiError to refuse a deletion
 
 
 class Filters(Protocol):
@@ -72,9 +74,10 @@ class GroupDeletions:
         self._filters = filters
         self._attended: set[tuple[GroupId, str]] = set()  # the fences on which a coroutine is working
 
-    async def delete(self, name: str, timeout_s: float) -> None:
+    async def delete(self, name: str, timeout_s: float, condition: Condition | None = None) -> None:
         """Delete a group that has no members, along with its cursors, settled sets and filters.
 
+        ``condition`` is checked just before the decision. It needs feature level 9, where fences stop commits.
         Raises the errors of ``Coordinator.group`` and ``GroupChanges.check_deletable``, and "outcome-unknown".
         """
         places = await self._coordinator.query_progress(None, name)
@@ -92,7 +95,7 @@ class GroupDeletions:
             return
         with self._attending(term.group, name):
             fences: Fences = {}
-            failure = await failure_of(self._decide(term, deletion, fences, timeout_s))
+            failure = await failure_of(self._decide(term, deletion, fences, timeout_s, condition))
             if failure is not None:
                 await failure_of(self._lift_all(term, name, fences, timeout_s))
                 raise failure
@@ -114,7 +117,9 @@ class GroupDeletions:
             numbers.update(map(topic.group_of, range(topic.partitions)))
         return tuple(sorted(numbers))
 
-    async def _decide(self, term: Term, deletion: StoredDeletion, fences: Fences, timeout_s: float) -> None:
+    async def _decide(
+        self, term: Term, deletion: StoredDeletion, fences: Fences, timeout_s: float, condition: Condition | None
+    ) -> None:
         """Take steps 1 and 2, and note each fence in ``fences``."""
         name, key = deletion.group, fence_key(deletion.group)
         record = encode_record(deletion)
@@ -128,6 +133,8 @@ class GroupDeletions:
         others = [number for number in deletion.paxos_groups if number != term.group]
         await all_done([self._host.driver.start(fence(number)) for number in others])
         self._changes.check_deletable(name, await self._progress(name, deletion.paxos_groups, timeout_s))
+        if condition is not None:
+            await condition()
         decision = encode_record(replace(deletion, is_decided=True))
         await self._terms.write(term, key, decision, fences[term.group], timeout_s)
 

@@ -1,57 +1,114 @@
 """Expiry of consumer groups that have neither members nor progress, usually because their topics were deleted.
 
 Only the group's record is deleted, and only if it has not changed between two scans. No offset is ever lost that way.
+``idle_groups`` has the expiry of offsets.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from corgi.base.errors import CorgiError
 from corgi.broker.consumers.changes import GroupChanges
 from corgi.broker.consumers.deletions import GroupDeletions
+from corgi.broker.consumers.idle_groups import SCAN_TIMEOUT_S, IdleGroups
+from corgi.broker.consumers.queries import NAMES, Named, NamesOf
 from corgi.broker.consumers.records import StoredClassic, StoredGroup, decode_record
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.service import Service
+from corgi.broker.service.steps import in_steps
+from corgi.broker.service.waits import failure_of, stepwise
+from corgi.state import consumer_groups
 
 SCAN_S = 3_600.0
-CHECK_S = 0.1  # between two groups
+CHECK_S = 5.0  # between checks whether a scan for expired offsets is due
 
 
 class GroupExpiry(Service):
     """Runs with the heartbeats, for the groups that this node coordinates."""
 
-    def __init__(self, host: ServiceHost, terms: Terms, changes: GroupChanges, deletions: GroupDeletions) -> None:
+    def __init__(
+        self,
+        host: ServiceHost,
+        queries: Queries,
+        terms: Terms,
+        changes: GroupChanges,
+        deletions: GroupDeletions,
+        idle: IdleGroups,
+    ) -> None:
         self._host = host
+        self._queries = queries
         self._terms = terms
         self._changes = changes
         self._deletions = deletions
+        self._idle = idle
         self._scan_at = self._check_at = 0.0
-        self._versions: dict[str, int] = {}  # of the records, at the last scan
-        self._unchanged: list[tuple[str, int, bytes]] = []
+        self._is_scanning = False
+        self._records: dict[str, consumer_groups.StoredGroup] = {}  # at the last scan
 
     def advance(self, now: float) -> None:
         for group in self._host.groups:
             if group.machine.consumer_groups.deletion_fences and group.replica.leading:
                 self._deletions.resume_abandoned(group)
-        if self._unchanged and now >= self._check_at:
+        if now >= self._check_at:
             self._check_at = now + CHECK_S
-            self._host.driver.spawn(self._check(*self._unchanged.pop()))
-        elif now >= self._scan_at and not self._unchanged:
+            self._idle.expire(now)
+        if now >= self._scan_at and not self._is_scanning:
             self._scan_at = now + SCAN_S
-            self._scan()
+            self._host.driver.spawn(self._scan())
 
-    def _scan(self) -> None:
-        for term in self._terms.all():
-            term.owners.prune(term.groups.keys() | term.classic.keys())
-        led = [group.machine for group in self._host.groups if group.replica.leading]
-        records = [
-            one for machine in led if not machine.backups.paused for one in machine.consumer_groups.by_name.items()
-        ]
-        self._unchanged = [(name, *record) for name, record in records if self._versions.get(name) == record.version]
-        self._versions = {name: record.version for name, record in records}
+    async def _scan(self) -> None:
+        """Delete the unused groups, one at a time. After an error, the next scan tries again."""
+        self._is_scanning = True
+        try:
+            for term in self._terms.all():
+                await stepwise(self._host, term.owners.prune(term.is_loaded))
+            for name, version in (await self._without_progress(await self._still_empty())).items():
+                await self._host.steps.next_step()
+                await failure_of(self._delete(name, version))
+        finally:
+            self._is_scanning = False
 
-    async def _check(self, name: str, version: int, body: bytes) -> None:
-        """Delete a group that is unused. After an error, the next scan tries again."""
-        stored = decode_record(body)
-        is_empty = isinstance(stored, StoredGroup | StoredClassic) and not stored.members
-        if is_empty and await self._changes.delete_if_unused(name, version):
+    async def _still_empty(self) -> dict[str, int]:
+        """Return the versions of the records that have no members, and have not changed since the last scan."""
+        before, self._records = self._records, {}
+        for group in self._host.groups:
+            if group.replica.leading and not group.machine.backups.paused:
+                self._records.update(group.machine.consumer_groups.by_name)
+        empty: dict[str, int] = {}
+
+        def examine(name: str) -> None:
+            record = self._records[name]
+            stored = decode_record(record.body) if before.get(name) == record else None
+            if not isinstance(stored, StoredGroup | StoredClassic):
+                return
+            if not stored.members:
+                empty[name] = record.version
+                return
+            with suppress(CorgiError):
+                self._terms.of(name)  # only a term removes the members that died with an earlier coordinator
+
+        await stepwise(self._host, in_steps(self._records, examine))
+        return empty
+
+    async def _without_progress(self, versions: dict[str, int]) -> dict[str, int]:
+        """Leave out the groups that have cursors or settled sets, with one query for all of them."""
+        if not versions:
+            return {}
+        homes = tuple([group.id for group in self._host.groups if group.replica.leading])
+        names = await self._queries.query_all(None, NAMES, NamesOf(self._host.options.groups, homes), SCAN_TIMEOUT_S)
+        names.check()
+        unused = dict(versions)
+
+        def examine(row: Named) -> None:
+            if row.recorded is None:
+                unused.pop(row.name, None)
+
+        await stepwise(self._host, in_steps(names.all(), examine))
+        return unused
+
+    async def _delete(self, name: str, version: int) -> None:
+        if await self._changes.delete_if_unused(name, version):
             self._host.count("groups_expired")

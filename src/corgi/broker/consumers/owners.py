@@ -98,16 +98,21 @@ class Owners:
         for unit in list(self._by_group.get(name, ())) if units is None else units:
             self._learn(name, unit, None)
 
-    def prune(self, in_use: Collection[str]) -> None:
-        """Forget deleted topics, and the groups without cursors that are not ``in_use``."""
+    def prune(self, is_in_use: Callable[[str], bool]) -> Iterator[None]:
+        """Forget deleted topics, and the groups without cursors that are not in use, in steps."""
         self._changed = {}
         self._pruned = self._changes
         topics = self._topics.by_id
-        for name, known in list(self._by_group.items()):
+
+        def prune_group(name: str) -> int:
+            known = self._by_group[name]
             for unit in [unit for unit in known if unit[0] not in topics]:
                 del known[unit]
-            if not known and name not in in_use:
+            if not known and not is_in_use(name):
                 del self._by_group[name]
+            return len(known)
+
+        yield from in_steps(list(self._by_group), prune_group)
         for name, units in list(self._timed_out.items()):
             for unit in [unit for unit in units if unit[0] not in topics]:
                 self._forget_timeout(name, unit)

@@ -51,6 +51,10 @@ def visible_groups(check: Check, reply: g.ListGroupsReply) -> g.ListGroupsReply:
     return replace(reply, groups=tuple(groups))
 
 
+def visible_idle_groups(check: Check, reply: g.ListIdleGroupsReply) -> g.ListIdleGroupsReply:
+    return replace(reply, groups=tuple([group for group in reply.groups if check.sees_group(group.name)]))
+
+
 def visible_description(check: Check, reply: g.DescribeGroupReply) -> g.DescribeGroupReply:
     members = tuple([replace(member, topics=_visible_names(check, member.topics)) for member in reply.members])
     cursors = _of_visible_topics(check, reply.cursors)
@@ -67,7 +71,7 @@ def visible_sessions(check: Check, reply: g.SessionsReply) -> g.SessionsReply:
     return replace(reply, sessions=tuple(sessions))
 
 
-def audit_delete(request: g.DeleteGroup, _: NameOf) -> Entry:
+def audit_delete(request: g.DeleteGroup | g.DeleteIdleGroup, _: NameOf) -> Entry:
     return "delete-group", request.group, ""
 
 

@@ -116,6 +116,9 @@ class Term:
         native = self.groups.get(name)
         return native is not None and bool(native.barred)
 
+    def is_loaded(self, name: str) -> bool:
+        return name in self.groups or name in self.classic
+
     def has_requests_for(self, name: str) -> bool:
         """Return whether a heartbeat waits for a native group, or its record is being written."""
         return name in self.saving or name in self.joining or name in self.asking

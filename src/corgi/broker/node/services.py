@@ -18,6 +18,8 @@ from corgi.broker.consumers.consumer_members import ConsumerMembers
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.expiry import GroupExpiry
 from corgi.broker.consumers.group_configs import GroupConfigs
+from corgi.broker.consumers.idle_groups import IdleGroups
+from corgi.broker.consumers.idleness import IdlenessReader
 from corgi.broker.consumers.requests import GroupRequests
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.share_offsets import ShareOffsets
@@ -193,7 +195,8 @@ class Services:
         self.sleeps = Sleeps(node)
         self.users = Users(node, node.send, partial(_votes, node))
         self._claims = ClaimTable(node)
-        self.answers = Answers(node, node.send, (*KINDS, self._claims.kind))
+        self._idleness = IdlenessReader(node)
+        self.answers = Answers(node, node.send, (*KINDS, self._claims.kind, self._idleness.kind))
         self.queries = Queries(node, node.send, self.answers)
         self.misplaced_keys = MisplacedKeyLog(node)
         self.topic_sizes = TopicSizes(node, self.queries)
@@ -251,6 +254,9 @@ class Services:
             self.classic,
             self.share_groups,
             self.filters,
+        )
+        self.idle_groups = IdleGroups(
+            node, self.queries, self._idleness, self.terms, self.groups.deletions, self.filters
         )
         self.key_indexes = KeyIndexes(node, self.delivering)
         self.queue_files = QueueFiles(node, self.key_indexes, self.delivering)
@@ -380,7 +386,8 @@ class Services:
             self.classic,
             self.coordinator,
             self.groups,
-            GroupExpiry(node, self.terms, self.groups.changes, self.groups.deletions),
+            self.idle_groups,
+            GroupExpiry(node, self.queries, self.terms, self.groups.changes, self.groups.deletions, self.idle_groups),
             Commits(node, self.router),
             FindTogetherService(node, self.router, self.producer_names, node.values.read),
             self.traces,

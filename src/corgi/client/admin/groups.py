@@ -37,17 +37,21 @@ from corgi.wire.group_messages import (
     CursorInfo,
     DeleteGroup,
     DeleteGroupReply,
+    DeleteIdleGroup,
+    DeleteIdleGroupReply,
     DescribeGroup,
     DescribeGroupReply,
     ListGroups,
     ListGroupsReply,
+    ListIdleGroups,
+    ListIdleGroupsReply,
     ResetGroup,
     ResetGroupReply,
     Sessions,
     SessionsReply,
     SettledInfo,
 )
-from corgi.wire.messages import Metadata, MetadataReply, TopicInfo
+from corgi.wire.messages import Metadata, MetadataReply, TopicInfo, WireMessage
 
 ResetTo = StartAt
 HIDDEN_MAX = 1_000  # a larger lag is not checked for invisible records
@@ -322,11 +326,30 @@ class Groups:
         return offsets
 
     @write_call
-    async def delete(self, name: str, *, timeout: Duration = "10s") -> None:
+    async def idle(self, idle_for: Duration, *, timeout: Duration = "10s") -> dict[str, int]:
+        """Return the groups that have had no members and no commits for some time, each with its idle time in ms.
+
+        A group is never idle if it consumes queues, has a filter, or has offsets in a retry topic, a dead-letter topic,
+        a mirror's copy or a frozen topic.
+
+        Args:
+            idle_for: The minimum idle time, such as "30d".
+            timeout: How long to wait for the cluster.
+
+        Raises:
+            CorgiError: "unsupported-version" below feature level 9.
+        """
+        timeout_s = seconds(timeout, "timeout")
+        message = ListIdleGroups(_idle_ms(idle_for, "idle_for"), int(timeout_s * 1000))
+        reply = await ask_for(self._shell, message, ListIdleGroupsReply, timeout_s=timeout_s)
+        return dict(sorted([(group.name, group.idle_ms) for group in reply.groups]))
+
+    async def delete(self, name: str, *, if_idle_for: Duration | None = None, timeout: Duration = "10s") -> None:
         """Delete a group that has no members, along with its committed offsets and its filters.
 
         Args:
             name: The consumer group.
+            if_idle_for: Raise "group-not-empty" unless the group has been `idle` for so long. Needs feature level 9.
             timeout: How long to wait for the cluster.
 
         Raises:
@@ -334,11 +357,16 @@ class Groups:
         """
         group_name(name)
         timeout_s = seconds(timeout, "timeout")
-        message = DeleteGroup(name, int(timeout_s * 1000))
+        timeout_ms = int(timeout_s * 1000)
+        message: DeleteGroup | DeleteIdleGroup = DeleteGroup(name, timeout_ms)
+        reply_type: type[WireMessage] = DeleteGroupReply
+        if if_idle_for is not None:
+            message = DeleteIdleGroup(name, _idle_ms(if_idle_for, "if_idle_for"), timeout_ms)
+            reply_type = DeleteIdleGroupReply
         await ask_for(
             self._shell,
             message,
-            DeleteGroupReply,
+            reply_type,
             group=self._shell.core.routing.home(name),
             timeout_s=timeout_s,
             ok_if_repeated="unknown-group",
@@ -484,6 +512,10 @@ class Groups:
 def _oldest(message: Message[bytes]) -> OldestMessage:
     key = message.key if len(message.key or b"") <= KEY_BYTES_MAX else None
     return OldestMessage(message.topic, message.partition, message.offset, message.timestamp, key)
+
+
+def _idle_ms(duration: Duration, name: str) -> int:
+    return max(round(seconds(duration, name) * 1000), 1)
 
 
 def _topic_ids(reply: DescribeGroupReply, sessions: Sequence[SessionsReply]) -> set[int]:

@@ -85,17 +85,35 @@ class Groups:
             limits.each_request(timeout),
         )
 
-    def delete(self, name: str, *, timeout: Duration = "10s") -> None:
+    def idle(self, idle_for: Duration, *, timeout: Duration = "10s") -> dict[str, int]:
+        """Return the groups that have had no members and no commits for some time, each with its idle time in ms.
+
+        A group is never idle if it consumes queues, has a filter, or has offsets in a retry topic, a dead-letter topic,
+        a mirror's copy or a frozen topic.
+
+        Args:
+            idle_for: The minimum idle time, such as "30d".
+            timeout: How long to wait for the cluster.
+
+        Raises:
+            CorgiError: "unsupported-version" below feature level 9.
+        """
+        return self._thread.call(lambda: self._groups.idle(idle_for, timeout=timeout), limits.each_request(timeout))
+
+    def delete(self, name: str, *, if_idle_for: Duration | None = None, timeout: Duration = "10s") -> None:
         """Delete a group that has no members, along with its committed offsets and its filters.
 
         Args:
             name: The consumer group.
+            if_idle_for: Raise "group-not-empty" unless the group has been `idle` for so long. Needs feature level 9.
             timeout: How long to wait for the cluster.
 
         Raises:
             CorgiError: "unknown-group" or "group-not-empty". After "outcome-unknown", offsets may have been deleted.
         """
-        self._thread.call(lambda: self._groups.delete(name, timeout=timeout), limits.each_request(timeout))
+        self._thread.call(
+            lambda: self._groups.delete(name, if_idle_for=if_idle_for, timeout=timeout), limits.each_request(timeout)
+        )
 
     def set_filter(self, name: str, topic: str, filter: FilterRules, *, timeout: Duration = "10s") -> None:
         """Give a group only the messages of a topic whose headers match, and replace any filter that it has there.
