@@ -325,7 +325,6 @@ class Groups:
         )
         return offsets
 
-    @write_call
     async def idle(self, idle_for: Duration, *, timeout: Duration = "10s") -> dict[str, int]:
         """Return the groups that have had no members and no commits for some time, each with its idle time in ms.
 
@@ -344,6 +343,7 @@ class Groups:
         reply = await ask_for(self._shell, message, ListIdleGroupsReply, timeout_s=timeout_s)
         return dict(sorted([(group.name, group.idle_ms) for group in reply.groups]))
 
+    @write_call
     async def delete(self, name: str, *, if_idle_for: Duration | None = None, timeout: Duration = "10s") -> None:
         """Delete a group that has no members, along with its committed offsets and its filters.
 
