@@ -38,6 +38,7 @@ from corgi.client.transport import oauth
 from corgi.client.transport.provider_http import check_url, provider_timeout_s, request_json
 from corgi.client.transport.renewal_claims import claim_renewal
 from corgi.client.transport.retry_after import Pause
+from corgi.client.transport.write_calls import write_call
 from corgi.wire.queue_bounds import HOT_MAX
 from corgi.wire.transaction_bounds import CHECK_LIMIT_MAX, CHECK_MS_MAX, CHECK_MS_MIN
 
@@ -113,4 +114,5 @@ __all__ = [
     "topic_name",
     "was_run_now",
     "with_current_trace",
+    "write_call",
 ]

@@ -238,6 +238,9 @@ def replicas(count: int | None = None, /, *, cluster: ClusterOption = None, outp
         1 to 8. Three replicas tolerate one failed node, five tolerate two.
     """
 
+    from corgi.client.transport.write_calls import write_call
+
+    @write_call
     async def work() -> Plan:
         async with connected(cluster) as mq:
             if count is not None:

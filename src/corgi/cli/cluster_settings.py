@@ -28,6 +28,8 @@ def settings(*changes: Change, cluster: ClusterOption = None, output: OutputOpti
     JSON: {"retention_ms", "retention_bytes", "transaction_timeout_max_ms", "offset_expiry_ms",
     "transactional_id_expiry_ms"}
     """
+    from corgi.client.transport.write_calls import write_call
+
     wanted: dict[str, str | None] = {}
     for change in changes:
         key, equals, value = change.partition("=")
@@ -35,6 +37,7 @@ def settings(*changes: Change, cluster: ClusterOption = None, output: OutputOpti
             raise CorgiError("invalid-argument", f"{change!r} is not KEY=VALUE", hint="see: corgi cluster settings")
         wanted[key] = value or None
 
+    @write_call
     async def work() -> dict[str, int]:
         async with connected(cluster) as mq:
             found = await mq.nodes.settings()  # first, so that a user who may not read them changes nothing

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from cyclopts import Parameter
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, reworded
 from corgi.cli.connection_options import GIVEN
 from corgi.cli.exit_codes import TerminatedError
 from corgi.client.transport.command_options import selected_settings
@@ -83,7 +83,7 @@ async def _with_near_name(mq: Corgi, error: CorgiError) -> CorgiError:
         async with asyncio.timeout(CONNECT_S):
             known = await (mq.topics.list() if error.code == "unknown-topic" else mq.groups.list())
             near = difflib.get_close_matches(named[1], [one.name for one in known], n=1)
-    return CorgiError(error.code, error.message, hint=f"did you mean {near[0]!r}? Or {error.hint}") if near else error
+    return reworded(error, hint=f"did you mean {near[0]!r}? Or {error.hint}") if near else error
 
 
 def call(cluster: str | None, work: Callable[[Corgi], Awaitable[T]]) -> T:

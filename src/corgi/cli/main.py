@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, TextIO
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, write_error
 from corgi.cli import connection_options
 from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit, TerminatedError, exit_of
 from corgi.cli.terminal import discard_output, print_error, printable, say
@@ -281,6 +281,7 @@ def _first(error: Exception) -> Exception:
 
 def _report(error: Exception, words: Sequence[str]) -> Exit:
     if isinstance(error, CorgiError):
+        error = write_error(error, in_doubt=error.in_doubt)  # also for the requests of mirrors and backups
         if error.code == "invalid-argument" and error.hint == error.kind.hint and words and words[0] in COMMANDS:
             error = CorgiError(error.code, error.message, hint=_help_hint(words))
         print_error(error)

@@ -156,6 +156,8 @@ def pub(
         publisher.count_all()
         if publisher.acknowledged or publisher.open:
             say(publisher.summary())
+        if count := publisher.count_in_doubt():
+            say(f"{plural(count, 'message')} without an acknowledgement may be stored")
         publisher.report_spooled()
         raise
     publisher.clear()
@@ -214,6 +216,10 @@ class _Publisher:
     def open(self) -> int:
         """The number of published messages that are not yet acknowledged."""
         return len(self._open)
+
+    def count_in_doubt(self) -> int:
+        """Return how many of the unacknowledged messages may be stored."""
+        return sum(_may_be_stored(pending) for pending, _ in self._open)
 
     def summary(self) -> str:
         """Describe how many messages were acknowledged, and the first line that was not."""
@@ -367,6 +373,17 @@ def _is_stored(pending: PendingReceipt | _PendingTimer) -> bool:
         return pending.done and pending.result() is not None
     except CorgiError:
         return False
+
+
+def _may_be_stored(pending: PendingReceipt | _PendingTimer) -> bool:
+    import asyncio
+
+    try:
+        return not pending.done or pending.result() is not None
+    except CorgiError as error:
+        return error.in_doubt
+    except asyncio.CancelledError:
+        return True
 
 
 class _Reader:

@@ -284,8 +284,11 @@ def password_(
     end_sessions
         Also revoke the user's tokens, and close its connections.
     """
+    from corgi.client.transport.write_calls import write_call
+
     password = _new_password(ask=ask_password)
 
+    @write_call
     async def work(mq: Corgi) -> UserInfo:
         await mq.users.set_password(name, password, end_sessions=end_sessions)
         return await mq.users.describe(name)

@@ -55,7 +55,7 @@ RESULTS_S = 600  # Dramatiq's default result_ttl; the topic's retention grows wi
 
 
 class ClusterUnavailable(FrameworkError, ConnectionClosed):
-    """A failure that may pass. After `enqueue`, the message may or may not be stored."""
+    """A failure that may pass. After `enqueue`, `in_doubt` says whether the message may be stored."""
 
 
 class ResultUnavailable(ClusterUnavailable, ResultTimeout):

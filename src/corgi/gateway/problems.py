@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -57,6 +58,7 @@ class Problem(msgspec.Struct):
         code: The stable error code.
         hint: What to do about it.
         retryable: Whether the same request may succeed later.
+        in_doubt: Whether the write may have taken effect, or may still do so. If not, it has stored nothing.
     """
 
     type: str
@@ -66,6 +68,7 @@ class Problem(msgspec.Struct):
     code: str
     hint: str
     retryable: bool
+    in_doubt: bool
 
 
 def status_of(error: CorgiError) -> int:
@@ -76,7 +79,14 @@ def status_of(error: CorgiError) -> int:
 def problem_of(error: CorgiError) -> Problem:
     detail, hint = (text[:DETAIL_CHARS_MAX].encode(errors="replace").decode() for text in (error.message, error.hint))
     kind = f"urn:corgi:error:{error.code}"
-    return Problem(kind, error.kind.meaning, status_of(error), detail, error.code, hint, error.retryable)
+    return Problem(
+        kind, error.kind.meaning, status_of(error), detail, error.code, hint, error.retryable, error.in_doubt
+    )
+
+
+def error_of_all(errors: Sequence[CorgiError]) -> CorgiError:
+    """Return the error of a request whose entries have all failed. It is a refusal only if all of theirs are."""
+    return next((error for error in errors if error.in_doubt), errors[0])
 
 
 def problem_headers(problem: Problem) -> dict[str, str]:
@@ -101,7 +111,9 @@ def error_of(exception: BaseException) -> CorgiError:
             return body_too_large()
         return CorgiError(code, _framework_detail(exception) if code == "invalid-argument" else "")
     logger.error("a request failed with an internal error", exc_info=exception)
-    return CorgiError("internal-error", "the gateway failed", hint="report the bug with the gateway's log")
+    return CorgiError(
+        "internal-error", "the gateway failed", hint="report the bug with the gateway's log", in_doubt=True
+    )
 
 
 def body_too_large() -> CorgiError:

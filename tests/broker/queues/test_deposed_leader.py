@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from queue_cluster import GROUP, TOPIC, Client, QueueCluster
 
-from corgi.base.errors import NOT_LEADER
+from corgi.base.errors import NOT_LEADER, TIMEOUT
 from corgi.base.queue_controls import ControlChange
 from corgi.wire.queue_messages import (
     ControlQueues,
@@ -50,7 +50,7 @@ def test_a_stale_retry_keeps_attempts_and_backoff() -> None:
     tried = world.settled().tries[0]
     world.reconnect(old)
     assert (world.settled().tries[0], tried.attempts) == (tried, 3)
-    assert first.replies[-1].error == NOT_LEADER
+    assert first.replies[-1].error == TIMEOUT  # the deposed leader cannot know what became of its proposal
 
 
 def test_a_deposed_leader_does_not_call_its_successors_message_missing() -> None:

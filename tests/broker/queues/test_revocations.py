@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from queue_cluster import TOPIC, Client, QueueCluster
 
-from corgi.base.errors import NOT_LEADER, UNSETTLED
+from corgi.base.errors import TIMEOUT, UNSETTLED
 from corgi.base.queue_controls import ControlChange
 from corgi.broker.queues.revocations import ANSWER_S
 from corgi.wire.poll_messages import Poll
@@ -121,7 +121,7 @@ def test_new_leader_repeats_a_pause_and_postpones_a_purge(world):
     world.request(PAUSE)
     world.nodes[world.leader()].services.led_partitions.stopping()
     world.run(0.2)
-    assert world.client.replies[0].error == NOT_LEADER
+    assert world.client.replies[0].error == TIMEOUT  # the pause is stored, so this is no refusal
     assert world.request(purge(0, 1, 2)).error == UNSETTLED
     worker = Client()
     world.request(Work(2, TOPIC, 0, "app", "w", 10, None, (0, 1, 2), 60_000, withdrawn=False), client=worker)

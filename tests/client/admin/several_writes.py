@@ -284,6 +284,7 @@ CALLS = {
         opposite=delete_topic,
         obstruct=lambda mq: mq.topics.create("jobs.batches"),
         refusal="topic-exists",
+        lost_race="outcome-unknown",  # the topic was created, and deleted before its companions
     ),
     "topics.delete": Call(
         create_with_results,

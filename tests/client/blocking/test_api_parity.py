@@ -50,7 +50,7 @@ def parameters(function: Any) -> tuple[list[str], dict[str, object]]:
     for variant in (*get_overloads(function), function):
         for name, parameter in inspect.signature(variant).parameters.items():
             if parameter.kind is parameter.VAR_KEYWORD:
-                annotation = eval(parameter.annotation, variant.__globals__)  # noqa: S307 - our own source
+                annotation = eval(parameter.annotation, inspect.unwrap(variant).__globals__)  # noqa: S307 - our own source
                 if get_origin(annotation) is Unpack:
                     defaults = dict.fromkeys(get_args(annotation)[0].__annotations__, ANY_DEFAULT) | defaults
             elif variant is function:

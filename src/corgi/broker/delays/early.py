@@ -100,7 +100,7 @@ class EarlyRelease(Service):
             except CorgiError as error:
                 if error.code == "unsettled" and count:  # one of them has ended; the next request finds the others
                     return count, True
-                if count:
+                if count or error.code == "not-leader":
                     raise write_error(error, in_doubt=True) from None
                 raise
             count += fired

@@ -11,7 +11,7 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
 from corgi.wire.batch_cancel_messages import CancelBatchJobs
 from corgi.wire.queue_messages import PurgeQueues
-from corgi.wire.steering_messages import CancelTasks, ExpediteJobs
+from corgi.wire.steering_messages import CancelTasks, ExpediteJobs, FireTimers
 from corgi.wire.writes import is_write
 
 _IN_PORTIONS = (CancelBatchJobs, CancelTasks, ExpediteJobs, PurgeQueues)  # any portion can meet a concurrent change
@@ -42,5 +42,7 @@ def after_wait(request: object, error: CorgiError) -> CorgiError:
     2. It is deposed, and ends the request before it has learned the outcome.
     3. Its successor finds the command on a replica, and commits it.
     """
+    if isinstance(request, FireTimers):  # any node waits for a barrier first, and the handler knows what it has written
+        return error
     is_interrupted = error.code == "not-leader" or (error.code == "unsettled" and isinstance(request, _IN_PORTIONS))
     return write_error(error, in_doubt=True) if is_interrupted and is_write(request) else error

@@ -37,7 +37,7 @@ from corgi.client.transport.dedup_ids import free_id, partition_of_id
 from corgi.client.transport.fetching import FETCHES_AT_ONCE, FetchTarget, fetch, fetch_each
 from corgi.client.transport.requests import ask, ask_for, info_of, read_before_write, route_of
 from corgi.client.transport.shell import Shell
-from corgi.client.transport.write_calls import gather_writes, write_call
+from corgi.client.transport.write_calls import gather_writes, rule_out_effect, write_call
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX
 from corgi.wire.messages import (
     AlterTopic,
@@ -176,6 +176,7 @@ class Topics:
                 raise repeated.error from None
             topic = await self._existing(message)
             if len(topic.partitions) != message.partitions and not exist_ok:
+                rule_out_effect()
                 raise repeated.error from None
             return topic
         except CorgiError as error:

@@ -21,11 +21,12 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, Protocol, TypeVar
 
-from corgi.base.errors import Code, CorgiError
+from corgi.base.errors import Code, CorgiError, write_error
 from corgi.client.blocking.limits import Limit, limit_s
 from corgi.client.consume.handlers.threads import ExitRequest
 from corgi.client.core.options import ClientOptions
 from corgi.client.transport.shell import inherited_error
+from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT
 
 T = TypeVar("T")
 CHECK_S = 0.2  # between a waiting caller's checks for progress
@@ -285,8 +286,9 @@ class Calls:
         try:
             if not call.is_abandoned:
                 call.finish(await function(), None)
-        except asyncio.CancelledError:
-            call.finish(None, _closed_during_call())
+        except asyncio.CancelledError as cancellation:
+            in_doubt = CANCELLED_IN_DOUBT in getattr(cancellation, "__notes__", ())
+            call.finish(None, write_error(_closed_during_call(), in_doubt=in_doubt))
         except ExitRequest as request:
             call.finish(None, request.error)
         except BaseException as error:  # noqa: BLE001 - raised in the caller; SystemExit would stop the loop

@@ -36,6 +36,7 @@ from corgi.client.publish.together import TimedMessage, Timing, publish_together
 from corgi.client.trace.context import current_trace, with_current_trace
 from corgi.client.transport.requests import route_of, time_left
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT
 
 Value = bytes | str | None
 Key = bytes | str | None
@@ -196,16 +197,19 @@ class Publisher:
             return receipt_of(outcome, index)
         known = self._shell.loop.create_future()  # cancelling it does not withdraw the message
         outcome.wake(known)
-        if not timeout_s:
-            await known
-            return receipt_of(outcome, index)
         try:
+            if not timeout_s:
+                await known
+                return receipt_of(outcome, index)
             async with asyncio.timeout(timeout_s):
                 await known
         except TimeoutError:
             await self._wait_for_refusal(outcome)
             if not outcome.done:
                 raise self._withdraw(outcome, index, timeout_s) from None
+        except asyncio.CancelledError as cancellation:
+            cancellation.add_note(CANCELLED_IN_DOUBT)
+            raise
         return receipt_of(outcome, index)
 
     def publish_nowait(

@@ -16,6 +16,7 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.client.core.batch import Outcome
 from corgi.client.messages import Receipt
+from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT
 
 
 def receipt_of(outcome: Outcome, index: int) -> Receipt:
@@ -46,7 +47,11 @@ class PendingReceipt(msgspec.Struct, frozen=True, eq=False, gc=False):  # a stru
 
     def __await__(self) -> Generator[Any, None, Receipt]:
         if not self._outcome.done:
-            yield from _future_of(self._outcome)
+            try:
+                yield from _future_of(self._outcome)
+            except asyncio.CancelledError as cancellation:
+                cancellation.add_note(CANCELLED_IN_DOUBT)
+                raise
         return receipt_of(self._outcome, self._index)
 
     @property
@@ -144,9 +149,13 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
 
     async def settle(self) -> None:
         """Internal: wait until every outcome is known."""
-        for outcome in self._outcomes:
-            if not outcome.done:
-                await _future_of(outcome)
+        try:
+            for outcome in self._outcomes:
+                if not outcome.done:
+                    await _future_of(outcome)
+        except asyncio.CancelledError as cancellation:
+            cancellation.add_note(CANCELLED_IN_DOUBT)
+            raise
 
     def _continues(self, position: int) -> bool:
         return self._positions[-1] + self._count - self._starts[-1] == position

@@ -33,6 +33,7 @@ R = TypeVar("R")
 logger = logging.getLogger("corgi.client")
 
 WORKER_WAIT_S = 0.5  # for a worker that is starting, or is attaching to a new leader
+REFUSAL_WAIT_S = 0.1  # for the end of a request's publish, which has the same timeout
 NAME_ATTEMPTS = 5  # for a timer's name whose holders keep ending
 _NOT_ONCE = Once(None, None, None, None, None)
 
@@ -146,7 +147,11 @@ class Submitter:
             async with asyncio.timeout_at(deadline):
                 job = await asyncio.shield(submitting)
         except TimeoutError:
-            raise CorgiError("timeout", f"the request was not stored within {timeout_s:g} s") from None
+            await asyncio.wait((submitting,), timeout=REFUSAL_WAIT_S)
+            failure = submitting.exception() if submitting.done() and not submitting.cancelled() else None
+            in_doubt = not isinstance(failure, CorgiError) or failure.in_doubt
+            text = f"the request was not stored within {timeout_s:g} s"
+            raise CorgiError("timeout", text, in_doubt=in_doubt) from None
         reply = self._shell.loop.create_task(job.result(None))
         try:
             async with asyncio.timeout_at(deadline):

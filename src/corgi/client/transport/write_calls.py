@@ -24,11 +24,12 @@ from corgi.wire.delay_messages import CancelTimer
 from corgi.wire.messages import WireMessage
 from corgi.wire.outcome_messages import CancelSubmittedJob
 from corgi.wire.steering_messages import CancelJob
-from corgi.wire.transaction_messages import EndTransaction, Transact, TransactReply
+from corgi.wire.transaction_messages import EndTransaction, Settle, Transact, TransactReply
 from corgi.wire.writes import reports_change
 
 P = ParamSpec("P")
 T = TypeVar("T")
+CANCELLED_IN_DOUBT = "the write may have taken effect"  # a note of the CancelledError
 
 
 class WriteCall:
@@ -67,6 +68,12 @@ def current_call() -> WriteCall | None:
     return call if call is not None and asyncio.current_task() in call.tasks else None
 
 
+def rule_out_effect() -> None:
+    """Record that a read has shown the current call's only write to have had no effect."""
+    if (call := current_call()) is not None:
+        call.has_effect = False
+
+
 def write_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Decorate a coroutine function that writes. Within another such call, it is one of that call's steps."""
 
@@ -84,6 +91,10 @@ def write_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Cor
             if reported is error:
                 raise
             raise reported from error
+        except asyncio.CancelledError as cancellation:
+            if call.has_effect or call.unfinished:
+                cancellation.add_note(CANCELLED_IN_DOUBT)
+            raise
         finally:
             call.tasks.clear()
             if _current.get() is call:  # the garbage collector closes a coroutine in any context
@@ -124,7 +135,7 @@ def bookkeeping() -> Iterator[None]:
 def _is_conclusive(request: WireMessage, answer: Answer, error: CorgiError) -> bool:
     """Return whether a refusal proves that no earlier attempt has taken effect, and that none will."""
     match request:
-        case Transact() | EndTransaction():
+        case Transact() | EndTransaction() | Settle():
             return error.code == "transaction-aborted" or (isinstance(answer, TransactReply) and answer.aborted)
         case CancelJob() | CancelSubmittedJob():
             return error.code == "job-over"  # a repeated token gets the first answer

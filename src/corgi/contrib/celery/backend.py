@@ -367,7 +367,7 @@ class CorgiBackend(private.Backend):
         try:
             return client.wait_for(call, limit=limit)
         except CorgiError as error:
-            raise failure(*error.args) from None
+            raise failure.of(error) from None
 
     def _persist(self, function: Callable[[], T], *, retried: bool = False, finished: bool = False) -> T:
         """Repeat a call that an outage interrupts, in a worker or with `result_backend_always_retry`.

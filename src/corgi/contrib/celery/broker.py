@@ -23,6 +23,7 @@ from celery import current_task
 from corgi import Corgi, CorgiError
 from corgi._internal import CallAbandonedError, limits
 from corgi.base.end_notices import default_topic
+from corgi.base.errors import write_error
 from corgi.base.job_headers import FOLLOW_UP
 from corgi.base.origin_headers import TIMER
 from corgi.contrib import jobs
@@ -216,12 +217,15 @@ class Broker:
                         await self.publications.send_once(publication, topic, send, delayed="deliver_at" in options)
             except TimeoutError:
                 fate = "may still be stored" if publication.sends else "was not sent"
-                raise CorgiError("timeout", f"no answer within {timeout_s:g} s; the message {fate}") from None
+                text = f"no answer within {timeout_s:g} s; the message {fate}"
+                raise CorgiError("timeout", text, in_doubt=bool(publication.sends)) from None
 
         try:
             self.client.wait_for(attempt, limit=limits.whole_call(timeout_s))
         except CorgiError as error:
             self.publications.interrupt(publication, may_be_running=isinstance(error, CallAbandonedError))
+            if publication.sends and not error.in_doubt:  # an earlier attempt continues, or another queue has it
+                raise write_error(error, in_doubt=True) from error
             raise
 
     def _destinations(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Self
 
 import kombu.exceptions
 from celery.exceptions import BackendGetMetaError, BackendStoreError, TimeoutError
@@ -12,7 +12,13 @@ from corgi.contrib import jobs
 
 
 class ClusterUnavailable(kombu.exceptions.ConnectionError):  # type: ignore[misc]
-    """A failure that may pass. Celery retries it as its settings say, and then raises `OperationalError`."""
+    """A failure that may pass. Celery retries it as its settings say, and then raises `OperationalError`.
+
+    Attributes:
+        in_doubt: As for `CorgiError`.
+    """
+
+    in_doubt = True
 
     def __str__(self) -> str:
         return str(self.reply_text)
@@ -26,6 +32,13 @@ class _WithCode(CorgiError):
     def __init__(self, code: Any, message: str = "", hint: str = "") -> None:
         self.__dict__.update(CorgiError(code, message, hint=hint).__dict__)
         self.args = code, self.message, self.hint
+
+    @classmethod
+    def of(cls, error: CorgiError) -> Self:
+        """Return an error of this class that says the same as `error`."""
+        own = cls(*error.args)
+        own.in_doubt = error.in_doubt
+        return own
 
 
 class RequestRefused(_WithCode, kombu.exceptions.KombuError):  # type: ignore[misc]
@@ -53,4 +66,8 @@ def is_transient(error: BaseException) -> bool:
 
 def translated(error: CorgiError) -> Exception:
     """Return the exception for Kombu."""
-    return ClusterUnavailable(str(error)) if is_transient(error) else RequestRefused(*error.args)
+    if not is_transient(error):
+        return RequestRefused.of(error)
+    unavailable = ClusterUnavailable(str(error))
+    unavailable.in_doubt = error.in_doubt
+    return unavailable

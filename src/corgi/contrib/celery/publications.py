@@ -89,8 +89,8 @@ class Publications:
             self._sending.setdefault(topic, {})[task] = time.monotonic()
         if (error := await asyncio.shield(task)) is None:
             return
-        if error.code == "outcome-unknown":
-            raise OperationalError(str(error))
+        if error.in_doubt and error.code != "cluster-replaced":
+            raise OperationalError(str(error)) from error
         del publication.sends[topic]
         raise error
 
@@ -103,7 +103,7 @@ class Publications:
                 return
             if now >= deadline:
                 text = f"the cluster has not confirmed an earlier message to {topic!r} for {now - started:.0f} s"
-                raise CorgiError("timeout", text, hint="see: corgi status")
+                raise CorgiError("timeout", text, hint="see: corgi status", in_doubt=False)
             await asyncio.wait((oldest,), timeout=deadline - now)
 
     async def _send(
@@ -113,7 +113,7 @@ class Publications:
         try:
             await send(timeout_s)
         except CorgiError as error:
-            if time.monotonic() - started < timeout_s - 1:
+            if not error.in_doubt or time.monotonic() - started < timeout_s - 1:
                 return error
             return CorgiError("outcome-unknown", f"the message may be stored or not: {error.message}", hint=error.hint)
         finally:

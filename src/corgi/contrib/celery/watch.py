@@ -70,7 +70,7 @@ class Watch:
         except CallAbandonedError as error:
             raise timed_out() from error
         except CorgiError as error:
-            raise ResultNotRead(*error.args) from None
+            raise ResultNotRead.of(error) from None
 
     # In the client's thread
 

@@ -139,7 +139,9 @@ class ProcessClient:
             threads.start_thread(lambda: self._run(started), green=self.green)
             if not started.waiter.wait(max(self.connection.client_options.connect_timeout_s, START_S_MIN)):
                 started.is_abandoned = True
-                raise CallAbandonedError("timeout", "the client's thread has not started; nothing was sent")
+                raise CallAbandonedError(
+                    "timeout", "the client's thread has not started; nothing was sent", in_doubt=False
+                )
         return started.outcome()
 
     # In the client's thread

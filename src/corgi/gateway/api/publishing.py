@@ -24,7 +24,7 @@ from corgi.gateway.api.request_headers import kept_headers, traced
 from corgi.gateway.bodies import SLASH, GatewayRequest, decode_json, plain_json, read_body
 from corgi.gateway.context import gateway_of
 from corgi.gateway.limits import BATCH_MESSAGES_MAX
-from corgi.gateway.problems import Problem, problem_of
+from corgi.gateway.problems import Problem, error_of_all, problem_of
 from corgi.gateway.responses import Encoded, Handled, send_json
 
 TASKS_AT_ONCE = 500  # messages with options that are published concurrently
@@ -195,7 +195,7 @@ async def publish_batch(
         publishing = _publish_each(mq, topic, batch.messages, list(map(value_of, batch.messages)), prefix)
     results, errors = await traced(request.scope["headers"], publishing)
     if len(errors) == len(messages):
-        raise errors[0]
+        raise error_of_all(errors)
     return Encoded(BatchResult(len(errors), results), 207 if errors else 201)
 
 

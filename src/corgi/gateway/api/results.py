@@ -181,7 +181,7 @@ async def request_reply(
         results.append(await traced(request.scope["headers"], mq.request(topic, value, timeout=wait_s, **arguments)))
     if not results:
         hint = "a worker may have started it; repeat it if that is safe"
-        raise CorgiError("closed", "the gateway is stopping, and has withdrawn the request", hint=hint)
+        raise CorgiError("outcome-unknown", "the gateway is stopping, and has withdrawn the request", hint=hint)
     text, encoded = text_or_base64(results[0])
     return Encoded(JobReply(result=text, result_base64=encoded))
 

@@ -7,7 +7,7 @@ from time import time
 from typing import Any
 
 from corgi import Corgi
-from corgi._internal import count_messages
+from corgi._internal import count_messages, write_call
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.base.topic_settings import ParsedSettings
@@ -43,6 +43,7 @@ _TOPIC = {
 }
 
 
+@write_call
 async def create_queue(call: Call, request: shapes.CreateQueue) -> Result:
     """Create a topic with one partition, in the Paxos group of its dead-letter queue."""
     name, now = request.queue_name, str(int(time()))

@@ -44,7 +44,7 @@ def batch_result(entries: Sequence[Send | Settle], outcomes: Sequence[Outcome]) 
         else:
             successful.append({"Id": entry.id, **outcome})
     if not successful and all(error.name in _OF_THE_REQUEST or not error.by_sender for error in errors):
-        raise errors[0]
+        raise next((error for error in errors if error.in_doubt), errors[0])
     return {"Successful": successful, "Failed": failed}
 
 

@@ -57,8 +57,9 @@ _BY_CORGI_CODE: dict[str, Name] = {
 class SqsError(Exception):
     """An error response. ``name`` is its type in the JSON protocol, and ``code`` that in the query protocol."""
 
-    def __init__(self, name: Name, message: str) -> None:
+    def __init__(self, name: Name, message: str, *, in_doubt: bool = False) -> None:
         super().__init__(message)
+        self.in_doubt = in_doubt
         self.name = name
         self.code = _CODES.get(name, name)
         self.status = _STATUSES.get(name, 400)
@@ -88,10 +89,12 @@ def sqs_error(error: SqsError | CorgiError) -> SqsError:
     """Translate an error of the cluster. Its message keeps Corgi's code and hint. SDKs retry a status of 500 or 503."""
     if isinstance(error, SqsError):
         return error
+    if error.in_doubt and status_of(error) != 500:  # an SQS client takes any status below 500 for a refusal
+        return SqsError("ServiceUnavailable", f"{error.message} [{error.code}]; {error.hint}", in_doubt=True)
     name = _BY_CORGI_CODE.get(error.code)
     if name is None:
         status = status_of(error)
         name = "InvalidParameterValueException" if status < 500 else "ServiceUnavailable"
         name = "InternalFailure" if status == 500 else name
     hint = LOGIN_HINT if name == "InvalidClientTokenId" else error.hint
-    return SqsError(name, f"{error.message} [{error.code}]; {hint}")
+    return SqsError(name, f"{error.message} [{error.code}]; {hint}", in_doubt=error.in_doubt)

@@ -142,7 +142,7 @@ class Settling(Service):
         self._heard(client)
         if message.cause is None:
             message = legacy_settlements.decode_request(message)
-        has_waited = False
+        has_begun = False
 
         def reply(
             error: int,
@@ -152,13 +152,15 @@ class Settling(Service):
             refused: tuple[int, ...] = (),
             stale: tuple[int, ...] = (),
         ) -> None:
-            error, text = _in_doubt(error, text) if error == NOT_LEADER and has_waited else (error, text)
+            error, text = _in_doubt(error, text) if error == NOT_LEADER and has_begun else (error, text)
             self._audit_settlement(client, message, error)
             if not client.closed:
                 text = text or (BY_NUMBER[error].meaning if error else "")
                 client.reply(correlation, SettleMessagesReply(error, text, stored, time_ms, refused, stale))
 
         def go(part: Partition) -> None:
+            nonlocal has_begun
+            has_begun = True
             index_of(part)
             self._led.check_own_group(part, message.group)
             if message.postponed:
@@ -184,7 +186,6 @@ class Settling(Service):
                 self._confirm_leadership(part, message, confirmed)
 
         self._led.with_partition(message.topic, message.partition, go_if_known, reply)
-        has_waited = True
 
     def _audit_settlement(self, client: ClientSession, message: SettleMessages, error: int) -> None:
         if error or not (message.reopened or message.cause == Cause.PURGE):
@@ -218,7 +219,7 @@ class Settling(Service):
             if len(outcomes) > len(writes):
                 error, text = next((outcome for outcome in outcomes if outcome[0]), (OK, ""))
                 succeeded = [number for number, _ in outcomes].count(OK) - (not ordinary.done and not ordinary.again)
-                if error and succeeded > 0:
+                if error and (succeeded > 0 or message.extended):  # a lease is extended before it is written
                     error, text = _in_doubt(error, text)
                 if message.dead and not error:
                     if part.ended:

@@ -367,7 +367,10 @@ class QueuePartition(HeldMessages):
 
     def abandon(self, error: CorgiError) -> None:
         """Fail all watchers, because the attachment has ended."""
-        self._report(list(self.watchers), error)
+        if self._shell.core.closed and self.watchers:  # its requests end next, and know whether they were sent
+            self._shell.loop.call_soon(self._report, list(self.watchers), error)
+        else:
+            self._report(list(self.watchers), error)
         self._report_releases(error)
 
     async def commit(self, message: Delivered[Any], results: Sequence[Result], dead_reason: str | None) -> bool:
@@ -457,11 +460,11 @@ class QueuePartition(HeldMessages):
         request = batch.request(spec, self._worker_name(), self.work.resets, patient=not (self.watchers or self.open))
         request = legacy_settlements.encode_request(request, self._shell.core.routing.level, NAME_CHARS_MAX)
 
-        def answered(asked: PendingRequest, answer: Answer, __: memoryview) -> None:
+        def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:
             offsets = pending.answered()
             self.work.spent.update(offsets)
             error = answer if isinstance(answer, CorgiError) else _error_in(answer)
-            if error is not None and (asked.in_doubt or error.in_doubt):
+            if error is not None and error.in_doubt:
                 self._watched_in_doubt |= offsets.intersection(self.watchers)
             if parts and error is not None and not is_passing(error) and error.code != "consumer-fenced":
                 self._results_refused(acks, answer, error, is_current=revocations == self._revocations)
