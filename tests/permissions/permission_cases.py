@@ -537,7 +537,7 @@ cases(
 )
 cases(
     "delete old",
-    {"groups.delete if_idle_for": lambda mq, _: mq.groups.delete("old", if_idle_for="1ms")},
+    {"groups.delete": lambda mq, _: mq.groups.delete("old", if_idle_for="1ms")},
     given=an_idle_group,
 )
 

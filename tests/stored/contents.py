@@ -737,7 +737,7 @@ async def _write_group_with_member(mq, name):
     await mq.topics.create(name, partitions=1)
     await mq.publish(name, b"first")
     async with asyncio.timeout(PATIENCE_S), mq.subscribe(name, group=name, start="earliest") as messages:
-        await (await anext(messages)).ack()
+        (await anext(messages)).ack()
 
 
 async def _check_group_with_member(mq, name):

@@ -10,7 +10,7 @@ Invariant: a cursor's owner epoch never decreases, and its checkpoint decreases 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -200,6 +200,14 @@ class Cursors:
             slices = [slice_ for its_topic, its, slice_ in mine if (its_topic, its) == (topic, partition)]
             return {slice_: found[group, slice_] for slice_ in slices}
         return {slice_: cursor for (owner, slice_), cursor in found.items() if owner == group}
+
+    def of_groups(self, groups: Set[str], topic: TopicId, partition: int) -> dict[tuple[str, int], Cursor]:
+        """Return the cursors of some consumer groups in a partition, by group and slice."""
+        found = self.by_partition.get((topic, partition), {})
+        if len(found) <= len(groups) or len(found) <= sum([len(self._by_group.get(name, ())) for name in groups]):
+            return {(name, slice_): cursor for (name, slice_), cursor in found.items() if name in groups}
+        by_group = {name: self.in_partition(name, topic, partition) for name in sorted(groups)}
+        return {(name, slice_): cursor for name, cursors in by_group.items() for slice_, cursor in cursors.items()}
 
     # -- rules ----------------------------------------------------------------------------------------------------
 

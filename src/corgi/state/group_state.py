@@ -524,9 +524,15 @@ class GroupState:
         cursors.put(key, cursor)
         if cursor is not None and self.level >= levels.IDLE_GROUPS:
             cursors.committed_ms[key.group] = self.elapsed_ms
+        mirror = None if log is None else log.mirror
+        if cursor is None and log is not None and mirror is not None and self.level >= levels.MANY_GROUPS:
+            self.touch(log)
+            log.mirror = mirror.without_copied(key.group, key.slice)
 
         def undo() -> None:
             cursors.put(key, before)
+            if log is not None:
+                log.mirror = mirror
             set_times(cursors.committed_ms, {key.group: committed_before_ms})
 
         return undo

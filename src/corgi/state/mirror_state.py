@@ -132,6 +132,12 @@ class MirrorState(NamedTuple):
             return self
         return self._replace(own=(*self.own, group))
 
+    def without_copied(self, group: str, slice_: int) -> MirrorState:
+        """Return the state after a cursor was deleted in this cluster."""
+        copied = self.copied.copy()
+        copied.pop(cursor_name(group, slice_), None)
+        return self._replace(copied=copied)
+
     def without_own(self, group: str) -> MirrorState:
         """Return the state after this cluster has deleted a consumer group's settled set.
 

@@ -229,6 +229,7 @@ def _copy_cursors(state: GroupState, log: PartitionLog, mirror: MirrorState, ent
             is_unused = copied.get(name) == present.version and not (present.member or state.cursors.is_locked(key))
             if is_unused and state.level >= levels.HANDOVERS:
                 state.cursors.put(key, None)
+                del copied[name]
             continue
         if wanted.offset <= present.offset and copied.get(name) != present.version:
             continue
@@ -245,8 +246,9 @@ def _copy_cursors(state: GroupState, log: PartitionLog, mirror: MirrorState, ent
             early = with_earlier_cursor(early, key, present, moved, state.log_time_ms)
         state.cursors.put(key, moved)
         copied[name] = moved.version
-    cursors_here = state.cursors.by_partition.get((log.topic, log.partition), ())
-    copied = {name: copied[name] for name in sorted(copied.keys() & {cursor_name(*one) for one in cursors_here})}
+    if state.level < levels.MANY_GROUPS:  # from then on, deleting a cursor also removes its entry
+        cursors_here = state.cursors.by_partition.get((log.topic, log.partition), ())
+        copied = {name: copied[name] for name in sorted(copied.keys() & {cursor_name(*one) for one in cursors_here})}
     if early is not None:
         remaining = {name: one for name, one in early.cursors.items() if name in copied}
         early = early._replace(cursors=remaining) if remaining else None

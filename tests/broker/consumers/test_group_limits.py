@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tests.broker.consumers.many_groups import PAXOS_GROUPS, ManyGroups, code
 
 from corgi.base import levels
-from corgi.base.errors import BY_CODE
+from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers import coordinator, record_sizes, share_groups
 from corgi.broker.consumers.classic import group as classic_group
@@ -23,6 +23,7 @@ from corgi.state import consumer_groups, cursors
 from corgi.state.coordinators import kept_in
 from corgi.state.cursors import NEW, Cursor, CursorKey, Cursors
 from corgi.wire import group_messages as g
+from corgi.wire.group_bounds import TOPICS_MAX
 from fake_connection import Connection
 
 WIDE = tuple(f"shop-database.public.table_name_{number:013}" for number in range(400))
@@ -192,3 +193,11 @@ def test_captured_cursors_ignore_later_commits() -> None:
     found.put(key, Cursor(version=2))
     found.put(key._replace(group="new"), NEW)
     assert list(captured) == [(key, Cursor(version=1))]
+
+
+def test_member_may_subscribe_to_many_topics() -> None:
+    topics = [f"t{number}" for number in range(TOPICS_MAX + 1)]
+    world = ManyGroups()
+    assert world.join("g", topics=topics[:-1]) == ""
+    with pytest.raises(CorgiError, match="topics"):
+        g.GroupHeartbeat("g", "m", 0, tuple(topics)).check()

@@ -191,6 +191,9 @@ class Coordinator(Service):
         if now < self._check_at:
             return
         self._check_at = now + CHECK_S
+        if not self._terms.current:
+            self._unchecked = []
+            return
         for term in self._terms.all():
             term.dirty.update(dict.fromkeys(term.asking))
             if term.begun and term.groups and self._clients and not term.fence.complete:

@@ -178,12 +178,11 @@ def _check_batches(message: WriteMirror, payload: memoryview) -> None:
 
 def _info(state: GroupState, log: PartitionLog, mirror: MirrorState, groups: set[str], now_ms: int) -> MirrorInfo:
     cursors, local = [], set()
-    for (group, number), cursor in state.cursors.by_partition.get((log.topic, log.partition), {}).items():
-        if group in groups:
-            offset = min(cursor.offset, OFFSET_MAX)
-            cursors.append(CopiedCursor(group, number, offset, cursor.ranges, cursor.metadata, cursor.owner_epoch))
-            if mirror.copied.get(cursor_name(group, number), 0) != cursor.version:
-                local.add(group)
+    for (group, number), cursor in state.cursors.of_groups(groups, log.topic, log.partition).items():
+        offset = min(cursor.offset, OFFSET_MAX)
+        cursors.append(CopiedCursor(group, number, offset, cursor.ranges, cursor.metadata, cursor.owner_epoch))
+        if mirror.copied.get(cursor_name(group, number), 0) != cursor.version:
+            local.add(group)
     silent_ms = max(0, now_ms - mirror.seen_ms) if mirror.seen_ms else -1
     behind_ms = max(0, now_ms - mirror.complete_ms) if mirror.seen_ms else 0
     jobs_behind_ms = max(0, now_ms - mirror.jobs.complete_ms) if mirror.jobs.complete_ms else -1
