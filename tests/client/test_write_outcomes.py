@@ -264,9 +264,10 @@ async def test_reset_is_refused_only_if_no_partition_has_moved(virtual_cluster, 
     before = await offsets(mq, "t")
     nodes = [virtual_cluster.nodes.process_of(number).node for number in (1, 2, 3)]
     full = [node.groups[group].proposals for node in nodes for group in refusing]
-    with monkeypatch.context() as patch, pytest.raises(CorgiError) as caught:
+    with monkeypatch.context() as patch:
         patch.setattr(proposals.Proposals, "full", property(lambda self: self in full))
-        await mq.groups.reset("t", "t", "latest", timeout=2)
+        with pytest.raises(CorgiError) as caught:
+            await mq.groups.reset("t", "t", "latest", timeout=2)
     is_changed = await offsets(mq, "t") != before
     assert caught.value.in_doubt == is_changed == (len(refusing) == 1)
     assert (caught.value.code in IN_DOUBT_CODES) == is_changed

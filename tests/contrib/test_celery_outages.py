@@ -177,6 +177,20 @@ def test_an_unknown_outcome_is_not_retried(app: Celery, node: Node, monkeypatch:
         app.tasks["echo"].apply_async([1], countdown=3600, retry_policy={"max_retries": None})
 
 
+def test_retry_without_a_node_reports_the_attempt_that_continues(
+    app: Celery, node: Node, impatient: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose_connection(*_: object) -> None:
+        monkeypatch.setattr(corgi.Corgi, "connection_error", corgi.CorgiError("unreachable"))
+
+    policy = {"max_retries": 1, "errback": lose_connection}
+    with node.stalled(), pytest.raises(OperationalError, match=r"was unreachable.*\[timeout\]") as caught:
+        app.tasks["echo"].apply_async(["sent"], timeout=10 * BRIEF_S, retry_policy=policy)
+    monkeypatch.undo()
+    assert caught.value.__cause__.in_doubt
+    eventually_sync(lambda: len(stored(node)) == 2)
+
+
 def test_delay_fails_after_brief_attempts_while_down_and_stores_nothing(
     app: Celery, node: Node, impatient: None
 ) -> None:
@@ -184,8 +198,9 @@ def test_delay_fails_after_brief_attempts_while_down_and_stores_nothing(
     assert DEFAULT_RECONNECT_S <= 1
     with node.down():
         wait_until_noticed(app)
-        with pytest.raises(OperationalError, match="unreachable"):
+        with pytest.raises(OperationalError, match="unreachable") as caught:
             app.tasks["echo"].delay("refused")
+    assert not caught.value.__cause__.in_doubt
     app.tasks["echo"].apply_async(("last",), retry_policy={"max_retries": None})
     assert stored(node) == [b"('first',)", b"('last',)"]
 

@@ -7,7 +7,7 @@ retry can succeed, and a hint. Users never see the numbers.
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 Code = Literal[
     "unknown-topic", "unknown-partition", "topic-exists", "invalid-topic-name", "invalid-argument",
@@ -94,7 +94,7 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(33, "record-damaged", True, "A stored record fails its checksum; another node may have an intact copy.",
               "retry to read it from another node; see: corgi status"),
     ErrorKind(34, "codec", False, "A value cannot be encoded or decoded.", "check the type passed to mq.topic(...)"),
-    ErrorKind(35, "outcome-unknown", False, "The connection closed before the response arrived; the message may be stored or not.",
+    ErrorKind(35, "outcome-unknown", False, "The write may have taken effect or not.",
               "use an idempotent producer, which retries safely"),
     ErrorKind(36, "record-lost", False, "Stored records are corrupt on every replica, or were declared lost in object storage.",
               "resume after the offset range that the message or corgi status names"),
@@ -271,8 +271,6 @@ class CorgiError(Exception):
             never will. By default, it is true for `timeout`, `no-quorum` and `outcome-unknown`.
     """
 
-    in_doubt = True  # for an error that an earlier release has pickled
-
     def __init__(self, code: Code, message: str = "", *, hint: str = "", in_doubt: bool | None = None) -> None:
         kind = BY_CODE[code]
         self.kind = kind
@@ -290,6 +288,9 @@ class CorgiError(Exception):
     def __reduce__(self) -> tuple[object, ...]:
         """Support pickling and copying, which would otherwise pass ``args`` to a constructor that takes others."""
         return Exception.__new__, (type(self), *self.args), self.__dict__
+
+    def __setstate__(self, state: dict[str, Any] | None) -> None:
+        self.__dict__.update({"in_doubt": True, **(state or {})})  # an error of an earlier release promises nothing
 
     def __str__(self) -> str:
         return f"{self.message} [{self.code}] hint: {self.hint}"
@@ -320,12 +321,6 @@ def write_error(error: CorgiError, *, in_doubt: bool) -> CorgiError:
     doubt = CorgiError("timeout" if error.retryable else "outcome-unknown", text, hint=error.hint)
     doubt.__cause__ = error
     return doubt
-
-
-def refusal_behind(error: CorgiError) -> CorgiError:
-    """Return the last refusal of a write in doubt, or else the error itself."""
-    cause = error.__cause__
-    return cause if error.in_doubt and isinstance(cause, CorgiError) else error
 
 
 def error_from_number(number: int, message: str = "") -> CorgiError:

@@ -76,8 +76,7 @@ async def test_dropped_batch_does_not_fail_the_next_one(virtual_cluster):
 async def test_full_topic_does_not_store_a_refused_message_later(virtual_cluster):
     mq = await corgi.connect(virtual_cluster.servers)
     await mq.topics.create("t", partitions=1, max_bytes=2**20)
-    while not isinstance(outcome := (await asyncio.gather(fill(mq), return_exceptions=True))[0], CorgiError):
-        await asyncio.sleep(1)
+    outcome = await error_of(fill(mq))
     assert (outcome.code, outcome.in_doubt) == ("overloaded", False)
     [end] = (await mq.topics.offsets("t")).values()
     await mq.topics.trim("t", {0: end})
@@ -85,8 +84,10 @@ async def test_full_topic_does_not_store_a_refused_message_later(virtual_cluster
     assert (await mq.publish("t", b"next")).offset == end
 
 
-def fill(mq):
-    return mq.publish("t", bytes(300_000), timeout=1)
+async def fill(mq):
+    for _ in range(20):
+        await mq.publish("t", bytes(300_000), timeout=1)
+        await asyncio.sleep(1)
 
 
 @pytest.mark.parametrize(("code", "in_doubt"), [("timeout", False), ("timeout", True), ("cluster-replaced", True)])

@@ -204,9 +204,7 @@ class Publisher:
             async with asyncio.timeout(timeout_s):
                 await known
         except TimeoutError:
-            await self._wait_for_refusal(outcome)
-            if not outcome.done:
-                raise self._withdraw(outcome, index, timeout_s) from None
+            await self._end_at_timeout(outcome, index, timeout_s)
         except asyncio.CancelledError as cancellation:
             cancellation.add_note(CANCELLED_IN_DOUBT)
             raise
@@ -301,6 +299,12 @@ class Publisher:
             await self._wait_for_space(None)
 
     # One item
+
+    async def _end_at_timeout(self, outcome: Outcome, index: int, timeout_s: float) -> None:
+        """Raise the error of a message whose timeout has passed, unless its outcome arrives just now."""
+        await self._wait_for_refusal(outcome)
+        if not outcome.done:
+            raise self._withdraw(outcome, index, timeout_s) from None
 
     async def _wait_for_refusal(self, outcome: Outcome) -> None:
         """Wait briefly for the last attempt of a message that was always refused, so that it does not end in doubt."""

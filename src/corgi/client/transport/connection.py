@@ -33,6 +33,7 @@ WRITE_LOW = 256 * KIB
 HELLO_S = 5.0  # for the handshake and the login
 NONCE_BYTES = 24
 NO_HANDSHAKE = "closed before the handshake; by default, port 7450 is Corgi's native protocol and 9092 is Kafka's"
+LOST = "The connection closed before the response arrived; the message may be stored or not."
 _NOTHING = memoryview(b"")
 
 
@@ -246,7 +247,7 @@ class Connection(asyncio.BufferedProtocol):
         else:
             self._shell.core.link_lost(self, self._error)
             unanswered, self._open = self._open, {}
-            error = CorgiError("outcome-unknown")
+            error = CorgiError("outcome-unknown", LOST)
             for done in unanswered.values():
                 done(error, _NOTHING)
         self._shell.wake()

@@ -108,7 +108,7 @@ async def gather_writes(steps: Iterable[Awaitable[T]]) -> list[T]:
     call = current_call()
     tasks = [asyncio.ensure_future(step) for step in steps]
     if call is not None:
-        call.tasks.update(cast("list[asyncio.Task[T]]", tasks))
+        call.tasks.update(tasks)
     outcomes = await asyncio.gather(*tasks, return_exceptions=True)
     if call is not None:
         call.tasks.difference_update(tasks)

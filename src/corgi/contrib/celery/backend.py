@@ -354,7 +354,10 @@ class CorgiBackend(private.Backend):
         return self._persist(lambda: self._write(function), finished=finished)
 
     def _call(
-        self, function: Callable[[Corgi], Awaitable[T]], failure: Callable[..., Exception], limit: limits.Limit
+        self,
+        function: Callable[[Corgi], Awaitable[T]],
+        failure: type[ResultNotRead | ResultNotStored],
+        limit: limits.Limit,
     ) -> T:
         client = self._cluster.client
         wait_s = max(patience_s(self._cluster.publish_timeout_s), UNAVAILABLE_S)

@@ -224,9 +224,8 @@ class Broker:
             self.client.wait_for(attempt, limit=limits.whole_call(timeout_s))
         except CorgiError as error:
             self.publications.interrupt(publication, may_be_running=isinstance(error, CallAbandonedError))
-            if publication.sends and not error.in_doubt:  # an earlier attempt continues, or another queue has it
-                raise write_error(error, in_doubt=True) from error
-            raise
+            in_doubt = error.in_doubt or bool(publication.sends)  # an attempt continues, or another queue has it
+            raise write_error(error, in_doubt=in_doubt) from error.__cause__
 
     def _destinations(
         self, mq: Corgi, message: Envelope, headers: list[Header], options: dict[str, Any], job: str = ""

@@ -8,6 +8,7 @@ import kombu.exceptions
 from celery.exceptions import BackendGetMetaError, BackendStoreError, TimeoutError
 
 from corgi import CorgiError
+from corgi.base.errors import write_error
 from corgi.contrib import jobs
 
 
@@ -18,7 +19,7 @@ class ClusterUnavailable(kombu.exceptions.ConnectionError):  # type: ignore[misc
         in_doubt: As for `CorgiError`.
     """
 
-    in_doubt = True
+    in_doubt = False
 
     def __str__(self) -> str:
         return str(self.reply_text)
@@ -66,8 +67,18 @@ def is_transient(error: BaseException) -> bool:
 
 def translated(error: CorgiError) -> Exception:
     """Return the exception for Kombu."""
+    if _follows_doubt(error):
+        error = write_error(error, in_doubt=True)
     if not is_transient(error):
         return RequestRefused.of(error)
     unavailable = ClusterUnavailable(str(error))
     unavailable.in_doubt = error.in_doubt
     return unavailable
+
+
+def _follows_doubt(error: CorgiError) -> bool:
+    """Return whether Kombu is reconnecting to retry a publish in doubt. It then reports only this error."""
+    handled: BaseException | None = error
+    while isinstance(handled, CorgiError):
+        handled = handled.__context__
+    return isinstance(handled, ClusterUnavailable) and handled.in_doubt
