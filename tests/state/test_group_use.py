@@ -1,13 +1,11 @@
 """The stored times of consumer groups' last use, the fence against commits, and tables with many groups."""
 
 import pytest
-from tests.state.test_mirrored import Copy
-from tests.state.test_transaction_rules import KEY, TOPIC, begin, checkpoint, code, end, owned
+from state_values import TOPIC
+from transaction_commands import KEY, begin, checkpoint, code, end, owned
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, GROUPS
-from corgi.base.mirrors import CopiedCursor
 from corgi.state.commands import encode_feature_level
 from corgi.state.consumer_groups import encode_group, fence_key
 from corgi.state.cursors import NEW, CheckpointRecord, CursorKey, Cursors, encode_checkpoint
@@ -49,24 +47,6 @@ def test_rolled_back_command_is_no_use():
     assert KEY.group in machine.cursors.committed_ms.keys() & machine.consumer_groups.written_ms.keys()
     machine.roll_back()
     assert machine.cursors.committed_ms == machine.consumer_groups.written_ms == {}
-
-
-def test_promotion_restarts_the_idle_times():
-    copy = Copy(levels.NEWEST)
-    copy.machine.consumer_groups.idle_from_ms = -1
-    copy.open(2, mirror="following", retention_ms="1")
-    assert copy.machine.consumer_groups.idle_from_ms == -1
-    copy.open(3, mirror="promoted")
-    assert copy.machine.consumer_groups.idle_from_ms == copy.machine.elapsed_ms
-
-
-@pytest.mark.parametrize("level", [8, 9])
-def test_copy_forgets_the_versions_of_deleted_cursors(level):
-    copy = Copy(level)
-    assert not copy.write(round=0, cursors=tuple([CopiedCursor(name, 0, 0) for name in "abc"]))
-    assert append(copy, CHECKPOINTS, encode_checkpoint(CursorKey("a", copy.log.topic, 0, 0), None, 1)) == "ok"
-    assert not copy.write(round=1, cursors=(CopiedCursor("b", 0, -1),))
-    assert copy.log.mirror.copied == {"0/c": 1}
 
 
 @pytest.mark.parametrize("asked", ["", "a", "bz", "abcdef"])

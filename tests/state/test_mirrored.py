@@ -13,12 +13,12 @@ from state_values import TOPIC, Driver, batch
 
 from corgi.base import errors, levels
 from corgi.base.batch import HEADER
-from corgi.base.command import CommandKind
-from corgi.base.ids import Offset
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.ids import CHECKPOINTS, Offset
 from corgi.base.mirrors import CopiedCursor, MirrorEntry, MirrorReport
 from corgi.broker.topics.retention import due
 from corgi.state.commands import Owner, encode_feature_level, encode_owner, encode_partition_open
-from corgi.state.cursors import CursorKey
+from corgi.state.cursors import CursorKey, encode_checkpoint
 from corgi.state.fingerprint import fingerprint
 from corgi.state.index import PartitionLog
 from corgi.state.mirrored import encode_mirrored, holds_batches
@@ -248,3 +248,22 @@ def test_level_4_stores_no_observations() -> None:
     assert len(copy.log.mirror.stored()) == 8
     body = encode_mirrored([MirrorEntry(TOPIC, 0, open_end=15, report=MirrorReport("m"))], b"", levels.MIRRORS)
     assert msgspec.msgpack.decode(body[4:]) == [[TOPIC, 0, -1, 0, -1, 0, -1, "", False, -1, []]]
+
+
+def test_promotion_restarts_the_idle_times():
+    copy = Copy(levels.NEWEST)
+    copy.machine.consumer_groups.idle_from_ms = -1
+    copy.open(2, mirror="following", retention_ms="1")
+    assert copy.machine.consumer_groups.idle_from_ms == -1
+    copy.open(3, mirror="promoted")
+    assert copy.machine.consumer_groups.idle_from_ms == copy.machine.elapsed_ms
+
+
+@pytest.mark.parametrize("level", [8, 9])
+def test_copy_forgets_the_versions_of_deleted_cursors(level):
+    copy = Copy(level)
+    assert not copy.write(round=0, cursors=tuple([CopiedCursor(name, 0, 0) for name in "abc"]))
+    deletion = encode_checkpoint(CursorKey("a", TOPIC, 0, 0), None, 1)
+    assert not copy.run(CommandKind.DATA, encode_data([(CHECKPOINTS, 3, deletion)])).error
+    assert not copy.write(round=1, cursors=(CopiedCursor("b", 0, -1),))
+    assert copy.log.mirror.copied == {"0/c": 1}
