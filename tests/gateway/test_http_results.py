@@ -137,7 +137,7 @@ async def test_stopping_gateway_answers_long_polls_and_requests(site: Site) -> N
         answers = await asyncio.gather(poll, request)
         finish.set()
     assert answers[0].json()["state"] == "delayed"
-    assert problem(answers[1]) == (503, "closed")
+    assert problem(answers[1]) == (504, "outcome-unknown")
 
 
 async def until_attached(site: Site) -> None:

@@ -290,7 +290,8 @@ class CorgiError(Exception):
         return Exception.__new__, (type(self), *self.args), self.__dict__
 
     def __setstate__(self, state: dict[str, Any] | None) -> None:
-        self.__dict__.update({"in_doubt": True, **(state or {})})  # an error of an earlier release promises nothing
+        self.__dict__.update(state or {})
+        self.__dict__.setdefault("in_doubt", True)  # an error of an earlier release promises nothing
 
     def __str__(self) -> str:
         return f"{self.message} [{self.code}] hint: {self.hint}"
