@@ -179,12 +179,13 @@ def test_full_spools_and_disks_are_reported(story: Story) -> None:
     assert story.node(first).status().counters["spool_full"]
     for computer in story.cluster.computers.values():
         computer.disk.full = True
-    with pytest.raises(CorgiError, match="spool-full"):
+    with pytest.raises(CorgiError, match="spool-full") as caught:
         story.publish(3)
+    assert (caught.value.code, caught.value.in_doubt) == ("spool-full", False)
     for computer in story.cluster.computers.values():
         computer.disk.full = False
     assert story.publish(4)
-    assert sorted(story.end()) == [0, 1, 2, 3, 4]
+    assert sorted(story.end()) == [0, 1, 2, 4]
 
 
 def test_messages_of_a_deleted_topic_are_dropped_and_reported(story: Story) -> None:

@@ -139,6 +139,7 @@ DECLARED_SETTINGS = Level(9)  # a topic records how its settings were declared, 
 MANY_GROUPS = Level(9)  # a partition has more cursors and settled sets, and a consumer group a larger record
 IDLE_GROUPS = Level(9)  # a Paxos group records when each consumer group was last used, and a deletion stops commits
 SHARED_SUBSCRIPTIONS = Level(9)  # a consumer group's record has each distinct subscription once
+TRUE_REFUSALS = Level(9)  # a client can rely on "spool-full" to mean that nothing was written
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

@@ -29,6 +29,10 @@ logger = logging.getLogger("corgi.node")
 T = TypeVar("T")
 
 
+class _PartialWriteError(OSError):
+    """A write that has failed after it began. Its data may still be read after a restart."""
+
+
 class SpoolFolder:
     """The ``SpoolFiles`` port in ``folder``/spool. It leaves ``headroom`` bytes free for the log to drain into."""
 
@@ -83,7 +87,9 @@ class SpoolFolder:
 
     def _translate(self, error: OSError) -> CorgiError:
         return CorgiError(
-            "disk-full" if error.errno in NO_SPACE else "disk-failed", f"{self._folder}: {error.strerror}"
+            "disk-full" if error.errno in NO_SPACE else "disk-failed",
+            f"{self._folder}: {error.strerror}",
+            in_doubt=isinstance(error, _PartialWriteError),
         )
 
     # ---- on the thread
@@ -100,10 +106,10 @@ class SpoolFolder:
             platform.sync_file(fd)
             if not offset:
                 sync_folder(self._folder)
-        except OSError:
+        except OSError as error:
             with contextlib.suppress(OSError):
                 os.ftruncate(fd, offset)
-            raise
+            raise _PartialWriteError(error.errno, error.strerror) from error
         finally:
             os.close(fd)
 

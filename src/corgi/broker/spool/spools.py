@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from itertools import groupby
 
 from corgi.base.batch import check_batch
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, write_error
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession, SpoolFiles, SpoolName
@@ -67,7 +67,7 @@ class Spools(Service):
             if client.closed:
                 return
             if isinstance(results, CorgiError):
-                error = self._full(results.message)
+                error = write_error(self._full(results.message), in_doubt=results.in_doubt)
                 client.reply(correlation, ErrorReply(error.kind.number, error.message))
                 return
             for i, error in refused.items():
