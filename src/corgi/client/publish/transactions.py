@@ -26,6 +26,7 @@ from corgi.client.core.batch import SEQUENCE_MAX
 from corgi.client.core.routing import NO_NODE
 from corgi.client.transport.requests import ask, ask_for, error_in
 from corgi.client.transport.shell import Shell
+from corgi.client.transport.write_calls import bookkeeping
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
 from corgi.wire.transaction_bounds import BATCHES_MAX
@@ -33,6 +34,7 @@ from corgi.wire.transaction_bounds import BATCHES_MAX
 ACKS_QUORUM = 2
 NAMES_TRIED = 10_000  # with 1,024 Paxos groups, about one name in a thousand hashes to a given group
 _ENDED_CODES = ("transaction-aborted", "transaction-ended")
+RENEW_NAME_S = 3600.0  # a producer's name is renewed before its next transaction once this has passed
 RECHECK_SUPPORT_S = 5.0  # how often to check whether the cluster accepts single-request transactions yet
 PartitionKey = tuple[TopicId, int]
 Stored = tuple[int, int]  # offset, time in ms
@@ -64,6 +66,7 @@ class Identity:
         self.fenced = False  # another client took the name; initialising again would fence that client
         self.maybe_fenced: _TransactionId | None = None  # a refused transaction that may have been fenced
         self.history = ""  # in which it was initialised; another one may give its id and epoch to someone else
+        self.renewed_at = 0.0  # when its name was last taken or renewed
         self.id = -1
         self.epoch = -1
         self.number = 0
@@ -234,16 +237,41 @@ class TwoPhases:
         if identity.id >= 0 and any(map(identity.may_have_forgotten, places)):
             identity.maybe_fenced = self._next(identity) if identity.name else None
             identity.id = -1
+        if identity.id >= 0 and identity.name and self._shell.loop.time() > identity.renewed_at + RENEW_NAME_S:
+            await self._renew_name(identity)
         if identity.id < 0:
             await self._initialise(identity, groups)
         for topic, partition in places:
             if self._shell.core.routing.add_writer(topic, identity):
                 identity.sequences.setdefault((topic, partition), 0)
 
+    async def _renew_name(self, identity: Identity) -> None:
+        """Keep the name from expiring, with an empty transaction. If it has expired, the producer must take it again.
+
+        A transaction in one command does not write the name's record. Without this, the name could expire while it is
+        in use, and the next client to take it would not fence this one.
+        """
+        transaction = self._next(identity)
+        try:
+            with bookkeeping():
+                await self._request_from_home(
+                    identity.name, t.OpenTransaction(*transaction, ()), t.OpenTransactionReply
+                )
+                ending = t.EndTransaction(*transaction, False)
+                await self._request_from_home(identity.name, ending, t.EndTransactionReply)
+        except CorgiError as error:
+            identity.id = -1
+            if error.code == "unknown-transaction":
+                return
+            identity.maybe_fenced = transaction  # so that a failure here cannot displace a successor
+            raise
+        identity.number += 1
+        identity.renewed_at = self._shell.loop.time()
+
     async def _initialise(self, identity: Identity, groups: tuple[int, ...]) -> None:
         if identity.maybe_fenced is not None:
             refused = await self._abort(identity.maybe_fenced)
-            if refused is not None and refused.code not in _ENDED_CODES:
+            if refused is not None and refused.code not in (*_ENDED_CODES, "unknown-transaction"):
                 raise refused
             identity.maybe_fenced = None
         if identity.name:
@@ -258,6 +286,7 @@ class TwoPhases:
             given = await ask_for(self._shell, m.InitProducer(self._shell.core.name), m.InitProducerReply)
             identity.begin(given.producer_id, given.producer_epoch)
         identity.history = self._shell.core.routing.history
+        identity.renewed_at = self._shell.loop.time()
 
     def _is_outdated(self, identity: Identity) -> bool:
         return identity.history != self._shell.core.routing.history
