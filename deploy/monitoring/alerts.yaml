@@ -146,6 +146,14 @@ groups:
         annotations:
           summary: "The node is near its memory limit."
           description: "corgi status shows what its memory is used for."
+      - alert: CorgiLimitNearlyReached
+        expr: max by (job, limit) (corgi_limit_used_ratio) >= 0.8
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The limit {{ $labels.limit }} is nearly reached."
+          description: "corgi status names what uses it, and the remedy."
       - alert: CorgiTopicNearlyFull
         expr: max by (job, topic) (corgi_topic_used_bytes / corgi_topic_max_bytes) >= 0.8
         for: 1m

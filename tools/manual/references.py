@@ -13,8 +13,11 @@ from cyclopts import App, Argument
 
 import corgi
 from corgi import integration
+from corgi.base import levels
 from corgi.base.errors import BY_CODE
+from corgi.base.formatting import format_bytes
 from corgi.base.topic_settings import PUBLIC
+from corgi.broker.node.limit_table import LIMITS
 from corgi.cli.main import COMMANDS, build
 from corgi.client.core.options import ClientOptions
 from corgi.client.transport.shell import Shell
@@ -155,6 +158,22 @@ def errors() -> str:
     return table(("Code", "Number", "Retryable", "Meaning", "Hint"), rows)
 
 
+def limits() -> str:
+    """Return the table of the limits that fill up."""
+    rows = []
+    for limit in LIMITS:
+        show = format_bytes if limit.is_bytes else "{:,}".format
+        maximum = f"{show(limit.maximum(levels.NEWEST))} per {limit.per}"
+        effect = _sentence(limit.effect + (f" (`{limit.error}`)" if limit.error else ""))
+        remedy = re.sub(r"corgi [a-z0-9 -]+?(?=,| shows|$)|\w+_\w+", r"`\g<0>`", limit.remedy)
+        rows.append((f"`{limit.name}`", _sentence(limit.what)[:-1], maximum, effect, _sentence(remedy)))
+    return table(("Name", "Counts", "Limit", "At the limit", "Remedy"), rows)
+
+
+def _sentence(text: str) -> str:
+    return f"{text[0].upper()}{text[1:]}."
+
+
 def topic_settings() -> str:
     """Return the table of the topic settings that users can set."""
     rows = []
@@ -187,6 +206,7 @@ GENERATORS: dict[str, Callable[[], str]] = {
     **{name: partial(configuration, struct) for name, struct in NESTED.items()},
     "metrics": metrics,
     "errors": errors,
+    "limits": limits,
     "topic_settings": topic_settings,
     "kafka_topic_keys": kafka_topic_keys,
     "http": http,

@@ -42,6 +42,9 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "set_aside": MetricInfo(
             "Stopped Paxos groups, and the requests, services and work on topics that have failed recently.", ("scope",)
         ),
+        "limit_used_ratio": MetricInfo(
+            "The highest use of each limit that fills up, in the Paxos groups that this node leads.", ("limit",)
+        ),
         "peer_connected": MetricInfo("1 if the peer is connected.", _PEER),
         "peer_silent_seconds": MetricInfo("Time since the last message from the peer.", _PEER),
         "peer_clock_offset_seconds": MetricInfo("The offset between the peer's clock and this node's.", _PEER),

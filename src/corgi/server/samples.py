@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from corgi.base.impairments import Cause
 from corgi.broker.consumers.lags import lags
 from corgi.broker.node.internal_errors import set_aside
+from corgi.broker.node.limit_table import limit_uses
 from corgi.broker.node.probes import groups_served
 from corgi.broker.node.status import memory_gauges, placement_gauges
 from corgi.broker.service.scopes import Kind
@@ -26,6 +27,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
     yield from _disk(driver)
     yield from _memory(driver)
     yield from _consumers(driver)
+    yield from _limits(driver)
     yield from _tls(driver)
     yield from _providers(driver)
     for name, value in (memory_gauges(driver.node) | placement_gauges(driver.node)).items():
@@ -148,6 +150,11 @@ def _consumers(driver: Driver) -> Iterator[Sample]:
         labels = (("group", group), ("topic", topic))
         yield Sample("consumer_lag", messages, labels)
         yield Sample("consumer_behind_seconds", behind_s, labels)
+
+
+def _limits(driver: Driver) -> Iterator[Sample]:
+    for use in limit_uses(driver.node.services):
+        yield Sample("limit_used_ratio", use.ratio, (("limit", use.name),))
 
 
 def _providers(driver: Driver) -> Iterator[Sample]:

@@ -23,6 +23,7 @@ from corgi.base.records import decode_batch, encode_batch
 from corgi.base.replica_sets import REPLICAS_MAX
 
 INVITES_MAX = 1000
+NODE_ID_MAX = 65_535
 _MARK = b"\0"
 _NAME, _INCARNATION, _SETTINGS, _ADDED = "name", "incarnation", "settings", "added"
 _NODE, _INVITE, _PLACE, _POLICY, _VERSION, _FURTHER = "node", "invite", "place", "policy", "version", "further"
@@ -257,7 +258,7 @@ def _change_node(view: View, node: NodeId, record: object) -> View:
         del view.nodes[node]
         return view
     assert isinstance(record, NodeRecord)
-    if present is None and not view.highest < node <= 65535:
+    if present is None and not view.highest < node <= NODE_ID_MAX:
         raise CorgiError("unsettled", f"the node id {node} was used before")
     if present is None and len(view.nodes) >= NODES_MAX:
         raise CorgiError("invalid-argument", f"a cluster has at most {NODES_MAX} nodes")

@@ -110,6 +110,10 @@ class Schedules:
         self.changed: dict[ScheduleKey, None] = {}
         self._bytes = 0
 
+    @property
+    def message_bytes(self) -> int:
+        return self._bytes
+
     def stage_put(self, new: Schedule, slot: Slot) -> Callable[[], None]:
         """An unchanged expression keeps its next time, so that a program may put its schedules at every start."""
         key = new.topic, new.name

@@ -162,6 +162,11 @@ class Settled(NamedTuple):
         return end - start - done
 
 
+def workers_max(level: Level) -> int:
+    """Return how many client sessions a settled set can have at this feature level."""
+    return WORKERS_MAX if level >= levels.LARGE_RETRY_TABLES else LEVEL_2_WORKERS_MAX
+
+
 def tries_max(level: Level) -> int:
     """Return the capacity of a retry table at this feature level."""
     return TRIES_MAX if level >= levels.LARGE_RETRY_TABLES else LEVEL_2_TRIES_MAX
@@ -203,7 +208,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
         tries = _retries_after(Settled(floor, pieces, tries), settlement, end, level)
     if settlement.joined or settlement.left:
         present = updated_sessions(workers, settlement.left, settlement.joined)
-        limit = WORKERS_MAX if level >= levels.LARGE_RETRY_TABLES else LEVEL_2_WORKERS_MAX
+        limit = workers_max(level)
         if len(present) > limit:
             raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
         workers = present or NOTHING

@@ -45,6 +45,15 @@ def encode_record(key: bytes, body: bytes | None, timestamp_ms: int) -> bytes:
     return encode_batch([(key, body, (), timestamp_ms)])
 
 
+def ids_max(level: levels.Level, prepared_count: int = 0) -> int:
+    """Return how many transactional IDs a Paxos group keeps until they expire."""
+    if level >= levels.SEPARATE_IDS:
+        return IDS_KEPT
+    # The IDs share one table with the prepared messages. A tenth of it stays free for new entries.
+    tenth = RECORDS_MAX // 10
+    return max(tenth, 9 * tenth - prepared_count)
+
+
 class TransactionRecords:
     """The records of one Paxos group.
 

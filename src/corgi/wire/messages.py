@@ -498,6 +498,23 @@ class MisplacedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False):
     matching: tuple[str, ...]  # the partitioners that would have chosen the same partitions as the client
 
 
+class LimitUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The use of a limit that fills up, with the words of its row in the node's table."""
+
+    name: str
+    subject: str  # the fullest partition, consumer group and so on
+    used: int
+    maximum: int
+    is_bytes: bool
+    what: str
+    effect: str
+    remedy: str
+
+    @property
+    def ratio(self) -> float:
+        return self.used / max(self.maximum, 1)
+
+
 class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 141
     cluster: str
@@ -516,6 +533,7 @@ class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     held_jobs: tuple[HeldJobs, ...] = ()  # in the partitions that this node leads
     transaction_names: dict[int, str] = {}  # of the oldest unfinished transactions, by producer ID
     misplaced_keys: tuple[MisplacedKeys, ...] = ()
+    limits: tuple[LimitUse, ...] = ()  # those that are nearly reached, in the Paxos groups that this node leads
 
 
 class RaiseLevel(WireRequest, frozen=True, array_like=True, gc=False):

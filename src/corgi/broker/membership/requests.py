@@ -50,6 +50,7 @@ from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, failure_of, write
 from corgi.state.cluster_settings import CLUSTER_SETTINGS, available, check_cluster_settings
 from corgi.state.nodes import (
+    NODE_ID_MAX,
     Change,
     GroupPlacement,
     Invite,
@@ -185,6 +186,8 @@ class MembershipRequests(Service):
                 what = f"node {other} has the address {existing.host}:{existing.port}; change it or replace that node"
                 raise CorgiError("invalid-argument", f"{what}: corgi node replace {other}")
         node = NodeId(1 + max(view.highest, *known))
+        if node > NODE_ID_MAX:
+            raise CorgiError("invalid-argument", "all node IDs have been used; replace a node: corgi node replace")
         left = replace(invite, count=invite.count - 1) if invite.count > 1 else None
         repeatable = Invite(self._date_ms() + RECEIPT_MS)
         changes = [invite_change(digest, left), invite_change(receipt, repeatable), *self._founders(view)]

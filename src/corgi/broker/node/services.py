@@ -189,6 +189,7 @@ class Services:
     """The services by name, for each other and for the protocols. ``registered`` lists all of them in call order."""
 
     def __init__(self, node: NodeParts) -> None:
+        self.host: ServiceHost = node
         self.memory = MemoryLimit(node.detector, node.note)
         self.router = PartitionRouter(node, self.memory)
         self.barriers = Barriers(node)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from itertools import islice
 
-from corgi.base import levels
 from corgi.base.ids import GroupId
 from corgi.base.limits import REMEMBERED_MS
 from corgi.broker.service.futures import all_done
@@ -19,8 +18,8 @@ from corgi.broker.service.shared_operations import SharedOperations
 from corgi.broker.service.waits import failure_of
 from corgi.broker.transactions.record_format import Phase, decode
 from corgi.broker.transactions.records import Records
-from corgi.state import transaction_records
 from corgi.state.cluster_settings import transactional_id_expiry_ms
+from corgi.state.transaction_records import ids_max
 
 EXAMINED_MAX = 200  # finished IDs at a time
 SUBMIT_TIMEOUT_S = 5.0
@@ -56,7 +55,7 @@ class IdExpiry:
         records = group.machine.transaction_records
         now_ms = self._host.elapsed_ms(group.id)
         expiry_ms = transactional_id_expiry_ms(self._host.meta.nodes.view.settings)
-        surplus = len(records.id_keys) - ids_kept(group)
+        surplus = len(records.id_keys) - ids_max(group.level, records.prepared_count)
         finished = (key for key in records.id_keys if decode(records.by_key[key].body).state == Phase.DONE)
         expired: dict[str, int] = {}
         for key in islice(finished, EXAMINED_MAX):
@@ -67,13 +66,3 @@ class IdExpiry:
                 break
             expired[key[1:].decode()] = stored.version
         return expired
-
-
-def ids_kept(group: PaxosGroup) -> int:
-    """Return how many transactional IDs a Paxos group keeps until they expire."""
-    kept = transaction_records.IDS_KEPT
-    if group.level >= levels.SEPARATE_IDS:
-        return kept
-    # The IDs share one table with the prepared messages. A tenth of it stays free for new entries.
-    tenth = transaction_records.RECORDS_MAX // 10
-    return max(tenth, 9 * tenth - group.machine.transaction_records.prepared_count)

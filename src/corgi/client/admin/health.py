@@ -20,6 +20,7 @@ from corgi.client.admin.clock_findings import clock_problems, clock_warnings
 from corgi.client.admin.disk_findings import FREE_SPACE, disk_warnings, reserve_problems
 from corgi.client.admin.internal_error_findings import internal_error_problems, internal_error_warnings
 from corgi.client.admin.key_findings import misplaced_key_warnings
+from corgi.client.admin.limit_findings import limit_warnings
 from corgi.client.admin.memory_findings import memory_problems, memory_report, memory_warnings
 from corgi.client.admin.object_findings import object_problems, object_report, object_warnings
 from corgi.client.admin.progress_findings import nodes_out_of_files, progress_problems, progress_warnings
@@ -113,7 +114,7 @@ def survey(
     problems += map(Finding._make, progress_problems(replies))
     warnings += map(Finding._make, progress_warnings(replies))
     warnings += map(Finding._make, topic_warnings(replies) + held_job_warnings(replies) + disk_warnings(replies))
-    warnings += map(Finding._make, misplaced_key_warnings(replies))
+    warnings += map(Finding._make, misplaced_key_warnings(replies) + limit_warnings(replies))
     problems += map(Finding._make, internal_error_problems(replies))
     warnings += map(Finding._make, internal_error_warnings(replies))
     return {

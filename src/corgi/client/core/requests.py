@@ -55,7 +55,7 @@ _HEDGED = frozenset({
     Atomic, Transact, OpenTransaction, EndTransaction, Prepare, Settle, PublishFirst,
 })  # fmt: skip
 _CONSUMING = (Work, GroupHeartbeat, SettleMessages, Commit)  # consumers repeat these, so no caller may see their errors
-DISK_FULL_WARNING_S = 60.0  # between warnings that consumers wait for disk space
+WAITING_WARNING_S = 60.0  # between warnings that consumers wait for disk space, or at a limit
 
 
 class PendingRequest:
@@ -136,7 +136,7 @@ class RequestTracker:
         self._timeout_at = inf  # no request times out earlier; thousands of long polls must not be scanned each time
         self._refusal: CorgiError | None = None  # set once the client is closed or has failed
         self.epoch_s: float | None = None  # the cluster's time minus this client's clock
-        self.on_disk_full: Callable[[CorgiError], None] = lambda _: None
+        self.on_consumer_waits: Callable[[CorgiError], None] = lambda _: None
         self._warned_at = -inf
 
     def ask(
@@ -282,7 +282,8 @@ class RequestTracker:
             return
         if error.code in ("outcome-unknown", "timeout"):
             self._in_doubt(ask)
-        if error.code == "disk-full" and isinstance(ask.message, _CONSUMING):
+        is_overloaded = error.code == "overloaded" and ask.last_error is not None and ask.last_error.code == error.code
+        if (error.code == "disk-full" or is_overloaded) and isinstance(ask.message, _CONSUMING):
             self._warn(error)
         was_full = ask.last_error is not None and ask.last_error.code == "disk-full"
         if not (was_full and error.code == "not-leader"):  # a retry goes to another node, which only redirects it
@@ -295,9 +296,9 @@ class RequestTracker:
             self._time_out(ask)
 
     def _warn(self, error: CorgiError) -> None:
-        if self._clock.now() - self._warned_at >= DISK_FULL_WARNING_S:
+        if self._clock.now() - self._warned_at >= WAITING_WARNING_S:
             self._warned_at = self._clock.now()
-            self.on_disk_full(error)
+            self.on_consumer_waits(error)
 
     def _in_doubt(self, ask: PendingRequest) -> None:
         """Record that the cluster may have acted on the latest attempt."""

@@ -107,7 +107,7 @@ class Shell:
         )
         self.core.queue_workers.wall_offset_s = wall() - self.precise_time()
         self.core.on_replaced = lambda error: logger.warning("%s; pending calls and consumers end", error.message)
-        self.core.requests.on_disk_full = lambda error: logger.warning("a consumer waits for disk space: %s", error)
+        self.core.requests.on_consumer_waits = _warn_of_waiting
 
     async def start(self) -> None:
         """Connect, and return once the cluster metadata is known.
@@ -374,3 +374,10 @@ def _scratch_of(loop: asyncio.AbstractEventLoop) -> Scratch:
 
 def _loop_ended() -> CorgiError:
     return CorgiError("closed", "the client is closed: its event loop has ended", hint=LOOP_HINT)
+
+
+def _warn_of_waiting(error: CorgiError) -> None:
+    if error.code == "disk-full":
+        logger.warning("a consumer waits for disk space: %s", error)
+    else:
+        logger.warning("a consumer waits, because its node is at a limit; see corgi status: %s", error)

@@ -485,6 +485,10 @@ class Shares(Service):
             if session.client is client:
                 session.lost_at = self._host.clock.now()
 
+    @property
+    def session_count(self) -> int:
+        return len(self._sessions)
+
     def advance(self, now: float) -> None:
         """Answer fetches whose wait is over, and close the sessions of disconnected members."""
         while self._deadlines and self._deadlines[0][0] <= now:
