@@ -351,6 +351,33 @@ async def fill_file_system(world: DiskLogFixture, monkeypatch: pytest.MonkeyPatc
     await eventually(lambda: world.log.full)
 
 
+async def test_full_disk_is_reported_while_its_last_segment_is_created(tmp_path, monkeypatch) -> None:
+    """Otherwise a log that is written faster than segments are created would fill its reserve unnoticed."""
+    may_finish = threading.Event()
+    started = threading.Event()
+
+    def make_slowly(*arguments):
+        started.set()
+        may_finish.wait(PATIENCE_S)
+        segments.make_segment(*arguments)
+
+    async with running(tmp_path) as world:
+        world.append(*range(10), size=8000)
+        await world.until_released(10)
+        await eventually(lambda: world.log.segments() == [1, 2, 3, 4])
+        free_bytes = world.log._options.segment_bytes + world.log._options.spare_bytes
+        monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((1, 1, 0, 0, free_bytes, 0, 0, 0, 0, 0)))
+        monkeypatch.setattr(preparer, "make_segment", make_slowly)
+        try:
+            world.log.end_segment()
+            await eventually(started.is_set)
+            assert not world.log.full
+            world.log.end_segment()
+            await eventually(lambda: world.log.full)
+        finally:
+            may_finish.set()
+
+
 async def test_full_disk_reuses_the_file_of_a_deleted_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(tmp_path) as world:
         await fill_file_system(world, monkeypatch)

@@ -547,6 +547,8 @@ class DiskLog:
         """Create the next segment in the background if it is missing."""
         journal = self._journal
         if journal is not None and self._lacking() and self._failure is None:
+            if self._preparer.is_making_last and self._lacking() > 1:  # the log has overtaken the preparer
+                self._report_full(has_failed=True)
             self._preparer.make(journal.next_segment)
 
     def _lacking(self) -> int:

@@ -98,6 +98,7 @@ class Preparer:
         self._waiting: Callable[[], None] | None = None
         self._closed = False
         self.made = 0
+        self.is_making_last = False  # no further segment fits after the one in progress
 
     def begin(self, segment: int, offset: int, ahead: list[int]) -> None:
         """Start with the writer at ``offset`` of ``segment``. ``ahead`` lists segments prepared by an earlier run."""
@@ -200,13 +201,16 @@ class Preparer:
         """Create a segment if enough space stays free. Return its salt and filled offset. Raises OSError."""
         reused = self._reusable.pop() if self._reusable else None
         free = os.statvfs(self._folder)
-        if reused is None and free.f_bavail * free.f_frsize < self._segment_bytes + self._spare_bytes:
+        fitting = (free.f_bavail * free.f_frsize - self._spare_bytes) // self._segment_bytes
+        if reused is None and fitting < 1:
             raise OSError(errno.ENOSPC, "the remaining space is reserved for snapshots")
+        self.is_making_last = reused is None and fitting == 1
         return self.make_now(number, reused), first_hole(segment_path(self._folder, number), DATA_FROM)
 
     def _made(self, future: asyncio.Future[tuple[int, int]]) -> None:
         if self._closed or future.cancelled():
             return
+        self.is_making_last = False
         error = future.exception()
         if error is None:
             number, self._making = self._making, 0
