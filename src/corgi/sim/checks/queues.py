@@ -59,7 +59,7 @@ class Handled(NamedTuple):
     key: str
     worker: str
     attempt: int
-    term: Term  # when the attempt began
+    term: Term  # of the leader to which the worker was attached when the attempt began
     started: float
     ended: float
     outcome: str

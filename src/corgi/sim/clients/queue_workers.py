@@ -9,22 +9,24 @@ from __future__ import annotations
 import asyncio
 import zlib
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Any
 
 from corgi.base.errors import CorgiError
+from corgi.base.ids import Ballot, ballot_node
 from corgi.client.consume.options import Semantics
 from corgi.client.consume.queue_reader import QueueReader, read_queue
 from corgi.client.consume.run import run_handler
 from corgi.client.core.links import Answer
 from corgi.client.messages import Message
 from corgi.history.model import AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE, HANDLING_DONE, HANDLING_FAILED
-from corgi.sim.checks.queues import DIED, HANDLER_ERROR, LEFT, Handled, MessageId
+from corgi.sim.checks.queues import DIED, HANDLER_ERROR, LEFT, Handled, MessageId, Term
 from corgi.sim.clients.machines import Machine, SimulatedError
 from corgi.sim.clients.queue_context import ATTEMPTS, KEYS, RESULTS, TOPIC, QueueContext
 from corgi.sim.clients.queue_features import RECREATE, RETENTION
 from corgi.wire.messages import WireMessage
-from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
+from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Work, WorkReply
 
 POISONED = 67  # one in this many messages always fails
 DEADLY = b"deadly"  # the prefix of values that kill their worker
@@ -75,6 +77,27 @@ def draw(chance: Random, number: int) -> WorkPlan:
     )
 
 
+class AttachedTerms:
+    """The terms in which a process has attached. A newer leader may exist, but does not know the process yet."""
+
+    def __init__(self) -> None:
+        self._topic = 0
+        self._ballots: dict[int, int] = {}  # by partition
+
+    def note(self, request: Work, reply: WorkReply) -> None:
+        """Record an attachment. Like the SDK, ignore the late reply of a deposed leader."""
+        if reply.error or request.topic < self._topic:
+            return
+        if request.topic > self._topic:  # it was created again, and may be in other Paxos groups
+            self._topic = request.topic
+            self._ballots.clear()
+        self._ballots[request.partition] = max(reply.term, self._ballots.get(request.partition, 0))
+
+    def of(self, partition: int) -> Term:
+        ballot = Ballot(self._ballots.get(partition, 0))
+        return Term(ballot_node(ballot), ballot)
+
+
 class QueueWorker:
     """One consumer, across all its restarts. With ``reads`` it reads one queue at a time."""
 
@@ -94,6 +117,7 @@ class QueueWorker:
         self._lives = 0
         self._working: dict[int, Handled] = {}
         self._counted = 0
+        self._terms = AttachedTerms()  # of the present process
 
     # ---- process lifecycle
 
@@ -102,7 +126,8 @@ class QueueWorker:
             return
         self._lives += 1
         self.machine = Machine(self.context, f"{self.name}.{self._lives}", self._work, self._ended)
-        self.machine.saw = self._saw
+        self._terms = AttachedTerms()
+        self.machine.saw = partial(self._saw, self._terms)
         self.topic.machines.append(self.machine)
         if self.plan.semantics != AT_MOST_ONCE:  # at most once, the next message may start as soon as one is delivered
             self.topic.leases.watch(self.machine)
@@ -216,7 +241,7 @@ class QueueWorker:
         self._counted += 1
         number = self._counted
         place = MessageId(plan.group, message.partition, message.offset)
-        term, now = self.topic.term(message.partition), self.world.now
+        term, now = self._terms.of(message.partition), self.world.now
         taken = self.topic.leases.taken_at(machine, message.partition, message.offset)
         self._working[number] = Handled(
             place,
@@ -267,8 +292,10 @@ class QueueWorker:
         self.topic.history.handled.append(work._replace(ended=self.world.now, outcome=outcome))
         return True
 
-    def _saw(self, message: WireMessage, answer: Answer) -> None:
-        """Record when the cluster confirms acknowledgements."""
+    def _saw(self, terms: AttachedTerms, message: WireMessage, answer: Answer) -> None:
+        """Record when the cluster confirms attachments and acknowledgements."""
+        if isinstance(message, Work) and isinstance(answer, WorkReply):
+            terms.note(message, answer)
         if isinstance(message, SettleMessages) and isinstance(answer, SettleMessagesReply) and not answer.error:
             for offset in message.done:
                 place = MessageId(message.group, message.partition, offset)
