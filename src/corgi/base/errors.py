@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Any, Literal, NamedTuple
 
+from corgi.base.quoting import shorten_arguments
+
 Code = Literal[
     "unknown-topic", "unknown-partition", "topic-exists", "invalid-topic-name", "invalid-argument",
     "record-too-large", "corrupt-batch", "offset-out-of-range", "out-of-order-sequence", "producer-fenced",
@@ -275,8 +277,8 @@ class CorgiError(Exception):
         kind = BY_CODE[code]
         self.kind = kind
         self.code: Code = code
-        self.message = message or kind.meaning
-        self.hint = hint or kind.hint
+        self.message = shorten_arguments(message) if message else kind.meaning
+        self.hint = shorten_arguments(hint) if hint else kind.hint
         self.retryable = kind.retryable
         self.in_doubt = code in IN_DOUBT_CODES if in_doubt is None else in_doubt
         super().__init__(code, self.message, self.hint)

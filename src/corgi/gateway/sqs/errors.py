@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from corgi.base.errors import CorgiError
+from corgi.base.quoting import shorten_arguments
 from corgi.gateway.problems import DETAIL_CHARS_MAX, status_of
 
 Name = Literal[
@@ -63,7 +64,7 @@ class SqsError(Exception):
         self.name = name
         self.code = _CODES.get(name, name)
         self.status = _STATUSES.get(name, 400)
-        self.message = message[:DETAIL_CHARS_MAX].encode(errors="replace").decode()
+        self.message = shorten_arguments(message)[:DETAIL_CHARS_MAX].encode(errors="replace").decode()
 
     @property
     def by_sender(self) -> bool:
