@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from corgi.base.errors import CorgiError, write_error
+from corgi.base.errors import CorgiError, error_from_number, write_error
 from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
 from corgi.wire.batch_cancel_messages import CancelBatchJobs
@@ -26,6 +26,12 @@ def after_write() -> Iterator[None]:
         if error.in_doubt or not is_refusal(error):
             raise
         raise write_error(error, in_doubt=True) from error
+
+
+def answer_in_doubt(error: int, text: str) -> tuple[int, str]:
+    """Return the error number and text for a request that may have taken effect, at least in part."""
+    doubt = write_error(error_from_number(error, text), in_doubt=True)
+    return doubt.kind.number, doubt.message
 
 
 def was_refused(command: Future[Any]) -> bool:

@@ -28,6 +28,7 @@ from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.settlement.leasing import Ending, Grant, Leasing, Terms
 from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Worker
+from corgi.broker.service.doubts import answer_in_doubt
 from corgi.broker.service.host import ServiceHost
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Try
@@ -131,7 +132,13 @@ class Receipts:
         flags = [entry for grant in grants for entry in grant.flags]
         renewed = frozenset(durations.keys() - new)
         work.wake_consumers()
-        self._leasing.write(work, Grant(tuple(runs), tuple(leases), renewed, tuple(flags)), holder, then)
+
+        def written(error: int, text: str) -> None:
+            if error and renewed:  # they keep their new time in memory, whereas new leases are taken back
+                error, text = answer_in_doubt(error, text)
+            then(error, text)
+
+        self._leasing.write(work, Grant(tuple(runs), tuple(leases), renewed, tuple(flags)), holder, written)
 
 
 def lacks_history(message: SettleMessages) -> bool:

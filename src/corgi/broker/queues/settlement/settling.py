@@ -31,8 +31,6 @@ from corgi.base.errors import (
     OK,
     UNSETTLED,
     CorgiError,
-    error_from_number,
-    write_error,
 )
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
@@ -53,6 +51,7 @@ from corgi.broker.queues.settlement.settlements import settlement_batch
 from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.doubts import answer_in_doubt
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
@@ -152,7 +151,7 @@ class Settling(Service):
             refused: tuple[int, ...] = (),
             stale: tuple[int, ...] = (),
         ) -> None:
-            error, text = _in_doubt(error, text) if error == NOT_LEADER and has_begun else (error, text)
+            error, text = answer_in_doubt(error, text) if error == NOT_LEADER and has_begun else (error, text)
             self._audit_settlement(client, message, error)
             if not client.closed:
                 text = text or (BY_NUMBER[error].meaning if error else "")
@@ -219,8 +218,8 @@ class Settling(Service):
             if len(outcomes) > len(writes):
                 error, text = next((outcome for outcome in outcomes if outcome[0]), (OK, ""))
                 succeeded = [number for number, _ in outcomes].count(OK) - (not ordinary.done and not ordinary.again)
-                if error and (succeeded > 0 or message.extended):  # a lease is extended before it is written
-                    error, text = _in_doubt(error, text)
+                if error and succeeded > 0:
+                    error, text = answer_in_doubt(error, text)
                 if message.dead and not error:
                     if part.ended:
                         reply(NOT_LEADER)
@@ -509,12 +508,6 @@ def _tracebacks(message: SettleMessages) -> RetryTracebacks:
     """Return the tracebacks of the retries that remain in a request."""
     tracebacks = tracebacks_by_offset(message.retry_tracebacks)
     return group_tracebacks([(offset, tracebacks.get(offset, "")) for offset, _ in message.again])
-
-
-def _in_doubt(error: int, text: str) -> tuple[int, str]:
-    """Return the error of a settlement that may be stored, at least in part (``service.doubts``)."""
-    doubt = write_error(error_from_number(error, text), in_doubt=True)
-    return doubt.kind.number, doubt.message
 
 
 def _last_offset(message: SettleMessages) -> int:
