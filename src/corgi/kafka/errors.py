@@ -207,6 +207,7 @@ share_code_of = _mapping(
         "unknown-member": Code.SHARE_SESSION_NOT_FOUND,
         "generation-over": Code.INVALID_SHARE_SESSION_EPOCH,
         "too-many-subscriptions": Code.SHARE_SESSION_LIMIT_REACHED,
+        "too-many-groups": Code.POLICY_VIOLATION,
         "not-delivered": Code.INVALID_RECORD_STATE,
     },
 )

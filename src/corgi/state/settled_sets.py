@@ -236,10 +236,14 @@ class SettledSets:
             self.changed.reopened.append((key, settlement.reopened))
         return after._replace(tries=after.tries.updated(locks)) if locks else after
 
+    def is_full(self, key: SettledKey, level: Level) -> bool:
+        """Return whether the partition of ``key`` has no space for another settled set."""
+        return len(self.by_partition.get((key.topic, key.partition), ())) >= sets_max(level)
+
     def _create(
         self, key: SettledKey, settlement: Settlement, log: PartitionLog, level: Level, elapsed_ms: int
     ) -> Settled:
-        if len(self.by_partition.get((key.topic, key.partition), ())) >= sets_max(level):
+        if self.is_full(key, level):
             raise CorgiError("overloaded", f"a partition can have at most {sets_max(level)} consumer groups")
         if log.filters:
             self.changed.refilter(log)

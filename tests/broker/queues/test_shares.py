@@ -23,6 +23,9 @@ from corgi.broker.queues.shares.sessions import (
     ShareRequest,
 )
 from corgi.broker.service.group_settings import LOCK
+from corgi.kafka.errors import Code
+from corgi.kafka.share import codes_of
+from corgi.state import settled_sets
 from corgi.wire.queue_messages import ControlQueues
 from fake_connection import Connection
 
@@ -44,6 +47,15 @@ def test_members_get_one_message_per_queue_until_they_acknowledge(inbox: ShareCl
     assert (one.ask({0: ACCEPT, 4: ACCEPT}), one.has) == ("", {2: 1, 1: 1})
     assert (one.ask({2: ACCEPT}, fetch=False), two.ask(), two.has) == ("", "", {5: 1})
     assert inbox.left() == [1, 3, 5]
+
+
+def test_group_beyond_the_limit_gets_an_error_that_clients_show(inbox: ShareCluster, monkeypatch) -> None:
+    monkeypatch.setattr(settled_sets, "SETS_MAX", 1)
+    assert Member(inbox, "one").ask() == ""
+    late = Member(inbox, "late", group="other")
+    assert late.ask() == "too-many-groups"
+    assert codes_of(late.answered[0][0])[0] == Code.POLICY_VIOLATION
+    assert Member(inbox, "two").ask() == ""
 
 
 def test_only_members_without_messages_wait_in_a_fetch(inbox: ShareCluster) -> None:

@@ -52,6 +52,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
 from corgi.state.settled import ranges_of
+from corgi.state.settled_sets import sets_max
 from corgi.state.settlement_records import NO_WAIT, SettledKey, Settlement
 
 SESSIONS_MAX = 2_000
@@ -70,6 +71,7 @@ VERDICTS = {
 }
 
 _UNKNOWN_MEMBER = CorgiError("unknown-member").kind.number
+_TOO_MANY_GROUPS = CorgiError("too-many-groups").kind.number
 _NOT_DELIVERED = CorgiError("not-delivered").kind.number
 
 LOOKUP_S = 5.0  # for finding the start of a new group by time
@@ -177,8 +179,12 @@ class Shares(Service):
         def go(partition: Partition) -> None:
             self._led.check_own_group(partition, session.group)
             key = SettledKey(session.group, part.topic, part.partition)
-            settled = self._host.groups[partition.group].machine.settled.find(key)
-            if settled is not None and not settled.unstarted:
+            group = self._host.groups[partition.group]
+            settled = group.machine.settled.find(key)
+            if settled is None and group.machine.settled.is_full(key, group.level):
+                text = f"a partition can have at most {sets_max(group.level)} consumer groups; delete unused ones"
+                refused(_TOO_MANY_GROUPS, text)  # the write would fail as "overloaded", which clients retry silently
+            elif settled is not None and not settled.unstarted:
                 joined(OK, "")
             else:
                 self._find_start(exchange.client, partition, key, partial(begin, partition))
