@@ -49,6 +49,11 @@ def test_client_administers_topics(cluster: ProcessCluster, topic: str, client: 
     }
 
 
+@pytest.mark.parametrize("client", each(["kafkajs"]))
+def test_consumer_continues_after_retention_and_a_reset(cluster: ProcessCluster, topic: str, client: str) -> None:
+    assert run(client, "recover", cluster.kafka, topic, f"group-{topic}") == {"firsts": [5, 5], "resets": [-1, -2]}
+
+
 @pytest.mark.parametrize("client", each(CLIENTS))
 def test_members_share_a_topic_and_survive_a_coordinator_failover(
     cluster: ProcessCluster, topic: str, client: str

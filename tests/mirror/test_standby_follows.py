@@ -3,6 +3,7 @@
 from functools import partial
 
 import pytest
+from aiokafka import AIOKafkaConsumer, TopicPartition
 from mirror_fixture import committed, false_on_error, two_clusters
 from standby_support import NEVER, job_state_of, same, take
 
@@ -89,6 +90,26 @@ async def test_reset_and_deleted_offsets_are_followed(native):
         await world.promote()
         assert await has_no_offsets(world.target, "stopped")
         assert await committed(world.target, "moved") == {0: 2, 1: 0}
+
+
+@pytest.mark.parametrize("native", [True, False])
+async def test_negative_offset_is_copied_as_no_offset(native):
+    async def commit(broker, group, offset):
+        async with AIOKafkaConsumer(bootstrap_servers=broker.kafka_servers, group_id=group) as consumer:
+            consumer.assign([TopicPartition("t", 0)])
+            await consumer.commit({TopicPartition("t", 0): offset})
+
+    async with two_clusters(native=native) as world:
+        await world.source.topics.create("t", partitions=1)
+        await world.fill("t", 3)
+        await world.commit("g", 2)
+        async with world.mirror():
+            await world.has_offsets("g", {0: 2})
+            await commit(world.source_broker, "g", -2)
+            await eventually(partial(has_no_offsets, world.target, "g"))
+            await commit(world.target_broker, "g", -2)
+            await world.commit("g", 1)
+            await world.has_offsets("g", {0: 1})
 
 
 async def test_deleted_topic_keeps_its_copy_and_offsets_unless_deletions_are_followed(world):

@@ -73,7 +73,7 @@ def test_guard_and_claim_compare_both_epoch_and_member() -> None:
 
 def test_locked_cursor_cannot_be_guarded_or_deleted() -> None:
     found = Cursors()
-    found.hold(KEY, 7)
+    found.hold(KEY, 7, Cursor())
     assert code_of(found.judge, CursorGuard(*KEY, 0, "", 0, 1, ())) == "transaction-in-progress"
     assert code_of(found.stage, CheckpointKey(1, *KEY), None, {}, 0) == "transaction-in-progress"
     assert code_of(found.own, KEY._replace(slice=1), 1, "m") == "ok"

@@ -84,7 +84,7 @@ def test_the_fingerprint_sees_every_part_of_the_state() -> None:
     machine = driver.machine
     log = machine.partitions[TOPIC, 3]
     seen = {fingerprint(machine)}
-    machine.cursors.release(KEY)
+    machine.cursors.release(KEY, PID)
     seen.add(fingerprint(machine))
     machine.transactions.running.clear()
     seen.add(fingerprint(machine))

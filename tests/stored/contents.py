@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 from contextlib import closing
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 
@@ -732,6 +733,38 @@ async def _check_partitioned_topic(mq, topic):
     assert b"2.8-IV1" in await _config_request(32, 1, 2, topic, struct.pack(">i?", -1, False))
 
 
+async def _write_kafka_offsets(mq, name):
+    """Stage an offset in a transaction that stays open, and supersede it by a plain commit of -2."""
+    await mq.topics.create(name, partitions=1)
+    text = len(name).to_bytes(2) + name.encode()
+    producer = struct.pack(">qh", *await _init_kafka_producer(name, -1, -1))
+
+    def offsets(offset):
+        return b"\0\0\0\1" + text + struct.pack(">iiqh", 1, 0, offset, 0)
+
+    add_offsets, stage = text + producer + text, text + text + producer + offsets(5)
+    commit = text + struct.pack(">ihq", -1, 0, -1) + offsets(-2)
+    for key, version, body in ((25, 0, add_offsets), (28, 0, stage), (8, 2, commit)):
+        await eventually(partial(_kafka_response_ends_with, key, version, body, b"\0\0"))
+
+
+async def _check_kafka_offsets(mq, name):
+    text = len(name).to_bytes(2) + name.encode()
+    fetch = text + b"\0\0\0\1" + text + struct.pack(">ii", 1, 0)
+    await eventually(partial(_kafka_response_ends_with, 9, 1, fetch, struct.pack(">qhh", -2, 0, 0)))
+    assert [unit.checkpoint for unit in (await mq.groups.describe(name)).units] == [-1]
+
+
+async def _kafka_response_ends_with(key, version, body, ending):
+    request = struct.pack(">hhih", key, version, 1, 0) + body
+    reader, writer = await asyncio.open_connection(*_kafka_address)
+    with closing(writer):
+        writer.write(len(request).to_bytes(4) + request)
+        async with asyncio.timeout(PATIENCE_S):
+            size = int.from_bytes(await reader.readexactly(4))
+            return (await reader.readexactly(size)).endswith(ending)
+
+
 async def _write_group_with_member(mq, name):
     """Write records with a shared subscription, and the times of a commit and of the member's departure."""
     await mq.topics.create(name, partitions=1)
@@ -748,12 +781,14 @@ async def _check_group_with_member(mq, name):
 async def write_level_9(mq, prefix):
     await _write_group_with_member(mq, f"{prefix}-left")
     await _write_partitioned_topic(mq, f"{prefix}-crc32")
+    await _write_kafka_offsets(mq, f"{prefix}-kafka-offsets")
     await mq.nodes.configure(transactional_id_expiry_ms=3_600 * 86_400_000)
 
 
 async def check_level_9(mq, prefix):
     await _check_group_with_member(mq, f"{prefix}-left")
     await _check_partitioned_topic(mq, f"{prefix}-crc32")
+    await _check_kafka_offsets(mq, f"{prefix}-kafka-offsets")
     assert (await mq.nodes.settings())["transactional_id_expiry_ms"] == 3_600 * 86_400_000
 
 

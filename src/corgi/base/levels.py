@@ -138,6 +138,8 @@ PARTITIONERS = Level(9)  # a topic can have a partitioner
 DECLARED_SETTINGS = Level(9)  # a topic records how its settings were declared, for Kafka's DescribeConfigs
 MANY_GROUPS = Level(9)  # a partition has more cursors and settled sets, and a consumer group a larger record
 IDLE_GROUPS = Level(9)  # a Paxos group records when each consumer group was last used, and a deletion stops commits
+KAFKA_OFFSETS = Level(9)  # a Kafka client may commit a negative offset, and its transactions lock out no other
+WIDE_TRANSACTIONS = Level(9)  # a transaction has more partitions in one Paxos group
 SHARED_SUBSCRIPTIONS = Level(9)  # a consumer group's record has each distinct subscription once
 TRUE_REFUSALS = Level(9)  # a client can rely on "spool-full" to mean that nothing was written
 

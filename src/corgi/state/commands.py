@@ -151,6 +151,7 @@ class Owner(msgspec.Struct, frozen=True, array_like=True, gc=False):
     owner_epoch: Annotated[int, Meta(ge=1, le=2**63 - 1)]
     member: Annotated[str, Meta(max_length=249)]
     term: CoordinatorTerm | None = None  # since levels.FENCED_TRANSFERS
+    beside_pending: bool = False  # pending offsets do not delay the transfer; since levels.KAFKA_OFFSETS
 
 
 class RecordGuard(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -273,8 +274,11 @@ def encode_coordinator_term(term: CoordinatorTerm) -> bytes:
 
 
 def encode_owner(owner: Owner) -> bytes:
-    """Encode a transfer. One without a term has the format of the older feature levels."""
-    return _encode(owner if owner.term is not None else msgspec.structs.astuple(owner)[:-1])
+    """Encode a transfer. Unused fields at the end are omitted, which gives the format of the older feature levels."""
+    if owner.beside_pending:
+        return _encode(owner)
+    unused = 2 if owner.term is None else 1
+    return _encode(msgspec.structs.astuple(owner)[:-unused])
 
 
 def decode_epoch(body: Buffer) -> Epoch | None:

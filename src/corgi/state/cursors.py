@@ -5,6 +5,10 @@ not shared by key has only slice 0. An OWNER command assigns a cursor to a membe
 checkpoint is a record in `__checkpoints` that names the owner epoch and the member, which fences previous owners. Epoch
 0 has no owner, and is used by consumers that are not group members.
 
+An open transaction **locks** a cursor in which it has staged a checkpoint. The checkpoint of a Kafka producer is only
+**pending** (ADR 85): that stops native clients as a lock does, but Kafka clients may still commit, stage and take over.
+Each commit and each pending offset gets the next version, and the highest committed version wins.
+
 Invariant: a cursor's owner epoch never decreases, and its checkpoint decreases only by a reset.
 """
 
@@ -36,6 +40,7 @@ CURSORS_MAX = 100_000  # per partition, over all consumer groups and slices
 LEVEL_8_CURSORS_MAX = 10_000
 NO_CHECKPOINT = Offset(-1)
 NO_HOLDER = -1
+PENDING = -1  # the owner epoch of a pending offset, which leaves the owner as it is
 ANYWHERE = Offset(2**63 - 1)
 NO_LEADER_EPOCH = -1
 _KEY_KIND = 1
@@ -57,9 +62,10 @@ class Cursor(NamedTuple):
     """A consumer group's position in one slice of a partition.
 
     Attributes:
-        offset: The next record to handle, or -1 before the first checkpoint.
+        offset: The next record to handle, or -1 before the first checkpoint. A Kafka client may commit any negative
+            number, which also means that there is no checkpoint.
         ranges: The completed ranges above ``offset``.
-        version: The number of checkpoints so far.
+        version: Increases with each checkpoint, by one for a native client.
         log_time_ms: The log time of the last checkpoint.
         leader_epoch: The epoch of the last handled record, as reported by the client (KIP-320). It is only stored.
     """
@@ -73,10 +79,15 @@ class Cursor(NamedTuple):
     log_time_ms: int = 0
     leader_epoch: int = NO_LEADER_EPOCH
 
+    def without_negative_commit(self) -> Cursor:
+        """Return the cursor as it is shown outside Kafka's protocol."""
+        return self if self.offset >= 0 else Cursor(self.owner_epoch, self.member, self.version)
+
 
 NEW = Cursor()
 
 ReportedEpoch = Annotated[int, Meta(ge=-1, le=2**31 - 1)]
+CommittedOffset = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 _Text = Annotated[str, Meta(max_length=NAME_MAX)]
 
 
@@ -93,12 +104,13 @@ class CheckpointKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class CheckpointRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The value of a record in `__checkpoints`. A null value deletes the cursor.
 
-    ``reset`` lets the offset decrease. ``beyond`` lets it exceed the end of the partition, as Kafka clients expect.
+    ``reset`` lets the offset decrease. ``beyond`` marks a Kafka client's commit: it may exceed the end of the
+    partition, and from feature level 9 it may be negative and ignores pending offsets.
     """
 
     owner_epoch: Natural
     member: _Text
-    offset: Natural
+    offset: CommittedOffset
     ranges: tuple[tuple[Natural, Natural], ...] = ()
     metadata: Annotated[str, Meta(max_length=METADATA_MAX)] = ""
     reset: bool = False
@@ -126,11 +138,12 @@ class Cursors:
     ``committed_ms`` has the elapsed time of each consumer group's last commit, from feature level 9 on.
     """
 
-    __slots__ = ("_by_group", "_locked", "by_partition", "committed_ms", "coordinators")
+    __slots__ = ("_by_group", "_locked", "_pending", "by_partition", "committed_ms", "coordinators")
 
     def __init__(self) -> None:
         self._by_group: dict[str, dict[tuple[TopicId, int, int], None]] = {}  # each consumer group's cursors
         self._locked: dict[CursorKey, int] = {}  # the producer whose open transaction has locked each cursor
+        self._pending: dict[CursorKey, dict[int, int]] = {}  # the versions of pending offsets, by producer
         self.by_partition: ByPartition = {}
         self.committed_ms: dict[str, int] = {}
         self.coordinators = Coordinators()
@@ -167,6 +180,8 @@ class Cursors:
                 self._unindex(group, (topic, partition, number))
         for key in [key for key in self._locked if (key.topic, key.partition) in partitions]:
             del self._locked[key]
+        for key in [key for key in self._pending if (key.topic, key.partition) in partitions]:
+            del self._pending[key]
 
     def _unindex(self, group: str, unit: tuple[TopicId, int, int]) -> None:
         """Remove a deleted cursor from its consumer group's index."""
@@ -211,7 +226,15 @@ class Cursors:
 
     # -- rules ----------------------------------------------------------------------------------------------------
 
-    def own(self, key: CursorKey, owner_epoch: int, member: str, level: Level = levels.NEWEST) -> None:
+    def own(
+        self,
+        key: CursorKey,
+        owner_epoch: int,
+        member: str,
+        level: Level = levels.NEWEST,
+        *,
+        beside_pending: bool = False,
+    ) -> None:
         """Assign the cursor to ``member``, or to no one if that is empty.
 
         Raises "consumer-fenced" unless the epoch is higher, or equal with the same member. Also raises at the limit.
@@ -221,7 +244,7 @@ class Cursors:
             return
         if owner_epoch <= cursor.owner_epoch:
             raise CorgiError("consumer-fenced", f"owner epoch {owner_epoch} is not above {cursor.owner_epoch}")
-        self._check_free(key)
+        self._check_free(key, beside_pending=beside_pending)
         self._check_capacity(key, level)
         self.put(key, cursor._replace(owner_epoch=owner_epoch, member=member))
 
@@ -239,14 +262,19 @@ class Cursors:
         """
         key, record = decode_checkpoint(record_key, value)
         if record is None:
-            self._check_free(key)
+            self._check_free(key, beside_pending=True)
             if self.get(key).member:
                 raise CorgiError("consumer-fenced", "the cursor cannot be deleted while a member owns it")
             return key, None
+        is_kafka = record.beyond and level >= levels.KAFKA_OFFSETS
+        if record.offset < 0 and (record.ranges or not is_kafka):
+            raise CorgiError("invalid-argument", "a record of __checkpoints does not decode")
         log = partitions.get((key.topic, key.partition))
         end = None if log is None else end_for(log, beyond=record.beyond, level=level)
         owner, checkpoint = (record.owner_epoch, record.member), (record.offset, record.ranges, record.metadata)
-        cursor = self.move(key, owner, checkpoint, end, log_time_ms, reset=record.reset, level=level)
+        cursor = self.move(
+            key, owner, checkpoint, end, log_time_ms, reset=record.reset, beside_pending=is_kafka, level=level
+        )
         return key, cursor if record.leader_epoch < 0 else cursor._replace(leader_epoch=record.leader_epoch)
 
     def move(
@@ -259,12 +287,14 @@ class Cursors:
         *,
         reset: bool = False,
         holder: int = NO_HOLDER,
+        beside_pending: bool = False,
         level: Level = levels.NEWEST,
     ) -> Cursor:
         """Return the cursor with a new checkpoint, or raise CorgiError if that is not allowed.
 
         ``checkpoint`` is the offset, ranges and metadata. ``end`` is the partition's end, or None if it is closed.
-        ``holder`` is the producer whose lock on the cursor does not prevent the move.
+        ``holder`` is the producer whose lock on the cursor does not prevent the move. With ``beside_pending``, pending
+        offsets do not prevent it either, and it supersedes them.
         """
         cursor = self.get(key)
         offset, ranges, metadata = checkpoint
@@ -272,7 +302,7 @@ class Cursors:
             raise CorgiError("consumer-fenced", f"{owner[1]!r} with owner epoch {owner[0]} no longer owns the cursor")
         if end is None:
             raise CorgiError("partition-not-open")
-        self._check_free(key, holder)
+        self._check_free(key, holder, beside_pending=beside_pending)
         last = ranges[-1][1] if ranges else offset
         if last > end:
             raise CorgiError("offset-out-of-range", f"the checkpoint at {last} is past the end of the partition, {end}")
@@ -280,22 +310,46 @@ class Cursors:
             raise CorgiError("checkpoint-moved", f"the checkpoint is already at {cursor.offset}, past {offset}")
         self._check_capacity(key, level)
         epoch, member = owner
-        moved = (epoch, member, cursor.version + 1, offset, ranges, metadata, log_time_ms, NO_LEADER_EPOCH)
+        version = max(cursor.version, *self._pending[key].values()) if key in self._pending else cursor.version
+        moved = (epoch, member, version + 1, offset, ranges, metadata, log_time_ms, NO_LEADER_EPOCH)
         return new(Cursor, moved)
 
-    def hold(self, key: CursorKey, producer_id: int) -> None:
-        """Lock the cursor for an open transaction. Until it ends, no one else can move or reassign the cursor."""
-        self._locked[key] = producer_id
+    def hold(self, key: CursorKey, producer_id: int, staged: Cursor) -> None:
+        """Register a checkpoint that an open transaction has staged, in place of its earlier one."""
+        self.release(key, producer_id)
+        if staged.owner_epoch != PENDING:
+            self._locked[key] = producer_id
+            return
+        self._pending.setdefault(key, {})[producer_id] = staged.version
+        self.put(key, self.get(key))  # the consumer group now exists, and the cursor counts against the limit
 
-    def release(self, key: CursorKey) -> None:
-        self._locked.pop(key, None)
+    def release(self, key: CursorKey, producer_id: int) -> None:
+        """Forget the checkpoint that a producer has staged, if any."""
+        if self._locked.get(key) == producer_id:
+            del self._locked[key]
+        pending = self._pending.get(key, {})
+        if pending.pop(producer_id, None) is not None and not pending:
+            del self._pending[key]
+
+    def commit_staged(self, key: CursorKey, staged: Cursor) -> None:
+        """Apply the checkpoint of a committed transaction, unless it was pending and a later one has been committed."""
+        cursor = self.get(key)
+        if staged.owner_epoch != PENDING:
+            self.put(key, staged)
+        elif staged.version > cursor.version:
+            self.put(key, staged._replace(owner_epoch=cursor.owner_epoch, member=cursor.member))
 
     def is_locked(self, key: CursorKey) -> bool:
-        """Return whether an open transaction has locked the cursor."""
-        return key in self._locked
+        """Return whether an open transaction has locked the cursor, or has a pending offset in it."""
+        return key in self._locked or key in self._pending
 
-    def _check_free(self, key: CursorKey, holder: int = NO_HOLDER) -> None:
-        if self._locked and self._locked.get(key, holder) != holder:
+    def pending_producers(self, key: CursorKey) -> list[int]:
+        """Return the producers that have a pending offset in the cursor. A locked cursor has none."""
+        return sorted(self._pending.get(key, ()))
+
+    def _check_free(self, key: CursorKey, holder: int = NO_HOLDER, *, beside_pending: bool = False) -> None:
+        is_locked = self._locked and self._locked.get(key, holder) != holder
+        if is_locked or (not beside_pending and key in self._pending):
             raise CorgiError("transaction-in-progress", "an open transaction has locked this checkpoint")
 
     def judge(self, guard: CursorGuard) -> bool:

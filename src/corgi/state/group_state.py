@@ -522,6 +522,7 @@ class GroupState:
             self.consumer_groups.check_may_commit(key.group, self.level)
         before, committed_before_ms = cursors.find(key), cursors.committed_ms.get(key.group)
         cursors.put(key, cursor)
+        dropped = self.transactions.drop_pending(key, cursors) if cursor is None else None
         if cursor is not None and self.level >= levels.IDLE_GROUPS:
             cursors.committed_ms[key.group] = self.elapsed_ms
         mirror = None if log is None else log.mirror
@@ -531,6 +532,8 @@ class GroupState:
 
         def undo() -> None:
             cursors.put(key, before)
+            if dropped:
+                self.transactions.restore_pending(key, dropped, cursors)
             if log is not None:
                 log.mirror = mirror
             set_times(cursors.committed_ms, {key.group: committed_before_ms})

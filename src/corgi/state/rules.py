@@ -428,7 +428,7 @@ def _owner(state: GroupState, body: Buffer) -> Verdict:
     if coordinators.refuses(wanted.group, wanted.term):
         return _DEPOSED_COORDINATOR
     try:
-        state.cursors.own(key, wanted.owner_epoch, wanted.member, state.level)
+        state.cursors.own(key, wanted.owner_epoch, wanted.member, state.level, beside_pending=wanted.beside_pending)
     except CorgiError as error:
         return error.kind.number, error.message
     if wanted.term is not None and state.level >= levels.FENCED_TRANSFERS:

@@ -28,11 +28,14 @@ from corgi.base.batch import (
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
+from corgi.base.levels import Level
 from corgi.base.records import encode_batch, sign
 from corgi.state.commands import Natural, Unsigned32
 from corgi.state.cursors import (
     METADATA_MAX,
     NO_LEADER_EPOCH,
+    PENDING,
+    CommittedOffset,
     Cursor,
     CursorKey,
     ReportedEpoch,
@@ -48,7 +51,7 @@ if TYPE_CHECKING:
     from corgi.state.transactions import Fence
 
 EPOCH_MAX = 2**15 - 1  # a producer epoch is a signed 16-bit number
-CHECKPOINTS_MAX = 1_000  # per transaction
+CHECKPOINTS_MAX = 1_000  # checkpoints per command, and acknowledgements per transaction
 _LENGTH = struct.Struct(">I")
 _CONTROL_KEY = struct.Struct(">hh")  # version 0, type: 0 abort, 1 commit
 _CONTROL_VALUE = struct.Struct(">hi")  # version 0, coordinator epoch
@@ -56,6 +59,7 @@ _CONTROL = ATTRIBUTE_TRANSACTIONAL | ATTRIBUTE_CONTROL
 
 Verdict = tuple[int, str]
 _DONE: Verdict = (errors.OK, "")
+_MALFORMED_OPEN: Verdict = (errors.INVALID_ARGUMENT, "the command that opens a transaction does not decode")
 
 _Epoch = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
 
@@ -74,12 +78,16 @@ class StagedCheckpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     owner_epoch: Natural
     member: Annotated[str, Meta(max_length=249)]
     version: Annotated[int, Meta(ge=-1, le=2**63 - 1)]
-    offset: Natural
+    offset: CommittedOffset
     ranges: tuple[tuple[Natural, Natural], ...] = ()
     metadata: Annotated[str, Meta(max_length=METADATA_MAX)] = ""
     reset: bool = False
     leader_epoch: ReportedEpoch = NO_LEADER_EPOCH
     beyond: bool = False
+
+    def is_pending(self, level: Level) -> bool:
+        """Return whether this is a Kafka producer's offset, which locks out no Kafka client and may be negative."""
+        return self.beyond and self.version == -1 and not self.ranges and level >= levels.KAFKA_OFFSETS
 
 
 class TransactionOpen(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -165,13 +173,15 @@ def apply_open(state: GroupState, body: Buffer) -> Verdict:
     try:
         wanted = _open(body)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        return errors.INVALID_ARGUMENT, "the command that opens a transaction does not decode"
+        return _MALFORMED_OPEN
+    if any(one.offset < 0 and not one.is_pending(state.level) for one in wanted.checkpoints):
+        return _MALFORMED_OPEN
     partitions = [(TopicId(topic), partition) for topic, partition in wanted.partitions]
     try:
         fence = state.transactions.fences.get(wanted.producer_id)
         known = fence.parts if fence is not None and fence.number == wanted.number else {}
         new = sum(partition not in known for partition in set(partitions))
-        state.transactions.check_open(wanted.producer_id, wanted.epoch, wanted.number, new)
+        state.transactions.check_open(wanted.producer_id, wanted.epoch, wanted.number, new, state.level)
         if any(partition not in state.partitions for partition in partitions):
             return errors.PARTITION_NOT_OPEN, ""
         if any(state.partitions[partition].mirror is not None for partition in partitions):
@@ -187,6 +197,9 @@ def apply_open(state: GroupState, body: Buffer) -> Verdict:
     state.transactions.open(
         wanted.producer_id, wanted.epoch, wanted.number, partitions, staged.items(), state.cursors, state.elapsed_ms
     )
+    for key, cursor in staged.items():
+        if cursor.owner_epoch == PENDING:  # it may have created the consumer group
+            state.cursors.committed_ms[key.group] = state.elapsed_ms
     state.queue_transactions.stage(wanted.producer_id, acknowledgements)
     return _DONE
 
@@ -236,6 +249,7 @@ def _stage(state: GroupState, producer_id: int, wanted: StagedCheckpoint) -> tup
     cursor = state.cursors.get(key)
     if wanted.version not in (-1, cursor.version):
         raise CorgiError("checkpoint-moved", f"the checkpoint has version {cursor.version}, not {wanted.version}")
+    is_pending = wanted.is_pending(state.level)
     moved = state.cursors.move(
         key,
         (wanted.owner_epoch, wanted.member),
@@ -244,8 +258,11 @@ def _stage(state: GroupState, producer_id: int, wanted: StagedCheckpoint) -> tup
         state.log_time_ms,
         reset=wanted.reset,
         holder=producer_id,
+        beside_pending=is_pending,
         level=state.level,
     )
+    if is_pending:
+        moved = moved._replace(owner_epoch=PENDING, member="")
     return key, moved if wanted.leader_epoch < 0 else moved._replace(leader_epoch=wanted.leader_epoch)
 
 
@@ -284,9 +301,9 @@ def apply_marker(state: GroupState, value: Buffer, at: int, end: int) -> Verdict
         _append_markers(state, fence, wanted, batch_at, end - batch_at, header.max_timestamp)
         state.queue_transactions.end(state.settled, wanted.producer_id, commit=wanted.commit)
         for cursor_key, cursor in fence.staged.items():
-            state.cursors.release(cursor_key)
+            state.cursors.release(cursor_key, wanted.producer_id)
             if wanted.commit and (cursor_key.topic, cursor_key.partition) in state.partitions:
-                state.cursors.put(cursor_key, cursor._replace(log_time_ms=state.log_time_ms))
+                state.cursors.commit_staged(cursor_key, cursor._replace(log_time_ms=state.log_time_ms))
                 if state.level >= levels.IDLE_GROUPS:
                     state.cursors.committed_ms[cursor_key.group] = state.elapsed_ms
     state.transactions.end(wanted.producer_id, wanted.epoch, wanted.number, state.elapsed_ms)

@@ -2,7 +2,7 @@
 
 Data is appended immediately, with the transactional bit, and a control batch in each partition ends it (KIP-98). Until
 then the partition's last stable offset stays at the transaction's first batch. A checkpoint is staged when the
-transaction is opened here. That locks its cursor, so the commit cannot fail.
+transaction is opened here. That locks its cursor, or makes the offset pending (``cursors``), so the commit cannot fail.
 
 A producer's **fence** is its newest epoch and transaction number. An open request that arrives after its transaction
 has ended is refused, which closes the gap described in KIP-890. An epoch below the fence belongs to a zombie.
@@ -15,14 +15,17 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
+from corgi.base.levels import Level
 from corgi.state.cursors import Cursor, CursorKey, Cursors
 from corgi.state.index import PartitionLog
 from corgi.state.partition_transactions import PartitionTransactions
 
 OPEN_MAX = 10_000  # open transactions per Paxos group
-PARTITIONS_MAX = 1_000  # per transaction
+PARTITIONS_MAX = 10_000  # per transaction and Paxos group; one command appends the markers to all of them
+LEVEL_8_PARTITIONS_MAX = 1_000
 NOTHING_YET = Offset(-1)
 
 Partition = tuple[TopicId, int]
@@ -65,7 +68,7 @@ class Transactions:
 
     # -- rules ----------------------------------------------------------------------------------------------------
 
-    def check_open(self, producer_id: int, epoch: int, number: int, parts: int) -> None:
+    def check_open(self, producer_id: int, epoch: int, number: int, parts: int, level: Level) -> None:
         """Raise CorgiError unless this transaction may be opened here, or extended by ``parts`` partitions."""
         fence = self.fences.get(producer_id)
         if fence is not None:
@@ -77,8 +80,9 @@ class Transactions:
                 raise CorgiError("transaction-in-progress", f"transaction {fence.number} has not ended here yet")
             if number == fence.number:
                 parts += len(fence.parts)
-        if parts > PARTITIONS_MAX:
-            raise CorgiError("invalid-argument", f"a transaction has at most {PARTITIONS_MAX} partitions")
+        limit = PARTITIONS_MAX if level >= levels.WIDE_TRANSACTIONS else LEVEL_8_PARTITIONS_MAX
+        if parts > limit:
+            raise CorgiError("invalid-argument", f"a transaction has at most {limit} partitions in one Paxos group")
         if (fence is None or not fence.open) and len(self.running) >= OPEN_MAX:
             raise CorgiError("overloaded", f"{OPEN_MAX} transactions are open in this Paxos group")
 
@@ -102,7 +106,21 @@ class Transactions:
             fence.parts.setdefault(partition, NOTHING_YET)
         for key, cursor in staged:
             fence.staged[key] = cursor
-            cursors.hold(key, producer_id)
+            cursors.hold(key, producer_id, cursor)
+
+    def drop_pending(self, key: CursorKey, cursors: Cursors) -> dict[int, Cursor]:
+        """Remove the pending offsets of a deleted cursor from their transactions, and return them by producer."""
+        dropped = {}
+        for producer_id in cursors.pending_producers(key):
+            dropped[producer_id] = self.running[producer_id].staged.pop(key)
+            cursors.release(key, producer_id)
+        return dropped
+
+    def restore_pending(self, key: CursorKey, dropped: Mapping[int, Cursor], cursors: Cursors) -> None:
+        """Undo ``drop_pending``."""
+        for producer_id, cursor in dropped.items():
+            self.running[producer_id].staged[key] = cursor
+            cursors.hold(key, producer_id, cursor)
 
     def admits(self, producer_id: int, epoch: int, log: PartitionLog) -> str:
         """Return "" if a transactional batch may be appended, or else the error code."""
@@ -203,8 +221,8 @@ class Transactions:
         for producer_id, fence in self.running.items():
             # Snapshots of release 0.1.0 may have staged checkpoints for closed partitions.
             fence.staged = {key: to for key, to in fence.staged.items() if (key.topic, key.partition) in partitions}
-            for key in fence.staged:
-                cursors.hold(key, producer_id)
+            for key, cursor in fence.staged.items():
+                cursors.hold(key, producer_id, cursor)
 
     # -- snapshots ------------------------------------------------------------------------------------------------
 

@@ -168,9 +168,9 @@ def test_partitions_are_transferred_for_their_assignees(world: ClassicFixture) -
 def test_commit_keeps_its_metadata_and_may_move_backwards(world: ClassicFixture) -> None:
     leader, _, generation = world.stable()
     assert world.commit(leader, generation, 0, 7, "here", 3) == ""
-    assert world.fetch() == {0: Found(7, 3, "here", False)}
+    assert world.fetch() == {0: Found(7, 3, "here", False, is_committed=True)}
     assert world.commit(leader, generation, 0, 2) == ""
-    assert world.fetch() == {0: Found(2, -1, "", False)}
+    assert world.fetch() == {0: Found(2, -1, "", False, is_committed=True)}
     assert world.commit(leader, generation, 0, 11) == "offset-out-of-range"
     assert world.commit(leader, generation, 0, 2, "x" * 5_000) == "metadata-too-large"
 
@@ -192,7 +192,7 @@ def test_commits_of_old_generations_and_unknown_members_are_refused(world: Class
 
 def test_empty_group_accepts_commits_resets_and_deletion(world: ClassicFixture) -> None:
     assert world.commit("", -1, 0, 6, "m") == ""
-    assert world.fetch() == {0: Found(6, -1, "m", False)}
+    assert world.fetch() == {0: Found(6, -1, "m", False, is_committed=True)}
     leader, other, generation = world.stable()
     assert code(world.call(g.ResetGroup(GROUP, ((world.topic, 0, 1),))).error) == "group-not-empty"
     assert code(world.call(g.DeleteGroup(GROUP)).error) == "group-not-empty"

@@ -184,9 +184,9 @@ def pause_before(monkeypatch: pytest.MonkeyPatch, step: str) -> Future[None]:
     resumed: Future[None] = Future()
     original = getattr(GroupDeletions, step)
 
-    async def paused(*arguments: object) -> None:
+    async def paused(*arguments: object, **options: object) -> None:
         await resumed
-        await original(*arguments)
+        await original(*arguments, **options)
 
     monkeypatch.setattr(GroupDeletions, step, paused)
     return resumed

@@ -113,8 +113,11 @@ class GroupChanges:
         await self._forget(term, name, version, SUBMIT_TIMEOUT_S)
         return True
 
-    def check_deletable(self, name: str, places: GroupProgress) -> None:
-        """Raise "group-not-empty", "unsettled", or the error with which a partition would refuse ``erase``."""
+    def check_deletable(self, name: str, places: GroupProgress, *, drops_pending: bool = False) -> None:
+        """Raise "group-not-empty", "unsettled", or the error with which a partition would refuse ``erase``.
+
+        Without ``drops_pending``, a pending offset raises "transaction-in-progress", as a lock does.
+        """
         group = self._coordinator.find(name)
         term = self._terms.of(name)
         self._shares.check_empty(name)
@@ -127,7 +130,7 @@ class GroupChanges:
         self._check_not_frozen([key.topic for _, key in places.settled()])
         self._check_not_frozen([key.topic for _, key, _ in places.cursors()])
         check_no_workers(self._host, name, places.sets.rows)
-        _check_unlocked(places.partitions.all())
+        _check_unlocked(one for one in places.partitions.all() if not (drops_pending and one.is_pending))
         is_unsaved = name in term.saving or (group is not None and group.unsaved)
         if is_unsaved or (coordinated is not None and coordinated.busy):
             raise CorgiError("unsettled", f"the last member of {name!r} has just left")
@@ -263,8 +266,8 @@ class GroupChanges:
 
     def _move(self, term: Term, commands: list[Future[Any]], timeout_s: float, token: str, move: _Move) -> int:
         """Revoke a unit and write its checkpoint, and add both to ``commands``. Return the cost in a step."""
-        key = move.key
-        owner = Owner(key.group, key.topic, key.partition, key.slice, move.owner_epoch, "")
+        key, deletes = move.key, move.record is None
+        owner = Owner(key.group, key.topic, key.partition, key.slice, move.owner_epoch, "", beside_pending=deletes)
         commands.append(self._host.driver.start(term.owners.transfer(move.group, owner, timeout_s)))
         batch = encode_checkpoint(key, move.record, self._host.wall_ms())
         commands.append(self._host.driver.start(self._append_once(move.group, key, batch, timeout_s, token)))

@@ -383,7 +383,9 @@ class Coordinator(Service):
             results.check()
         partitions = {(row.topic, row.partition): row.cursors for row in results.all()}
         return {
-            (topic, partition, slice_): partitions.get((topic, partition), {}).get(slice_, NEW)
+            (topic, partition, slice_): partitions.get((topic, partition), {})
+            .get(slice_, NEW)
+            .without_negative_commit()
             for topic, partition, slice_ in units
             if topic in self._topics.by_id
         }
@@ -482,7 +484,11 @@ class Coordinator(Service):
 
     async def _transfer(self, term: Term, group: ConsumerGroup, transfer: Transfer) -> None:
         topic, partition, slice_ = transfer.unit
-        owner = Owner(group.name, topic, partition, slice_, transfer.owner_epoch, transfer.member)
+        member = group.members.get(transfer.member)
+        is_kafka = member is not None and member.is_kafka  # it waits for pending offsets itself, in OffsetFetch
+        owner = Owner(
+            group.name, topic, partition, slice_, transfer.owner_epoch, transfer.member, beside_pending=is_kafka
+        )
         self._host.count("group_claims")
         number = self._topics.group_of(topic, partition)
         failure = await failure_of(term.owners.transfer(number, owner, SUBMIT_TIMEOUT_S))

@@ -74,17 +74,20 @@ class GroupDeletions:
         self._filters = filters
         self._attended: set[tuple[GroupId, str]] = set()  # the fences on which a coroutine is working
 
-    async def delete(self, name: str, timeout_s: float, condition: Condition | None = None) -> None:
+    async def delete(
+        self, name: str, timeout_s: float, condition: Condition | None = None, *, drops_pending: bool = False
+    ) -> None:
         """Delete a group that has no members, along with its cursors, settled sets and filters.
 
         ``condition`` is checked just before the decision. It needs feature level 9, where fences stop commits.
+        With ``drops_pending``, the offsets in open transactions of Kafka producers are deleted too.
         Raises the errors of ``Coordinator.group`` and ``GroupChanges.check_deletable``, and "outcome-unknown".
         """
         places = await self._coordinator.query_progress(None, name)
         if occupied := [number for number, rows in places.sets.rows.items() if any(one.workers for one in rows)]:
             places.sets.rows.update((await self._progress(name, occupied, timeout_s)).sets.rows)  # they may have left
         self._terms.check_not_fenced(name)
-        self._changes.check_deletable(name, places)
+        self._changes.check_deletable(name, places, drops_pending=drops_pending)
         term = self._terms.begun(name)
         if not self._filters.topics_of(name):
             self._coordinator.group(name, places)
@@ -95,7 +98,8 @@ class GroupDeletions:
             return
         with self._attending(term.group, name):
             fences: Fences = {}
-            failure = await failure_of(self._decide(term, deletion, fences, timeout_s, condition))
+            deciding = self._decide(term, deletion, fences, timeout_s, condition, drops_pending=drops_pending)
+            failure = await failure_of(deciding)
             if failure is not None:
                 await failure_of(self._lift_all(term, name, fences, timeout_s))
                 raise failure
@@ -118,7 +122,14 @@ class GroupDeletions:
         return tuple(sorted(numbers))
 
     async def _decide(
-        self, term: Term, deletion: StoredDeletion, fences: Fences, timeout_s: float, condition: Condition | None
+        self,
+        term: Term,
+        deletion: StoredDeletion,
+        fences: Fences,
+        timeout_s: float,
+        condition: Condition | None,
+        *,
+        drops_pending: bool,
     ) -> None:
         """Take steps 1 and 2, and note each fence in ``fences``."""
         name, key = deletion.group, fence_key(deletion.group)
@@ -132,7 +143,8 @@ class GroupDeletions:
         fences[term.group] = (await self._terms.write(term, key, record, ABSENT, timeout_s)).appends[0].base_offset
         others = [number for number in deletion.paxos_groups if number != term.group]
         await all_done([self._host.driver.start(fence(number)) for number in others])
-        self._changes.check_deletable(name, await self._progress(name, deletion.paxos_groups, timeout_s))
+        places = await self._progress(name, deletion.paxos_groups, timeout_s)
+        self._changes.check_deletable(name, places, drops_pending=drops_pending)
         if condition is not None:
             await condition()
         decision = encode_record(replace(deletion, is_decided=True))

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
@@ -144,7 +145,8 @@ class Owners:
         """
         name = wanted.group
         unit = (TopicId(wanted.topic), wanted.partition, wanted.slice)
-        body = encode_owner(replace(wanted, term=self._fence.term))
+        beside_pending = wanted.beside_pending and self._host.groups[number].level >= levels.KAFKA_OFFSETS
+        body = encode_owner(replace(wanted, term=self._fence.term, beside_pending=beside_pending))
         self._in_flight[name] += 1
         try:
             await write(self._host, number, CommandKind.OWNER, body, timeout_s=timeout_s, fence=Unfenced.GUARDED)

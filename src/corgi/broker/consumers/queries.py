@@ -48,7 +48,8 @@ class CursorsOf(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class PartitionCursors(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An open partition from ``start`` to ``end``, with the group's cursors by slice.
 
-    ``locked`` lists the slices whose cursor is part of an open transaction.
+    ``locked`` lists the slices whose cursor is part of an open transaction. With ``is_pending``, those are all
+    transactions of Kafka producers (``state.cursors``).
     """
 
     group: str
@@ -58,6 +59,7 @@ class PartitionCursors(msgspec.Struct, frozen=True, array_like=True, gc=False):
     end: Offset
     cursors: dict[int, Cursor]
     locked: tuple[int, ...] = ()
+    is_pending: bool = False
 
 
 class SettledIn(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
@@ -179,7 +181,8 @@ def _cursors(group: PaxosGroup, asked: CursorsOf) -> Iterator[PartitionCursors |
         mine = cursors.in_partition(name, topic, partition)
         slices = mine or (0,)  # a transaction can lock a cursor that its commit will create
         locked = tuple([slice_ for slice_ in slices if cursors.is_locked(CursorKey(name, topic, partition, slice_))])
-        yield PartitionCursors(name, topic, partition, log.start, log.end, mine, locked)
+        is_pending = locked == (0,) and bool(cursors.pending_producers(CursorKey(name, topic, partition, 0)))
+        yield PartitionCursors(name, topic, partition, log.start, log.end, mine, locked, is_pending)
 
 
 def _settled(group: PaxosGroup, name: str) -> Iterator[SettledIn | None]:

@@ -226,7 +226,7 @@ class GroupRequests(Service):
             partition = partitions.get(unit[:2])
             if partition is None or not self._router.exists(partition.topic):
                 return
-            cursor = partition.cursors.get(unit[2], NEW)
+            cursor = partition.cursors.get(unit[2], NEW).without_negative_commit()
             infos.append(
                 g.CursorInfo(
                     *unit, cursor.owner_epoch, cursor.member, cursor.version, cursor.offset, cursor.ranges,

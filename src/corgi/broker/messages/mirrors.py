@@ -178,7 +178,8 @@ def _check_batches(message: WriteMirror, payload: memoryview) -> None:
 
 def _info(state: GroupState, log: PartitionLog, mirror: MirrorState, groups: set[str], now_ms: int) -> MirrorInfo:
     cursors, local = [], set()
-    for (group, number), cursor in state.cursors.of_groups(groups, log.topic, log.partition).items():
+    for (group, number), stored in state.cursors.of_groups(groups, log.topic, log.partition).items():
+        cursor = stored.without_negative_commit()
         offset = min(cursor.offset, OFFSET_MAX)
         cursors.append(CopiedCursor(group, number, offset, cursor.ranges, cursor.metadata, cursor.owner_epoch))
         if mirror.copied.get(cursor_name(group, number), 0) != cursor.version:

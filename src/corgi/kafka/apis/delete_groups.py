@@ -44,7 +44,7 @@ async def _delete(call: Call[Request], name: str) -> Deleted:
     if refused:
         return Deleted(name, refused)
     await services.terms.attend(name, call.session)
-    await services.groups.deletions.delete(name, PATIENCE_S)
+    await services.groups.deletions.delete(name, PATIENCE_S, drops_pending=True)
     return Deleted(name, Code.NONE)
 
 

@@ -133,7 +133,7 @@ def _all(call: Call[Request], found: dict[tuple[TopicId, int], Found]) -> list[T
     by_id = call.context.services.router.topics.by_id
     parts: dict[str, list[PartitionOffset]] = {}
     for (topic, partition), one in sorted(found.items()):
-        if one.offset >= 0 and topic in by_id and call.may(Operation.DESCRIBE, Kind.TOPIC, by_id[topic].name):
+        if one.is_committed and topic in by_id and call.may(Operation.DESCRIBE, Kind.TOPIC, by_id[topic].name):
             parts.setdefault(by_id[topic].name, []).append(_partition(call, partition, one, Code.NONE))
     return [TopicOffsets(name, tuple(partitions)) for name, partitions in parts.items()]
 

@@ -2,28 +2,28 @@
 
 It goes to the group's coordinator, which checks the member and generation as for OffsetCommit (from version 3 on; older
 clients do not send them). The offsets are staged in their own Paxos groups, within the open transaction. Until it ends,
-no other client can move them, and a fetch with require_stable reports them as unstable. Without an open transaction the
-result is INVALID_TXN_STATE, so that a late request does not join the next transaction. Version 5 opens the
-transaction instead, as the epoch identifies it (KIP-890).
+they are pending (``state.cursors``), and a fetch with require_stable reports them as unstable. Without an open
+transaction the result is INVALID_TXN_STATE, so that a late request does not join the next transaction. Version 5 opens
+the transaction instead, as the epoch identifies it (KIP-890).
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.errors import BY_CODE, CONSUMER_FENCED, OK, CorgiError
+from corgi.base.errors import BY_CODE, CONSUMER_FENCED, OK
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.classic.commits import MOVES_MAX, Committer
-from corgi.broker.service.waits import error_number_of
+from corgi.broker.consumers.classic.commits import MOVES_MAX, Committer, Entry
+from corgi.broker.service.waits import error_number_of, for_each
 from corgi.broker.transactions.record_checks import OPEN_ONE, OPEN_OR_NEXT
 from corgi.kafka.api import NEVER, Api, Call, bodies
 from corgi.kafka.apis.offset_commit import DoneTopic, results_in_order
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code, group_code_of
 from corgi.kafka.transactional import PATIENCE_MS, code_for_producer
-from corgi.state.cursors import METADATA_MAX
 from corgi.state.transaction_rules import CHECKPOINTS_MAX
 from corgi.wire.transaction_messages import Checkpoint, OpenTransaction
 
@@ -36,6 +36,7 @@ _OF_GROUPS = frozenset(
     BY_CODE[code].number for code in ("consumer-fenced", "transaction-in-progress", "offset-out-of-range")
 )
 _FOR_PRODUCERS = {
+    Code.OFFSET_OUT_OF_RANGE: Code.INVALID_REQUEST,  # a negative offset, below feature level 9
     Code.STALE_MEMBER_EPOCH: Code.ILLEGAL_GENERATION,  # producers do not know member epochs
     # After either code, clients look up the coordinator and retry. kafkajs raises both to the application.
     Code.NOT_COORDINATOR: Code.COORDINATOR_NOT_AVAILABLE,
@@ -73,12 +74,9 @@ class Response(Body, frozen=True):
 async def handle(call: Call[Request]) -> Response:
     """Respond once the offsets are staged."""
     request = call.request
-    if sum(len(topic.partitions) for topic in request.topics) > CHECKPOINTS_MAX:
-        raise CorgiError("invalid-argument", f"a request names at most {CHECKPOINTS_MAX} partitions")
     staging = _Staging(call)
-    for topic in request.topics:
-        for place in topic.partitions:
-            staging.add(topic.name, place)
+    places = [(topic.name, place) for topic in request.topics for place in topic.partitions]
+    await for_each(call.context.node, call.session, places, lambda named: staging.add(*named))
     await staging.stage()
     return Response(0, results_in_order(request.topics, staging.codes))
 
@@ -100,27 +98,37 @@ class _Staging:
         refused = self._refused or self._call.refusal(Operation.READ, Kind.TOPIC, name)
         if refused:
             self.codes[name, place.partition] = refused
-        elif topic is None:
+            return
+        if topic is None:
             self.codes[name, place.partition] = Code.UNKNOWN_TOPIC_OR_PARTITION
-        elif len(place.metadata or "") > METADATA_MAX:
-            self.codes[name, place.partition] = Code.OFFSET_METADATA_TOO_LARGE
-        elif place.offset < 0:
-            self.codes[name, place.partition] = Code.INVALID_REQUEST
+            return
+        entry = Entry(TopicId(topic.topic), place.partition, place.offset, place.leader_epoch, place.metadata or "")
+        if fault := self._call.context.services.classic_commits.fault_of(entry):
+            self.codes[name, place.partition] = _code_of(fault)
         else:
-            self._wanted[TopicId(topic.topic), place.partition, 0] = (name, place)
+            self._wanted[entry.topic, place.partition, 0] = (name, place)
 
     async def stage(self) -> None:
-        """Stage the offsets of all partitions that the member may commit, or none."""
-        if not self._wanted:
-            return
+        """Stage the offsets that the member may commit, in parts that fit a command. A failed part fails the rest."""
+        units = list(self._wanted)
+        code = Code.NONE
+        for first in range(0, len(units), CHECKPOINTS_MAX):
+            part = units[first : first + CHECKPOINTS_MAX]
+            code = code or await self._stage_part(part)
+            for unit in part:
+                name, place = self._wanted[unit]
+                self.codes.setdefault((name, place.partition), code)
+
+    async def _stage_part(self, units: Sequence[Unit]) -> Code:
+        """Return the code for those units that have none yet."""
         request = self._call.request
         services = self._call.context.services
         number = OPEN_OR_NEXT if self._call.version >= _OPENS else OPEN_ONE
         error = OK
         for attempt in range(1, MOVES_MAX + 1):
-            checkpoints = await self._checkpoints()
+            checkpoints = await self._checkpoints(units)
             if not checkpoints:
-                return
+                return Code.NONE
             message = OpenTransaction(
                 request.name, request.producer_id, request.producer_epoch, number, (), checkpoints, 0, PATIENCE_MS
             )
@@ -128,24 +136,22 @@ class _Staging:
             if error != CONSUMER_FENCED or attempt >= MOVES_MAX:
                 break
             # The coordinator's view of the owner was stale.
-            await services.classic_commits.refresh_owners(request.group, list(self._wanted))
+            await services.classic_commits.refresh_owners(request.group, units)
         if error in _OF_GROUPS:
-            code = _code_of(error)
-        else:
-            timed_out = Code.TRANSACTION_ABORTABLE if self._call.version >= _ABORTABLE else Code.UNKNOWN_PRODUCER_ID
-            code = await code_for_producer(self._call, error, _FENCED_SINCE, timed_out)
-        for name, place in self._wanted.values():
-            self.codes.setdefault((name, place.partition), code)
+            return _code_of(error)
+        timed_out = Code.TRANSACTION_ABORTABLE if self._call.version >= _ABORTABLE else Code.UNKNOWN_PRODUCER_ID
+        return await code_for_producer(self._call, error, _FENCED_SINCE, timed_out)
 
-    async def _checkpoints(self) -> tuple[Checkpoint, ...]:
+    async def _checkpoints(self, units: Sequence[Unit]) -> tuple[Checkpoint, ...]:
         """Transfer the partitions, and return the checkpoints of those that the member owns."""
         call = self._call
         request = call.request
         who = Committer(request.group, request.member, request.instance or "", request.generation, in_transaction=True)
         commits = call.context.services.classic_commits
-        ownerships = await commits.ownerships(call.session, who, list(self._wanted), PATIENCE_S)
+        ownerships = await commits.ownerships(call.session, who, units, PATIENCE_S)
         checkpoints = []
-        for (topic, partition, slice_), (name, place) in self._wanted.items():
+        for topic, partition, slice_ in units:
+            name, place = self._wanted[topic, partition, slice_]
             ownership = ownerships[topic, partition, slice_]
             if isinstance(ownership, int):
                 self.codes[name, partition] = _code_of(ownership)

@@ -10,6 +10,7 @@ import msgspec
 
 from corgi.base.command import Data
 from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.levels import Level
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.group import ConsumerGroup, Member
@@ -125,9 +126,9 @@ def decide_for_zombies() -> tuple[object, str, Callable[..., Any]]:
 def open_for_zombies() -> tuple[object, str, Callable[..., Any]]:
     check_open = Transactions.check_open
 
-    def unfenced(self: Transactions, producer_id: int, epoch: int, number: int, parts: int) -> None:
+    def unfenced(self: Transactions, producer_id: int, epoch: int, number: int, parts: int, level: Level) -> None:
         fence = self.fences.get(producer_id)
-        check_open(self, producer_id, epoch if fence is None else max(epoch, fence.epoch), number, parts)
+        check_open(self, producer_id, epoch if fence is None else max(epoch, fence.epoch), number, parts, level)
 
     return Transactions, "check_open", unfenced
 

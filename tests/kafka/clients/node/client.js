@@ -232,8 +232,44 @@ async function administer(servers, topic) {
   });
 }
 
+async function recover(servers, topic, group) {
+  const kafka = kafkaOf(servers);
+  const admin = kafka.admin();
+  const committed = async () => {
+    const [{ partitions }] = await admin.fetchOffsets({ groupId: group, topics: [topic] });
+    return Number(partitions[0].offset);
+  };
+  // The offset of the first record that a new member gets, or the error with which it crashes permanently.
+  const first = async () => {
+    const consumer = kafka.consumer({ groupId: group, ...IN_GROUP });
+    await consumer.connect();
+    await consumer.subscribe({ topic, fromBeginning: true });
+    const found = await new Promise((resolve) => {
+      consumer.on(consumer.events.CRASH, ({ payload }) => payload.restart || resolve(payload.error.message));
+      consumer.run({ eachMessage: async ({ message }) => resolve(Number(message.offset)) });
+    });
+    await consumer.disconnect();
+    return found;
+  };
+  await admin.connect();
+  await admin.createTopics({ topics: [{ topic, numPartitions: 1 }] });
+  const producer = kafka.producer();
+  await producer.connect();
+  await producer.send({ topic, messages: Array.from({ length: 10 }, (_, n) => ({ value: `${n}` })) });
+  await admin.setOffsets({ groupId: group, topic, partitions: [{ partition: 0, offset: "2" }] });
+  await admin.deleteTopicRecords({ topic, partitions: [{ partition: 0, offset: "5" }] });
+  const firsts = [await first()];
+  const resets = [];
+  for (const earliest of [false, true]) {
+    await admin.resetOffsets({ groupId: group, topic, earliest });
+    resets.push(await committed());
+  }
+  firsts.push(await first());
+  tell({ firsts, resets });
+}
+
 const [word, ...words] = process.argv.slice(2);
-({ publish, read, copy, member, transact, administer })[word](...words).then(
+({ publish, read, copy, member, transact, administer, recover })[word](...words).then(
   () => process.exit(0),
   (error) => {
     console.error(error);

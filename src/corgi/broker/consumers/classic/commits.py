@@ -3,7 +3,8 @@
 The coordinator checks a commit, and it is fenced again when it is applied: it names the member and the owner epoch of
 its generation. If the cursor does not name them yet, the unit is transferred first. KIP-848 members commit for the
 units that they hold, and transfer nothing. A client that is not a member may commit while the group is empty, and the
-cursor then has no owner. Unlike native checkpoints, these offsets may move backwards.
+cursor then has no owner. Unlike native checkpoints, these offsets may move backwards, and from feature level 9 they may
+be negative.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import (
     BY_CODE,
@@ -19,6 +21,7 @@ from corgi.base.errors import (
     NOT_LEADER,
     OFFSET_OUT_OF_RANGE,
     OK,
+    UNSETTLED,
     CorgiError,
     InvariantError,
     error_from_number,
@@ -79,12 +82,16 @@ class CursorOwnership(NamedTuple):
 
 
 class Found(NamedTuple):
-    """A committed offset, or -1 if there is none. ``unstable``: a transaction or transfer may still move it."""
+    """An offset as it was committed, or -1 without ``is_committed``.
+
+    ``unstable``: a transaction or transfer may still move it.
+    """
 
     offset: int
     leader_epoch: int
     metadata: str
     unstable: bool
+    is_committed: bool = False
 
 
 Ownerships = dict[Unit, CursorOwnership | int]  # or an error number
@@ -109,7 +116,7 @@ class ClassicCommits:
         self, client: ClientSession, who: Committer, entries: Sequence[Entry], patience_s: float
     ) -> list[int]:
         """Commit offsets, and return an error number for each entry."""
-        errors = [_fault(entry) for entry in entries]
+        errors = [self.fault_of(entry) for entry in entries]
         places = {(entry.topic, entry.partition, 0): i for i, entry in enumerate(entries) if not errors[i]}
 
         def record_of(place: int, ownership: CursorOwnership) -> CheckpointRecord:
@@ -120,6 +127,18 @@ class ClassicCommits:
             )  # fmt: skip
 
         return await self._move(client, who, places, errors, record_of, patience_s)
+
+    def fault_of(self, entry: Entry) -> int:
+        """Return the error number with which an entry is refused, whoever commits it, or 0."""
+        if len(entry.metadata) > METADATA_MAX:
+            return BY_CODE["metadata-too-large"].number
+        if entry.offset >= 0:
+            return OK
+        try:
+            group = self._router.to_write(entry.topic, entry.partition).group
+        except CorgiError as error:
+            return error.kind.number
+        return OK if self._host.groups[group].level >= levels.KAFKA_OFFSETS else OFFSET_OUT_OF_RANGE
 
     async def forget(
         self, client: ClientSession, who: Committer, units: Sequence[Unit], patience_s: float
@@ -199,7 +218,8 @@ class ClassicCommits:
         "member-epoch-over" or "rebalancing".
         """
         try:
-            resolver = self._resolver(await self._attend(client, who.group, who.member), who)
+            term = await self._attend(client, who.group, who.member if who.generation >= 0 else "")
+            resolver = self._resolver(term, who)
         except InvariantError:
             raise
         except CorgiError as error:
@@ -229,6 +249,9 @@ class ClassicCommits:
     def _resolver(self, term: Term, who: Committer) -> _Resolver:
         """Raises CorgiError if the committer may commit nothing."""
         coordinated = self._groups.find(term, who.group)
+        group = term.groups.get(who.group) if coordinated is None else coordinated.group
+        if who.generation < 0 and (group is None or not group.members):  # a client that has left may keep its IDs
+            who = who._replace(member="", instance="")
         native = term.groups.get(who.group) if coordinated is None and who.member else None
         if native is not None:
             native.check_member(who.member, who.generation)
@@ -249,7 +272,7 @@ class ClassicCommits:
             return Fault.UNKNOWN_MEMBER
         native = term.groups.get(who.group)
         if native is not None and native.members and not who.deleting:
-            return Fault.UNKNOWN_MEMBER
+            return _check_anonymous_producer(native) if who.in_transaction else Fault.UNKNOWN_MEMBER
         if any(slice_ for _, _, slice_ in term.owners.of(who.group)):
             return Fault.INCONSISTENT_PROTOCOL
         return OK
@@ -272,7 +295,7 @@ class ClassicCommits:
                 resolver.ownerships[unit] = error.kind.number
                 continue
             if epoch:
-                owner = Owner(name, *unit, epoch, resolver.who.member)
+                owner = Owner(name, *unit, epoch, resolver.who.member, beside_pending=True)
                 transfers[unit] = self._host.driver.start(owners.transfer(group, owner, patience_s))
         return transfers
 
@@ -360,7 +383,7 @@ class ClassicCommits:
             if self._router.exists(row.topic):
                 moving = row.locked or any((row.topic, row.partition, slice_) in waiting for slice_ in row.cursors)
                 checkpoint = _of_slices(row.cursors or {0: NEW}, unstable=bool(moving))
-                if checkpoint.offset >= 0 or checkpoint.unstable:  # the first commit may be under way
+                if checkpoint.is_committed or checkpoint.unstable:  # the first commit may be under way
                     checkpoints[row.topic, row.partition] = checkpoint
 
         await for_each(self._host, client, results.all(), add)
@@ -404,13 +427,15 @@ class _Resolver:
         return transfer_epoch(cursor, generation)
 
 
-def _fault(entry: Entry) -> int:
-    if len(entry.metadata) > METADATA_MAX:
-        return BY_CODE["metadata-too-large"].number
-    return OK if entry.offset >= 0 else OFFSET_OUT_OF_RANGE
+def _check_anonymous_producer(group: ConsumerGroup) -> int:
+    """Return 0 if a transaction that names no member may commit. It must not move the cursors of native members."""
+    others = [member for member in group.members.values() if not member.is_kafka]
+    if any(member.session is not None for member in others):
+        return Fault.UNKNOWN_MEMBER
+    return UNSETTLED if others else OK  # this coordinator has not heard from them, so it does not know their kind
 
 
 def _of_slices(cursors: Mapping[int, Cursor], *, unstable: bool) -> Found:
     """Return a partition's checkpoint. If native consumers split it into slices, return the lowest one."""
     least: Cursor = min((cursors.get(number, NEW) for number in range(max(cursors) + 1)), key=lambda one: one.offset)
-    return Found(least.offset, least.leader_epoch, least.metadata, unstable)
+    return Found(least.offset, least.leader_epoch, least.metadata, unstable, is_committed=least.version > 0)

@@ -106,7 +106,7 @@ class Transfers:
         begun = self._round
         self._in_flight += 1
         self._host.count("group_claims")
-        owner = Owner(self._name, *unit, epoch, member)
+        owner = Owner(self._name, *unit, epoch, member, beside_pending=True)
         error = await error_number_of(self._owners.transfer(number, owner, SUBMIT_TIMEOUT_S))
         if begun == self._round:
             self._in_flight -= 1
