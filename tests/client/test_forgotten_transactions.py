@@ -7,6 +7,7 @@ import pytest
 import corgi
 from corgi.base.limits import TRANSACTION_IDLE_S
 from corgi.base.records import encode_batch
+from corgi.broker.transactions import expiry
 from corgi.broker.transactions.requests import TransactionRequests
 from corgi.client.publish.transactions import Identity, Part, TwoPhases
 from corgi.client.transport.requests import route_of
@@ -38,13 +39,14 @@ def transaction_services(cluster):
     return [hook.call.__self__ for hook in hooks if isinstance(hook.call.__self__, TransactionRequests)]
 
 
-async def test_open_transaction_is_not_deleted_as_idle(virtual_cluster):
+async def test_open_transaction_is_not_deleted_as_idle(virtual_cluster, monkeypatch):
     """After a start, the timers can run before the service has read the records."""
     await abandon_transaction(virtual_cluster)
     [service] = transaction_services(virtual_cluster)
     service.discard()
     home = virtual_cluster.nodes.process_of(1).node.groups[service.decisions.home(NAME)]
-    service.decisions._expire(home, home.machine.elapsed_ms + 2000 * int(TRANSACTION_IDLE_S))
+    monkeypatch.setattr(expiry, "transactional_id_expiry_ms", lambda _: -1)
+    service.decisions._expiry.check(home)
     await asyncio.sleep(2)
     assert service.decisions.get(NAME) is not None
 

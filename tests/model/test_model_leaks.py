@@ -44,7 +44,7 @@ def test_census_counts_the_groups_that_a_scan_still_visits():
 
 @pytest.mark.long
 def test_remains_of_a_consumer_group_are_found(monkeypatch):
-    monkeypatch.setattr(Owners, "prune", lambda *_: None)
+    monkeypatch.setattr(Owners, "prune", lambda *_: iter(()))
     with pytest.raises(Mismatch, match=r"a deleted consumer group stays in Owners\._by_group"):
         JobRun.check(*PROGRAM)
 

@@ -68,7 +68,9 @@ class DiskSpace:
     def set_full(self, full: bool) -> None:
         self.full = full
         self._reserve_bytes = None
-        self.withheld_bytes = self._ctx.wal.segment_bytes
+        wal = self._ctx.wal
+        may_have_spare = full and len(wal.segments()) > 2
+        self.withheld_bytes = wal.segment_bytes if may_have_spare else 0
         self.refresh()
 
     def set_reclaimable(self, length: int, filled_segments: int) -> None:
