@@ -99,7 +99,7 @@ class Topic(Generic[V]):
         *,
         acks: Acks = "quorum",
     ) -> Outcomes:
-        """Like `Corgi.publish_many`. An invalid value raises `codec`, after the values before it were published."""
+        """Like `Corgi.publish_many`. An invalid value raises `codec`, `in_doubt` if earlier ones were published."""
         check_items(items)
         if isinstance(items, AsyncIterable):
             return await self._mq.publish_many(self.name, self._encode_each_async(items), acks=acks)

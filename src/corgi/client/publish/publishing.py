@@ -198,13 +198,10 @@ class Publisher:
         known = self._shell.loop.create_future()  # cancelling it does not withdraw the message
         outcome.wake(known)
         try:
-            if not timeout_s:
+            if timeout_s:
+                await self._wait_at_most(known, outcome, index, timeout_s)
+            else:
                 await known
-                return receipt_of(outcome, index)
-            async with asyncio.timeout(timeout_s):
-                await known
-        except TimeoutError:
-            await self._end_at_timeout(outcome, index, timeout_s)
         except asyncio.CancelledError as cancellation:
             cancellation.add_note(CANCELLED_IN_DOUBT)
             raise
@@ -277,14 +274,18 @@ class Publisher:
         outcomes = Outcomes()
         if not self._producer.knows(topic_name(topic)):
             await self.topic_known(topic)
-        if isinstance(items, AsyncIterable):
-            async for item in items:
-                if self._producer.full and not await self._wait_while_progressing(topic):
-                    self._reject(outcomes, topic, 1)
-                else:
-                    self._add_item(outcomes, topic, item, mode)
-        else:
-            await self._add_items(outcomes, topic, items, mode)
+        try:
+            if isinstance(items, AsyncIterable):
+                await self._add_async_items(outcomes, topic, items, mode)
+            else:
+                await self._add_items(outcomes, topic, items, mode)
+        except CorgiError as error:  # raised by ``items``, so it keeps its code
+            error.in_doubt |= len(outcomes) > 0
+            raise
+        except asyncio.CancelledError as cancellation:
+            if outcomes:
+                cancellation.add_note(CANCELLED_IN_DOUBT)
+            raise
         await outcomes.settle()
         return outcomes
 
@@ -300,11 +301,15 @@ class Publisher:
 
     # One item
 
-    async def _end_at_timeout(self, outcome: Outcome, index: int, timeout_s: float) -> None:
-        """Raise the error of a message whose timeout has passed, unless its outcome arrives just now."""
-        await self._wait_for_refusal(outcome)
-        if not outcome.done:
-            raise self._withdraw(outcome, index, timeout_s) from None
+    async def _wait_at_most(self, known: asyncio.Future[None], outcome: Outcome, index: int, timeout_s: float) -> None:
+        """Wait until a message's outcome is ``known``, or raise the error of its timeout."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await known
+        except TimeoutError:
+            await self._wait_for_refusal(outcome)
+            if not outcome.done:
+                raise self._withdraw(outcome, index, timeout_s) from None
 
     async def _wait_for_refusal(self, outcome: Outcome) -> None:
         """Wait briefly for the last attempt of a message that was always refused, so that it does not end in doubt."""
@@ -409,6 +414,13 @@ class Publisher:
         outcomes.add_run(_Rejected(topic, CorgiError("overloaded", text), self._producer, count), 0, count)
 
     # Many items
+
+    async def _add_async_items(self, outcomes: Outcomes, topic: str, items: AsyncIterable[Item], acks: int) -> None:
+        async for item in items:
+            if self._producer.full and not await self._wait_while_progressing(topic):
+                self._reject(outcomes, topic, 1)
+            else:
+                self._add_item(outcomes, topic, item, acks)
 
     async def _add_items(self, outcomes: Outcomes, topic: str, items: Iterable[Item], acks: int) -> None:
         """Publish in chunks, yielding to the event loop in between. Chunks of plain values or pairs are encoded

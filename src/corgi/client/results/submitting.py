@@ -26,7 +26,7 @@ from corgi.client.results.watch import JobWatch
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import route_of, time_left
 from corgi.client.transport.shell import Shell
-from corgi.client.transport.write_calls import write_call
+from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT, write_call
 from corgi.wire.outcome_messages import JobQuery, scope_of
 
 R = TypeVar("R")
@@ -126,8 +126,9 @@ class Submitter:
             return await self._await_reply(submitting, deadline, timeout_s)
         except JobFailed:
             raise
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancellation:
             self.watch.finish_later(_withdraw(submitting))
+            cancellation.add_note(CANCELLED_IN_DOUBT)
             raise
         except CorgiError as error:
             self.watch.finish_later(_withdraw(submitting))

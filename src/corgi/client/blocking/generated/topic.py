@@ -66,7 +66,7 @@ class TopicForwarders(Generic[V]):
         *,
         acks: Acks = "quorum",
     ) -> Outcomes:
-        """Like `Corgi.publish_many`. An invalid value raises `codec`, after the values before it were published."""
+        """Like `Corgi.publish_many`. An invalid value raises `codec`, `in_doubt` if earlier ones were published."""
         return self._thread.call(
             lambda: self._topic.publish_many(items, acks=acks), limits.evaluating(items, limits.PUBLISHES)
         )
