@@ -14,6 +14,7 @@ from corgi.broker.service.doubts import after_wait
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.replies import answer, failure_reply
 from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.service import Service
 from corgi.wire.catalog import reply_of
 from corgi.wire.writes import WRITES
@@ -56,11 +57,12 @@ def _driven(method: Callable[..., Awaitable[Any]], declared: DeclaredMethod, hos
         has_waited = False
 
         async def outcome() -> Any:
+            routine = host.driver.current()
             try:
                 return await reply
             except CorgiError as error:
-                if has_waited:
-                    raise after_wait(message, error) from None
+                if has_waited and is_refusal(error):
+                    raise after_wait(message, error, has_written=routine.has_written) from None
                 raise
 
         host.driver.spawn(answer(client, correlation, outcome(), failed))

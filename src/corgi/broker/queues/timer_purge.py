@@ -79,4 +79,6 @@ async def cancel_timers(host: ServiceHost, part: Partition, timers: list[Pending
     error = outcome.appends[0].error if outcome.appends else outcome.error
     if error and error != UNSETTLED:
         raise error_from_number(error, outcome.detail)
+    if not error:
+        host.driver.record_write()
     return not error

@@ -11,10 +11,10 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
 from corgi.wire.batch_cancel_messages import CancelBatchJobs
 from corgi.wire.queue_messages import PurgeQueues
-from corgi.wire.steering_messages import CancelTasks, ExpediteJobs, FireTimers
+from corgi.wire.steering_messages import CancelTasks, FireTimers
 from corgi.wire.writes import is_write
 
-_IN_PORTIONS = (CancelBatchJobs, CancelTasks, ExpediteJobs, PurgeQueues)  # any portion can meet a concurrent change
+_IN_PORTIONS = (CancelBatchJobs, CancelTasks, PurgeQueues)
 
 
 @contextmanager
@@ -39,16 +39,18 @@ def was_refused(command: Future[Any]) -> bool:
     return isinstance(command.error, CorgiError) and not command.error.in_doubt
 
 
-def after_wait(request: object, error: CorgiError) -> CorgiError:
+def after_wait(request: object, error: CorgiError, *, has_written: bool) -> CorgiError:
     """Return the error for a request that this node has accepted and worked on.
 
-    Its "not-leader" is not a refusal:
+    If it ``has_written`` a portion, such as the end notices of its jobs, no error is a refusal. The exception is the
+    answer that a single job or timer has ended in another way. Its "not-leader" is never a refusal:
 
     1. The leader proposes the request's command.
     2. It is deposed, and ends the request before it has learned the outcome.
     3. Its successor finds the command on a replica, and commits it.
     """
+    if has_written and (error.retryable or isinstance(request, _IN_PORTIONS)):
+        return write_error(error, in_doubt=True)
     if isinstance(request, FireTimers):  # any node waits for a barrier first, and the handler knows what it has written
         return error
-    is_interrupted = error.code == "not-leader" or (error.code == "unsettled" and isinstance(request, _IN_PORTIONS))
-    return write_error(error, in_doubt=True) if is_interrupted and is_write(request) else error
+    return write_error(error, in_doubt=True) if error.code == "not-leader" and is_write(request) else error

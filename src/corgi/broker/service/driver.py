@@ -90,7 +90,7 @@ class CoroutineDriver:
     @contextmanager
     def only_while(self, condition: Condition) -> Iterator[None]:
         """Check ``condition`` after every wait in the block, and raise its exception from the block once it has one."""
-        conditions = self._current().conditions
+        conditions = self.current().conditions
         conditions.append(condition)
         try:
             yield
@@ -108,7 +108,7 @@ class CoroutineDriver:
             raise Stopped
         condition = partial(_stop_if_closed, client)
         watched = self._connected.setdefault(client, {})
-        watched[condition] = self._current()
+        watched[condition] = self.current()
         try:
             with self.only_while(condition):
                 yield
@@ -117,12 +117,17 @@ class CoroutineDriver:
             if not watched and self._connected.get(client) is watched:
                 del self._connected[client]
 
+    def record_write(self) -> None:
+        """Record that the running coroutine has stored something that clients can see (``doubts``)."""
+        self.current().has_written = True
+
     def client_closed(self, client: ClientSession) -> None:
         for routine in list(self._connected.pop(client, {}).values()):
             routine.stop()
 
-    def _current(self) -> Routine[Any]:
-        assert self.running is not None, "a condition needs a coroutine of this driver"
+    def current(self) -> Routine[Any]:
+        """Return the coroutine that makes this call."""
+        assert self.running is not None, "the caller is not a coroutine of this driver"
         return self.running
 
     def _scope_failed(self, scope: Scope) -> None:
@@ -135,12 +140,13 @@ class CoroutineDriver:
 class Routine(Future[T]):
     """A coroutine that has started, and the future of its result."""
 
-    __slots__ = ("_awaited", "_coroutine", "_driver", "_empty_waits", "conditions", "owner")
+    __slots__ = ("_awaited", "_coroutine", "_driver", "_empty_waits", "conditions", "has_written", "owner")
 
     def __init__(self, driver: CoroutineDriver, coroutine: Coroutine[Any, None, T]) -> None:
         super().__init__()
         self.owner = driver.scopes.current
         self.conditions: list[Condition] = []  # of the open blocks, the outermost first
+        self.has_written = False  # see ``record_write``
         self._driver = driver
         self._coroutine = coroutine
         self._awaited: Future[Any] | None = None

@@ -296,6 +296,7 @@ class _Writer:
         outcome = await submit(self._host, home, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=Unfenced.COPY)
         error = outcome.error or next((append.error for append in outcome.appends if append.error), 0)
         if not error:
+            self._host.driver.record_write()
             return
         if BY_NUMBER[error].retryable and error != DISK_FULL:  # a purge must be able to free the disks
             raise error_from_number(error, outcome.detail)

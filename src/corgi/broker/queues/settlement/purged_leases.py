@@ -34,3 +34,4 @@ async def purge_leased(
     for first in range(0, len(ranges), RANGES_MAX):
         settlement = Settlement(tuple(ranges[first : first + RANGES_MAX]), by=by, cause=Cause.PURGE, keeps_leases=True)
         await led.write(part, consumers.name, settlement)
+        part.shared.host.driver.record_write()

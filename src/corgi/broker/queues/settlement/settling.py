@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 import msgspec
 
@@ -52,6 +52,7 @@ from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.doubts import answer_in_doubt
+from corgi.broker.service.driver import Routine
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
@@ -250,12 +251,16 @@ class Settling(Service):
         """
         part = work.part
         stale: set[int] = set()
+        steps: list[Routine[Any]] = []
 
         def ended(error: int, text: str = "", *_: object, **__: object) -> None:
             work.dispatch.withheld.end_settling(message.done)
+            if error and any(step.has_written for step in steps):
+                error, text = answer_in_doubt(error, text)
             reply(error, text, stale=tuple(sorted(stale)))
 
         async def take_back() -> None:
+            steps.append(self._host.driver.current())
             stale.update(await self._revocations.revoke(work, frozenset(message.done)))
             if not part.ended:
                 await purge_leased(self._led, self._notices, work, message.done, message.worker)
@@ -271,6 +276,7 @@ class Settling(Service):
                 self._host.driver.spawn(settle(purge))
 
         async def settle(purge: SettleMessages) -> None:
+            steps.append(self._host.driver.current())
             offsets = [offset for offset in purge.done if not work.dispatch.settled.has(offset)]
             running = set(filter(work.dispatch.in_flight.taker_of, offsets))
             notices = self._notices.write_for_messages(

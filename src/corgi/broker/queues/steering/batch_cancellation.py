@@ -169,6 +169,7 @@ class BatchCancellations(Service):
             )
             try:
                 await self._led.write(consumers.part, consumers.name, record_leases(consumers, offsets, settlement))
+                self._host.driver.record_write()
             except CorgiError as error:
                 if error.code != "checkpoint-moved":
                     raise
