@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, write_error
 from corgi.cli.connection import call
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
@@ -58,5 +58,5 @@ async def _delete_all(mq: Corgi, names: Iterable[str], idle_for: str) -> list[st
     await asyncio.gather(*[delete_some() for _ in range(DELETIONS_AT_ONCE)])
     if failures:
         say(f"deleted {plural(len(deleted), 'consumer group')} before this error; run the command again to continue")
-        raise failures[0]
+        raise write_error(failures[0], in_doubt=bool(deleted) or any(one.in_doubt for one in failures))
     return sorted(deleted)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, reworded, write_error
 from corgi.base.limits import LARGE_BATCH_BYTES_MAX
 from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
@@ -42,7 +42,8 @@ def submit(
 ) -> int:
     """Submit one job and print its ID or, with --wait, its result.
 
-    With --wait, the exit code is that of corgi job result.
+    With --wait, the exit code is that of corgi job result. An error during the
+    wait is in doubt, because the job stays submitted.
 
     Example: corgi job submit resize --value cat.png --wait 30s
 
@@ -89,7 +90,7 @@ def submit(
                 say("an earlier job has this --dedup-id, so nothing was submitted")
             if wait is not None:
                 say(f"waiting for {job.id}")
-                return _print_result(await _follow(job, wait_s), output)
+                return _print_result(await _follow_submitted(job, wait_s), output)
             print_value(output, {"id": job.id, "duplicate": job.duplicate}, job.id)
             return Exit.OK
 
@@ -150,6 +151,18 @@ def result(
 def _look_up(job: str, wait: str | None, cluster: str | None) -> JobSnapshot:
     wait_s = _wait_s(wait)
     return call(cluster, lambda mq: _follow(mq.job(job), wait_s))
+
+
+async def _follow_submitted(job: SubmittedJob[bytes], wait_s: float) -> JobSnapshot:
+    """Like ``_follow``. An error is not a refusal, because a script would then submit the job again."""
+    try:
+        return await _follow(job, wait_s)
+    except CorgiError as error:
+        if job.duplicate:
+            raise
+        text = f"the job was submitted, but waiting for it failed with {error.code}: {error.message}"
+        hint = f"do not submit it again; see: corgi job result {job.id}"
+        raise reworded(write_error(error, in_doubt=True), text, hint=hint) from error
 
 
 async def _follow(job: SubmittedJob[bytes], wait_s: float) -> JobSnapshot:

@@ -325,9 +325,11 @@ def drain(
         How long to wait. The moves continue after a timeout.
     """
     from corgi.client.arguments import seconds
+    from corgi.client.transport.write_calls import write_call
 
     until = time.monotonic() + seconds(timeout, "timeout")
 
+    @write_call
     async def work() -> int:
         import asyncio
 

@@ -476,13 +476,18 @@ def recover(
 
 async def _recover(cluster: str | None, token: str, name: str, password: str) -> UserInfo:
     from corgi.client.corgi import connect
+    from corgi.client.transport.write_calls import write_call
 
-    endpoint = endpoint_of(cluster)
-    async with connect(endpoint.servers, tls=endpoint.tls, token=token) as mq:
+    @write_call
+    async def recover(mq: Corgi) -> UserInfo:
         if all(user.name != name for user in await mq.users.list()):
             return await mq.users.add(name, password=password, admin=True)
         await mq.users.set_password(name, password)
         return await mq.users.grant(name, admin=True)
+
+    endpoint = endpoint_of(cluster)
+    async with connect(endpoint.servers, tls=endpoint.tls, token=token) as mq:
+        return await recover(mq)
 
 
 @app.command(help_epilogue="")
