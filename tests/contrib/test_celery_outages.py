@@ -25,7 +25,7 @@ from kombu.exceptions import KombuError, OperationalError
 
 import corgi
 from corgi.contrib import jobs
-from corgi.contrib.celery import CorgiBackend, Transport, backend, errors, outages, publications, worker
+from corgi.contrib.celery import CorgiBackend, Transport, backend, broker, errors, outages, publications, routes, worker
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
@@ -357,3 +357,25 @@ def test_a_new_connection_declares_a_deleted_queue_again(app: Celery, node: Node
             fresh.default_channel.queue_delete("mail")
             app.tasks["echo"].apply_async((name,), connection=fresh, queue=queue, routing_key="order.1")
     assert stored(node, "celery.mail") == [b"('kept',)"]
+
+
+def test_retry_that_fails_in_its_declaration_reports_the_attempt_that_continues(
+    app: Celery, node: Node, impatient: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose_connection(*_: object) -> None:
+        refusal = corgi.CorgiError("unreachable")
+        monkeypatch.setattr(broker.Broker, "create_queue", mock.AsyncMock(side_effect=refusal))
+
+    queue = kombu.Queue("other", kombu.Exchange("tasks", "direct"), routing_key="celery")
+    options = {"exchange": "tasks", "routing_key": "celery", "declare": [queue], "retry": True}
+    policy = {"max_retries": 1, "interval_start": 0, "interval_step": 0, "errback": lose_connection}
+    with app.connection() as connection:
+        producer = connection.Producer()
+        producer.publish("declares", **options)
+        monkeypatch.setattr(routes.Routes, "refresh", mock.AsyncMock())
+        with node.stalled(), pytest.raises(OperationalError) as sent:
+            producer.publish("sent", timeout=10 * BRIEF_S, retry_policy=policy, **options)
+    with app.connection() as connection, pytest.raises(OperationalError) as refused:
+        connection.Producer().publish("refused", retry_policy=policy, **options)
+    eventually_sync(lambda: len(stored(node, "celery.other")) == 2)
+    assert (sent.value.__cause__.in_doubt, refused.value.__cause__.in_doubt) == (True, False)

@@ -22,6 +22,7 @@ from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
 from corgi import Corgi, CorgiError, Settlement
 from corgi._internal import allows_attempt, limits
+from corgi.base.errors import write_error
 from corgi.contrib.celery import bodies
 from corgi.contrib.celery.broker import Broker, reply_key
 from corgi.contrib.celery.errors import ClusterUnavailable, RequestRefused, translated
@@ -30,6 +31,7 @@ from corgi.contrib.celery.routes import is_reply_name
 from corgi.contrib.celery.settings import Options
 from corgi.contrib.celery.sources import PREFETCH_MAX, Arrival, Broadcasts, Mailbox, Queues, Source, Waker
 from corgi.contrib.jobs.settlements import BUSY_LINGER_S, LINGER_S, Settlements
+from corgi.contrib.private import celery as private
 
 T = TypeVar("T")
 EXCHANGE_TYPES = frozenset(("direct", "topic", "fanout"))
@@ -574,6 +576,9 @@ class Channel(StdChannel):  # type: ignore[misc]
         try:
             return self._owner.broker.call(function)
         except CorgiError as error:
+            message = private.message_being_published()  # a retry repeats its declarations, and reports their error
+            if isinstance(message, Envelope) and self._owner.broker.publications.is_interrupted(message):
+                raise translated(write_error(error, in_doubt=True)) from None
             raise translated(error) from None
 
     def _post(self, function: Callable[..., object], *arguments: object) -> None:

@@ -59,6 +59,11 @@ class Publications:
             return earlier
         return Publication(message)
 
+    def is_interrupted(self, message: Envelope) -> bool:
+        """Return whether an earlier attempt to publish a message may have stored it, or may still do so."""
+        earlier = self._interrupted.get(_identity(message))
+        return earlier is not None and earlier.message.body == message.body
+
     def interrupt(self, publication: Publication, *, may_be_running: bool) -> None:
         """Keep a publication whose attempt has failed, if it has sent anything or may still do so."""
         now = publication.changed_at = time.monotonic()

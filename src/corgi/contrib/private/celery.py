@@ -12,6 +12,7 @@ import celery
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult
 from celery.utils import log
+from kombu import Producer
 
 from corgi.contrib.private.checks import require
 
@@ -63,6 +64,16 @@ def retrying() -> Retrying | None:
     return None
 
 
+def message_being_published() -> Any:
+    """Return the message for which Kombu makes the caller's declaration, or None. Only the call stack has it."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) == ("kombu.messaging", "_publish"):
+            return frame.f_locals.get("message")
+        frame = frame.f_back
+    return None
+
+
 def warn_if_eager(backend: Backend) -> None:
     """Give Celery's warning that `task_always_eager` stores no results."""
     backend._ensure_not_eager()
@@ -91,10 +102,11 @@ def in_signal_handler() -> bool:
 
 
 def check_worker(consumer: Any) -> None:
-    """Raise CorgiError "unsupported-version" if an attribute for the functions below is missing."""
+    """Raise CorgiError "unsupported-version" if an attribute that a worker needs is missing."""
     from celery.worker.request import Request  # publishers do not need Celery's worker
 
     _require(consumer, "_maximum_prefetch_restored")
+    _require(Producer, "_publish")
     _require(Request, "_on_ack", "_eta", "_context", "_announce_revoked", "_announce_cancelled")
     if celery.VERSION >= (5, 7):
         _require(Request, "_retry_worker_lost", "_success_was_stored")
