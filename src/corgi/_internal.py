@@ -28,9 +28,11 @@ from corgi.client.consume.tracebacks import Reason
 from corgi.client.core.routing import Routing, TopicRoute
 from corgi.client.corgi import connect_with_fallback, connect_with_memory, options_of, routing_of
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.first_values import publish_first
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.prepared import Draft
+from corgi.client.publish.publishing import direct_publisher_of
 from corgi.client.publish.transaction_api import prepared_messages_of
 from corgi.client.results.snapshots import JobSnapshot, await_snapshot, snapshot_of, submitted_id
 from corgi.client.trace.context import with_current_trace
@@ -54,6 +56,7 @@ __all__ = [
     "Calls",
     "Draft",
     "Fate",
+    "Handover",
     "Headers",
     "JobSnapshot",
     "LeaseTerms",
@@ -78,7 +81,9 @@ __all__ = [
     "connect_with_fallback",
     "connect_with_memory",
     "consumer_groups",
+    "continuing",
     "count_messages",
+    "direct_publisher_of",
     "fates_of",
     "feature_level",
     "finish_running",

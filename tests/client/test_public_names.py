@@ -27,7 +27,7 @@ HANDLES = {
     "Atomic", "Corgi", "DeadLetters", "Draft", "GroupSubscription", "Lender", "Pause", "PendingReceipt", "Prepared",
     "QueueClients", "QueueReader", "Receiver", "Settlement", "Store", "Subscription", "Topic",
     "JobBatch", "JobTopic", "SubmittedJob",
-    "Routing", "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter",
+    "Routing", "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter", "Handover",
 }  # fmt: skip
 NEED_A_CLIENT = {"Outcomes", "Timer", "TimerList"}  # tested below
 HOLD_A_LEASE = {"Delivered", "Received"}  # tested with the consumers

@@ -16,6 +16,7 @@ from unittest.mock import Mock
 import httpx
 import pytest
 from confluent_kafka import KafkaError, Producer
+from tests.client.direct_path import count_direct, warm_up
 from tls_world import TlsCluster, tls_cluster
 
 import corgi
@@ -165,3 +166,29 @@ async def test_closed_connections_leave_no_cycles_in_the_node(secured: Secured) 
         gc.set_debug(0)
         gc.garbage.clear()
     assert not {kind for kind in kinds if kind.startswith(("corgi.runtime", "corgi.broker", "corgi.kafka"))}
+
+
+@pytest.mark.parametrize("login", ["password", "certificate", "token"])
+@pytest.mark.parametrize("quota", [None, 2])
+async def test_direct_publish_logs_in_and_leaves_a_quota_alone(secured: Secured, monkeypatch, login, quota) -> None:
+    await secured.admin.users.add("billing", password="secret-too", publish="invoices", connections=quota)
+    token = await secured.admin.tokens.create("billing")
+    server_only = corgi.TLS(ca=secured.cluster.ca)
+    options = {
+        "password": {"tls": server_only, "user": "billing", "password": "secret-too"},
+        "certificate": {"tls": secured.identity("billing")},
+        "token": {"tls": server_only, "token": lambda: token.secret},
+    }[login]
+    direct = count_direct(monkeypatch)
+
+    def publish() -> int:
+        with corgi.connect_sync(secured.cluster.servers, **options) as mq:
+            if quota is None:
+                return warm_up(lambda: mq.publish("invoices", b"invoice"), direct)
+            for _ in range(30):
+                mq.publish("invoices", b"invoice")
+            assert not direct
+            with corgi.connect_sync(secured.cluster.servers, **options):
+                return 30
+
+    assert {0: await asyncio.to_thread(publish)} == await secured.admin.topics.offsets("invoices")

@@ -42,9 +42,8 @@ from corgi.contrib.jobs.workers import (
     call,
     current_task,
     lost_workers,
-    publish_task,
+    send_task,
     task_headers,
-    wait_for,
 )
 from corgi.contrib.private import dramatiq as private
 
@@ -115,16 +114,14 @@ class CorgiBroker(Broker):
         self.declare_queue(message.queue_name)
         self.emit_before("enqueue", message, delay)
         topic, body = self.queues[message.queue_name], message.encode()
-        options = {
+        options: dict[str, Any] = {
             "key": message.options.get("corgi_key"),
             "priority": message.options.get("broker_priority"),
             "headers": task_headers(message.actor_name, message.message_id, message.args, message.kwargs),
             "delay": delay / 1000 if delay and delay > 0 else None,
         }
         with _translated():
-            wait_for(
-                self._client(), lambda connection: publish_task(connection, topic, body, **options), limits.PUBLISHES
-            )
+            send_task(self._client(), topic, body, **options)
         self.emit_after("enqueue", message, delay)
         return message
 

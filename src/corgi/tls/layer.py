@@ -83,6 +83,10 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         """Whether the other side has begun a handshake."""
         return self._handshake_bytes > 0
 
+    def use_own_buffer(self, size: int) -> None:
+        """Stop sharing this thread's read buffer, so that other threads can drive the connection."""
+        self._ciphertext = memoryview(bytearray(size))
+
     def advance_handshake(self) -> None:
         """Process the handshake messages that have arrived. This is the expensive part of a connection."""
         if self._closed or self._established:

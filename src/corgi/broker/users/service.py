@@ -197,6 +197,7 @@ class Users(Service):
         holders = (*caller.entries, ANYBODY) if caller.entries and not caller.queue else ()
         rules = tuple([record_of(rule) for holder in holders for rule in policy.access.rules_of(holder)])
         reply = u.WhoAmIReply(user, method, caller.admin, caller.mode == "required", rules, token and _public(token))
+        reply = replace(reply, connections_max=policy.quotas_of(caller.principal.entries_in(policy)).connections)
         provider = policy.files.provider_of(user)
         if outside is not None and provider is not None:
             claims = [

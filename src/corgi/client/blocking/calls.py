@@ -151,6 +151,11 @@ class Calls:
     def in_own_thread(self) -> bool:
         return self._thread_id == threading.get_ident()
 
+    @property
+    def is_available(self) -> bool:
+        """Whether a call from this thread would be accepted."""
+        return not self.is_refusing and self._process == os.getpid() and self._thread_id != threading.get_ident()
+
     def check_process(self) -> None:
         """Raise "closed" in a forked child."""
         if self._process != os.getpid():

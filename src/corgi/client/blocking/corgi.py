@@ -21,7 +21,7 @@ from typing import Any, Self, TypeVar, Unpack, overload
 
 from corgi.base.errors import CorgiError
 from corgi.client import corgi as asynchronous
-from corgi.client.arguments import Compression, Duration, Headers, Read, StartAt, Time
+from corgi.client.arguments import Compression, Duration, Headers, Read, StartAt, Time, seconds
 from corgi.client.blocking import limits
 from corgi.client.blocking.calls import CallAbandonedError
 from corgi.client.blocking.consuming import GroupSubscription, QueueReader, Subscription
@@ -53,8 +53,9 @@ from corgi.client.consume.handlers.threads import ExitRequest, future_safe
 from corgi.client.consume.options import BatchOptions, GroupOptions, HandlerOptions
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES
 from corgi.client.messages import Message, Receipt
+from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.prepared import Check
-from corgi.client.publish.publishing import DelayedPublishOptions, Key, PublishOptions, Value
+from corgi.client.publish.publishing import DelayedPublishOptions, Key, PublishOptions, Value, direct_publisher_of
 from corgi.client.publish.timers import Timer as AsyncTimer
 from corgi.client.trace.events import EventKind
 from corgi.client.trace.model import TraceEvent, TracePlace
@@ -72,6 +73,7 @@ __all__ = [
 
 V = TypeVar("V")
 Delivered = BlockingDelivered  # the type of the messages that handlers receive
+_DIRECT_OPTIONS = {"key", "headers", "priority", "timeout"}
 
 
 class Topic(TopicForwarders[V]):
@@ -152,7 +154,7 @@ class Topic(TopicForwarders[V]):
 class Corgi(CorgiForwarders):
     """The synchronous form of `corgi.Corgi`.
 
-    Each call costs a thread switch, so use `publish_many` for high volume. Arguments that are iterated or called, such
+    Most calls cost a thread switch, so use `publish_many` for high volume. Arguments that are iterated or called, such
     as its `items` and the `select` of dead letters, run in the event loop's thread and must not block. `receiver`
     waits until the receiver is ready.
     """
@@ -160,6 +162,7 @@ class Corgi(CorgiForwarders):
     def __init__(self, thread: LoopThread, mq: asynchronous.Corgi) -> None:
         super().__init__(thread, mq)
         thread.calls.options = asynchronous.options_of(mq)
+        self._direct = direct_publisher_of(mq)
         self.topics = Topics(thread, mq.topics)
         self.groups = Groups(thread, mq.groups)
         self.queues = Queues(thread, mq.queues)
@@ -183,9 +186,24 @@ class Corgi(CorgiForwarders):
     ) -> Timer: ...
     def publish(self, topic: str, value: Value, **options: Any) -> Receipt | Timer:
         """Like `corgi.Corgi.publish`."""
-        limit = limits.one_publish(options.get("timeout"))
-        outcome: Receipt | AsyncTimer = self._thread.call(lambda: self._mq.publish(topic, value, **options), limit)
+        sent = self._publish_directly(topic, value, options)
+        if isinstance(sent, Receipt):
+            return sent
+
+        async def publish() -> Receipt | AsyncTimer:
+            receipt = None if sent is None else await sent.receipt(_timeout_s(options))
+            return receipt or await self._mq.publish(topic, value, **options)
+
+        with continuing(sent):
+            outcome = self._thread.call(publish, limits.one_publish(options.get("timeout")))
         return Timer(self._thread, outcome) if isinstance(outcome, AsyncTimer) else outcome
+
+    def _publish_directly(self, topic: str, value: Value, options: dict[str, Any]) -> Receipt | Handover | None:
+        calls = self._thread.calls
+        if not (options.keys() <= _DIRECT_OPTIONS and calls.is_available):
+            return None
+        get = options.get
+        return self._direct.publish(topic, value, get("key"), get("headers"), get("priority"), _timeout_s(options))
 
     def atomic(self, name: str = "", *, timeout: Duration = "60s") -> Atomic:
         """Start a transaction: `with mq.atomic() as tx`."""
@@ -390,3 +408,8 @@ def connect(
 
 async def _awaited(connecting: asynchronous.Connecting) -> asynchronous.Corgi:
     return await connecting
+
+
+def _timeout_s(options: dict[str, Any]) -> float | None:
+    timeout = options.get("timeout")
+    return None if timeout is None else seconds(timeout, "timeout")

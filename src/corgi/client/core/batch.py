@@ -23,6 +23,7 @@ from corgi.base.records import BatchBuilder, restamped, without_records
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.options import QUORUM
 from corgi.client.core.routing import NO_NODE
+from corgi.client.core.tickets import DirectAttempt, Ticket
 
 SEQUENCE_MAX = 2**31 - 1
 EPOCH_MAX = 2**15 - 1
@@ -192,6 +193,17 @@ class OutgoingBatch(Outcome):
         self.on_answer: list[Callable[[], None]] | None = None  # called once the latest attempt has failed
         self._left_out: tuple[int, ...] = ()  # the withdrawn records that ``encoded`` lacks
 
+    @classmethod
+    def in_flight(cls, queue: PartitionQueue, attempt: DirectAttempt) -> OutgoingBatch:
+        """Return the batch of an attempt that another thread has sent."""
+        batch = cls(queue, _SPENT, attempt.deadline)
+        batch.encoded = attempt.encoded
+        batch.sequence = attempt.sequence
+        batch.sent_at = attempt.sent_at
+        batch.record_count = batch.attempt = 1
+        batch.live = True
+        return batch
+
     @property
     def count(self) -> int:
         count = self.record_count or self.builder.count
@@ -284,9 +296,11 @@ class PartitionQueue:
         "spooling",
         "stale",
         "throttled_until",
+        "ticket",
         "topic",
         "topic_name",
         "via",
+        "wants_ticket",
     )
 
     def __init__(
@@ -316,6 +330,8 @@ class PartitionQueue:
         self.spooling = False  # batches currently go to a node's spool (``spooling``)
         self.has_spooled = False  # batches have been spooled at some point
         self.doubtful = False  # a batch was permanently rejected, but an earlier attempt may have stored it
+        self.ticket: Ticket | None = None  # while it is set, ``next_sequence`` is out of date
+        self.wants_ticket = False  # a blocking caller publishes here; any thread may set this
 
     def __bool__(self) -> bool:
         return self.filling is not None or bool(self.sealed) or bool(self.in_flight)
@@ -353,7 +369,7 @@ class GroupQueue:
 class ProduceRequest:
     """One in-flight produce request."""
 
-    __slots__ = ("abandoned", "attempts", "batches", "group", "node", "patient", "probed", "sent_at", "term")
+    __slots__ = ("abandoned", "attempts", "batches", "direct", "group", "node", "patient", "probed", "sent_at", "term")
 
     def __init__(
         self, group: GroupQueue, node: NodeId, batches: list[OutgoingBatch], sent_at: float, term: int
@@ -365,5 +381,6 @@ class ProduceRequest:
         self.sent_at = sent_at
         self.term = term  # of the Paxos group, as known when the request was sent
         self.patient = False  # the node was asked to keep trying for long
+        self.direct = False  # it was sent through a direct line, about which the node's link says nothing
         self.probed = False  # the node was pinged because the response is late
         self.abandoned = False  # hedged: its batches were resent to another node

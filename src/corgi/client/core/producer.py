@@ -60,7 +60,10 @@ class Producer:
         need_identity: Callable[[], None],
         wake: Callable[[], None],
     ) -> None:
-        self._new_sender = partial(Sender, options, routing, clock, chance, self._removed, need_identity, need_topic)
+        self.on_idle: Callable[[PartitionQueue], None] = lambda _: None  # see Sender
+        self._new_sender = partial(
+            Sender, options, routing, clock, chance, self._removed, need_identity, need_topic, self._report_idle
+        )
         self.sender = self._new_sender()
         self.published = 0  # total bytes accepted by publish_values
         self.buffered = 0  # bytes published and not yet acknowledged or failed
@@ -235,6 +238,30 @@ class Producer:
             outcomes.append(batch)
             places.append(batch.builder.count - 1)
         return outcomes, places
+
+    # The direct path
+
+    def direct_queue(
+        self, topic: str, key: bytes | None, value: bytes | None, headers: list[Header], bytes_max: int
+    ) -> PartitionQueue | None:
+        """Return the queue of a record that needs nothing special. Any thread may call this. Raises CorgiError."""
+        lane = self._lanes[QUORUM].get(topic)
+        size = RECORD_OVERHEAD + len(key or b"") + len(value or b"") + _headers_bytes(headers)
+        if lane is None or lane.route.available or size > bytes_max or size > lane.limit:
+            return None
+        if headers and lane.route.queues:
+            check_job_headers(headers, lane.route.priorities)
+        if key is not None:
+            return lane.queues[lane.keyed[key]]
+        if lane.route.needs_key or lane.stuck >= STICKY_BYTES:  # ``publish`` moves on to the next partition
+            return None
+        queue = lane.queues[lane.sticky]
+        if queue.ticket is not None:
+            lane.stuck += size  # a lost update only delays that
+        return queue
+
+    def _report_idle(self, queue: PartitionQueue) -> None:
+        self.on_idle(queue)
 
     # Timeouts of single records
 

@@ -17,6 +17,7 @@ How order is preserved and duplicates are avoided:
 7. ``spooling`` adds rules for topics that accept messages without a quorum.
 8. The queues of a deleted topic are dropped once they are empty. If that topic returns, its new queues count from 0,
    so they get another producer id.
+9. An idle queue may be lent to another thread, and is recalled before it is used again (``tickets``).
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from corgi.client.core.options import ACKS, QUORUM, ClientOptions
 from corgi.client.core.pace import Pace
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
 from corgi.client.core.spooling import Spooling, SpoolQueue
+from corgi.client.core.tickets import DirectAttempt, Ticket
 from corgi.wire.messages import Ping, Produce, ProduceReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 
@@ -54,11 +56,15 @@ SCAN_S = 0.25  # precision of batch deadlines
 REQUEST_BATCHES = 256  # per request; a node accepts 512
 NODE_TIMEOUT_MS = 5_000  # after this, a node other than the leader gives a request up, and the client tries the next
 LEADER_TIMEOUT_MS = int(PATIENCE_S * 1000)  # a second copy would only queue behind the first
+DIRECT_PATIENCE_S = 2.0  # after this, a batch that took a direct line is sent through the node's link
 PROBE_SHARE = 0.5  # of the hedging timeout, after which a silent leader is pinged
 
 
 class Sender:
-    """Owns the partition queues. Calls ``need_identity`` for a producer id; see ``DeliveryResults`` for the rest."""
+    """Owns the partition queues. Calls ``need_identity`` for a producer id; see ``DeliveryResults`` for the rest.
+
+    ``on_idle`` is called for a queue that wants a ticket, when it can be lent.
+    """
 
     def __init__(
         self,
@@ -69,6 +75,7 @@ class Sender:
         removed: Callable[[OutgoingBatch], None],
         need_identity: Callable[[], None],
         doubt_topic: Callable[[str], None],
+        on_idle: Callable[[PartitionQueue], None],
         counters: SenderCounters | None = None,
     ) -> None:
         self.counters = counters or SenderCounters()
@@ -79,6 +86,8 @@ class Sender:
         self._chance = chance
         self._results = DeliveryResults(routing, self.counters, removed, self.offer, doubt_topic)
         self._need_identity = need_identity
+        self._on_idle = on_idle
+        self._lent: dict[PartitionQueue, None] = {}
         self._queues: dict[tuple[int, int, int], PartitionQueue] = {}
         self._deleted: dict[PartitionQueue, None] = {}  # queues of deleted topics
         self._dropped_topic = -1  # no dropped queue of a later topic has used ``identity``
@@ -112,6 +121,8 @@ class Sender:
 
     def offer(self, queue: PartitionQueue) -> None:
         """Mark a queue as having data. It is sent at the next flush if its group's window allows."""
+        if queue.ticket is not None:
+            self.recall(queue)
         if not self._results.active:
             self._scan_at = self._clock.now() + SCAN_S
         self._results.active[queue] = None
@@ -123,7 +134,8 @@ class Sender:
         return {queue.topic_name: queue.last_error for queue in self._results.full}
 
     def unfinished(self) -> list[OutgoingBatch]:
-        """Return all batches whose outcome is pending."""
+        """Return all batches whose outcome is pending, including those that other threads are sending."""
+        self._recall_all()
         return [batch for queue in self._results.active for batch in queue.unfinished() if not batch.done]
 
     def unanswered_bytes(self, node: NodeId) -> int:
@@ -140,6 +152,47 @@ class Sender:
         """See ``DeliveryResults.withdraw``."""
         self._results.withdraw(batch, index, error)
 
+    # Tickets
+
+    def lend(self, queue: PartitionQueue, line: object, node: NodeId) -> None:
+        """Issue a ticket for a queue that ``on_idle`` has reported."""
+        identity = queue.identity
+        queue.ticket = Ticket(line, node, identity.producer_id, identity.epoch, queue.next_sequence)
+        self._lent[queue] = None
+
+    def recall(self, queue: PartitionQueue) -> None:
+        """End a queue's ticket, and adopt the attempt that its holder may be sending."""
+        ticket, queue.ticket = queue.ticket, None
+        assert ticket is not None
+        del self._lent[queue]
+        attempt = ticket.recall()
+        if attempt is None:
+            return
+        queue.next_sequence = attempt.sequence + 1
+        if not attempt.is_stored:
+            self._adopt(queue, attempt, NodeId(ticket.node))
+
+    def _recall_all(self) -> None:
+        for queue in list(self._lent):
+            self.recall(queue)
+
+    def _adopt(self, queue: PartitionQueue, attempt: DirectAttempt, node: NodeId) -> None:
+        batch = attempt.batch = OutgoingBatch.in_flight(queue, attempt)
+        queue.in_flight.append(batch)
+        queue.via = NO_NODE  # later batches wait, since another connection could overtake it
+        self.offer(queue)
+        group = queue.group
+        sending = ProduceRequest(group, node, [batch], attempt.sent_at, self._routing.term(group.group))
+        sending.patient = sending.direct = True
+        self._out[sending] = None
+        group.requests += 1
+        attempt.on_answer = lambda answer: self._answered(sending, answer, memoryview(b""))
+
+    def _offer_ticket(self, queue: PartitionQueue, now: float) -> None:
+        is_plain = not (queue.renew or queue.has_spooled or queue.spooling) and now >= queue.throttled_until
+        if is_plain and queue.ticket is None and queue not in self._results.active and queue not in self._deleted:
+            self._on_idle(queue)
+
     # Events
 
     def identity_known(self, identity: Identity) -> None:
@@ -149,6 +202,8 @@ class Sender:
     def forget_topic(self, topic: TopicId) -> None:
         """Have ``advance`` drop a topic's queues. Until the producer has heard of this too, it may still fill them."""
         self._deleted |= {queue: None for queue in self._queues.values() if queue.topic == topic}
+        for queue in [queue for queue in self._lent if queue.topic == topic]:
+            self.recall(queue)
 
     def _is_topic_full(self, queue: PartitionQueue) -> bool:
         """Return whether the topic refuses the queue's batches. A spool may take them only if disks do."""
@@ -196,6 +251,7 @@ class Sender:
 
     def close(self, reason: CorgiError | None = None) -> None:
         """Fail and drop all batches, with ``reason`` unless the client is being closed."""
+        self._recall_all()
         for queue in list(self._results.active):
             for batch in queue.unfinished():
                 if reason is not None:
@@ -395,6 +451,8 @@ class Sender:
             self._spooling.answered(sending.group, sending, results, now, draining=draining)
         for queue in {batch.queue: None for batch in sending.batches}:
             self._results.resolve(queue, now)
+            if queue.wants_ticket and not results[0][0]:
+                self._offer_ticket(queue, now)
 
     def _read(
         self, sending: ProduceRequest, answer: Answer, now: float
@@ -430,6 +488,7 @@ class Sender:
         self._checked_at = now
         silent: set[NodeId] = set()
         left: set[NodeId] = set()
+        self._hedge([one for one in self._out if one.direct and now - one.sent_at >= DIRECT_PATIENCE_S], now)
         grace = cache(self._grace_s)
         for sending in self._out:
             if now - sending.sent_at < PROBE_SHARE * self._options.hedge_s:

@@ -28,6 +28,7 @@ from corgi.client.core.congestion import LAST_ANSWER_S
 from corgi.client.core.options import QUORUM
 from corgi.client.core.producer import Handle, Producer
 from corgi.client.messages import Message, Receipt
+from corgi.client.publish.direct import DirectPublisher
 from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import publish_once
 from corgi.client.publish.receipts import Outcomes, PendingReceipt, receipt_of
@@ -94,6 +95,7 @@ class Publisher:
         self._producer = shell.core.producer
         self._stalled_until = 0.0  # publishing has stalled: until then, a full buffer fails without waiting
         self.timers = Timers(shell)
+        self._direct = DirectPublisher(shell, self._await_receipt)
 
     @overload
     async def publish(self, topic: str, value: Value, **options: Unpack[PublishOptions]) -> Receipt: ...
@@ -301,6 +303,18 @@ class Publisher:
 
     # One item
 
+    async def _await_receipt(self, outcome: Outcome, timeout_s: float) -> Receipt:
+        """Wait for a batch's only record, as ``publish`` does."""
+        if timeout_s and not outcome.done:
+            known = self._shell.loop.create_future()
+            outcome.wake(known)
+            try:
+                await self._wait_at_most(known, outcome, 0, timeout_s)
+            except asyncio.CancelledError as cancellation:
+                cancellation.add_note(CANCELLED_IN_DOUBT)
+                raise
+        return await PendingReceipt(outcome, 0)
+
     async def _wait_at_most(self, known: asyncio.Future[None], outcome: Outcome, index: int, timeout_s: float) -> None:
         """Wait until a message's outcome is ``known``, or raise the error of its timeout."""
         try:
@@ -507,6 +521,11 @@ class Publisher:
     async def topic_known(self, topic: str) -> None:
         """Wait until the client has the topic's metadata. Raises "unknown-topic"."""
         await route_of(self._shell, topic)
+
+
+def direct_publisher_of(mq: Publisher) -> DirectPublisher:
+    """Return the part of a client that blocking callers use from their own threads."""
+    return mq._direct
 
 
 def _check_not_deduplicated(dedup_id: object, dedup_for: object) -> None:

@@ -143,6 +143,12 @@ class Connection(asyncio.BufferedProtocol):
         self._error = error
         self.close()
 
+    def stop_renewing(self) -> None:
+        """Leave the session to end with its token."""
+        if self._token_login is not None:
+            self._token_login.stop()
+            self._token_login = None
+
     # Output
 
     def write(self) -> None:

@@ -47,7 +47,7 @@ class LoopClock:
 class Shell:
     """Runs one client in one event loop. Not thread-safe.
 
-    ``on_close`` holds the callbacks to await during a graceful close.
+    ``on_close`` holds the callbacks to await during a graceful close, and ``on_disconnect`` those for any close.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class Shell:
         self.token = token
         self.tokens: TokenCache | None = None  # set if the client logs in with tokens from a source
         self.wall = wall
-        self._encrypt = encrypt
+        self.encrypt = encrypt
         name = process_name or f"{socket.gethostname()}-{os.getpid()}"
         self.process_name = name.encode(errors="replace").decode()  # a host name may contain any bytes
         self.dirty: dict[Connection, None] = {}  # links with pending output
@@ -90,6 +90,7 @@ class Shell:
         self._closed = asyncio.Event()
         self._started = False
         self.on_close: dict[Callable[[], Awaitable[None]], None] = {}
+        self.on_disconnect: dict[Callable[[], Awaitable[None]], None] = {}
         self.waiting: set[str] = set()  # consumer groups whose idle member has been explained in the log
         self.sibling: Callable[[], Shell] | None = None  # creates a client like this one, in the calling event loop
         self._unobserved = UnobservedFailures(self.loop)
@@ -158,6 +159,8 @@ class Shell:
         self._finish_turn()
         for connection in list(self._connections):
             connection.close()
+        for disconnect in list(self.on_disconnect):
+            await disconnect()
         if self.tokens is not None:
             self.tokens.close()
         for task in list(self._dials):
@@ -237,7 +240,7 @@ class Shell:
     async def _dial(self, address: Address) -> None:
         connection = Connection(self, address, self._scratch)
         try:
-            protocol = self._encrypt(connection, address.host)
+            protocol = self.encrypt(connection, address.host)
             async with asyncio.timeout(self.options.connect_timeout_s):
                 sock = await self._connector.connect(address.host, address.port)
                 try:

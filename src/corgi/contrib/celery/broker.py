@@ -20,8 +20,8 @@ from typing import Any, TypeVar
 
 from celery import current_task
 
-from corgi import Corgi, CorgiError
-from corgi._internal import CallAbandonedError, limits
+from corgi import Corgi, CorgiError, Receipt
+from corgi._internal import CallAbandonedError, Handover, limits
 from corgi.base.end_notices import default_topic
 from corgi.base.errors import write_error
 from corgi.base.job_headers import FOLLOW_UP
@@ -29,13 +29,14 @@ from corgi.base.origin_headers import TIMER
 from corgi.contrib import jobs
 from corgi.contrib.celery import bodies, records
 from corgi.contrib.celery.outages import History, history_of, patience_s, reachable, request_limit
-from corgi.contrib.celery.publications import Publications
+from corgi.contrib.celery.publications import SENDING_S, Publication, Publications
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.revocations import Revocations, revoked_by
 from corgi.contrib.celery.routes import BINDING, EXCHANGE, LISTENED, Key, Routes, is_reply_name
 from corgi.contrib.celery.scratch import ABANDONED_S
 from corgi.contrib.celery.settings import Cluster
 from corgi.contrib.jobs import lifecycle
+from corgi.contrib.jobs.process_client import was_stored
 from corgi.contrib.jobs.workers import is_ended_task
 from corgi.integration import Header
 
@@ -50,6 +51,7 @@ ROUTES_AGE_S = 1.0  # how old the routing table may be for a transient message
 BROADCAST_RETENTION_MS = 300_000
 REPLY_AGE_MS = 86_400_000
 UNCONFIRMED_MAX = 10_000  # events that wait for the cluster; further ones are dropped
+_DIRECT_OPTIONS = {"key", "priority"}
 
 
 def broker_of(cluster: Cluster) -> Broker:
@@ -199,9 +201,13 @@ class Broker:
         if is_retry := job and _is_retry(message):
             headers += lifecycle.retry_headers(job).items()
         publication = self.publications.resume(message)
+        is_plain = not (exchange or is_retry) and "task" in message.headers and options.keys() <= _DIRECT_OPTIONS
+        if is_plain and self.history == history and self._publish_directly(publication, headers, options, job):
+            return
         publication.wait_s = patience_s(timeout_s)
 
         async def attempt() -> None:
+            self.publications.continue_direct(publication)
             try:
                 async with asyncio.timeout(timeout_s):
                     mq = await self.connected(publication.wait_s)
@@ -220,12 +226,39 @@ class Broker:
                 text = f"no answer within {timeout_s:g} s; the message {fate}"
                 raise CorgiError("timeout", text, in_doubt=bool(publication.sends)) from None
 
+        self._run_attempt(publication, attempt, timeout_s)
+
+    def _run_attempt(self, publication: Publication, attempt: Callable[[], Awaitable[None]], timeout_s: float) -> None:
         try:
             self.client.wait_for(attempt, limit=limits.whole_call(timeout_s))
         except CorgiError as error:
             self.publications.interrupt(publication, may_be_running=isinstance(error, CallAbandonedError))
-            in_doubt = error.in_doubt or bool(publication.sends)  # an attempt continues, or another queue has it
+            in_doubt = error.in_doubt or bool(publication.sends or publication.direct)  # a send continues, or is stored
             raise write_error(error, in_doubt=in_doubt) from error.__cause__
+
+    def _publish_directly(
+        self, publication: Publication, headers: list[Header], options: dict[str, Any], job: str
+    ) -> bool:
+        """Try to store a task in the queue that its routing key names, from the calling thread."""
+        message = publication.message
+        topic = self.cluster.queue(message.route[1])
+        mq = self.client.connection.current
+        if mq is None or history_of(mq) != self.history or not self.publications.is_idle(publication, topic):
+            return False
+        marked = [*headers, *lifecycle.follow_up_headers(job, topic).items()]
+        key, priority = options.get("key"), options.get("priority")
+        sent = self.client.publish_directly(
+            topic, message.body, key=key, headers=marked, priority=priority, timeout_s=SENDING_S
+        )
+        if isinstance(sent, Handover):
+            [(_, send_as_usual)] = self._destinations(mq, message, headers, options, job)
+
+            async def send(timeout_s: float) -> None:
+                if not await was_stored(sent, timeout_s):
+                    await send_as_usual(timeout_s)
+
+            publication.direct = topic, send
+        return isinstance(sent, Receipt)
 
     def _destinations(
         self, mq: Corgi, message: Envelope, headers: list[Header], options: dict[str, Any], job: str = ""

@@ -30,15 +30,17 @@ class Publication:
 
     Attributes:
         wait_s: How long the current attempt waits for a node, or for overdue messages.
+        direct: A direct publish that a background task must continue, with its topic.
         sends: The background task for each destination topic.
         changed_at: When an attempt or a background task last ended.
     """
 
-    __slots__ = ("changed_at", "message", "sends", "wait_s")
+    __slots__ = ("changed_at", "direct", "message", "sends", "wait_s")
 
     def __init__(self, message: Envelope) -> None:
         self.message = message
         self.wait_s = self.changed_at = 0.0
+        self.direct: tuple[str, Callable[[float], Awaitable[object]]] | None = None
         self.sends: dict[str, asyncio.Task[CorgiError | None]] = {}
 
 
@@ -67,14 +69,24 @@ class Publications:
     def interrupt(self, publication: Publication, *, may_be_running: bool) -> None:
         """Keep a publication whose attempt has failed, if it has sent anything or may still do so."""
         now = publication.changed_at = time.monotonic()
-        if not (publication.sends or may_be_running):
+        if not (publication.sends or publication.direct or may_be_running):
             return
         for key, old in list(self._interrupted.items()):
             if old.changed_at < now - KEPT_S and all(send.done() for send in old.sends.values()):
                 self._interrupted.pop(key, None)
         self._interrupted[_identity(publication.message)] = publication
 
+    def is_idle(self, publication: Publication, topic: str) -> bool:
+        """Return whether a publication has sent nothing, and no other message to its topic is under way."""
+        return not (publication.sends or publication.direct or topic in self._sending)
+
     # In the client's thread
+
+    def continue_direct(self, publication: Publication) -> None:
+        """Make a direct publish that is not confirmed the publication's background task for its topic."""
+        if publication.direct is not None:
+            _ = self._start(publication, *publication.direct, SENDING_S)
+            publication.direct = None
 
     async def send_once(
         self, publication: Publication, topic: str, send: Callable[[float], Awaitable[object]], *, delayed: bool = False
@@ -89,15 +101,20 @@ class Publications:
         if task is None or not task.done():
             await self._wait_for_overdue(topic, publication.wait_s)
         if task is None:
-            timeout_s = REPEAT_S if delayed else SENDING_S
-            task = publication.sends[topic] = self._client.spawn(self._send(publication, topic, send, timeout_s))
-            self._sending.setdefault(topic, {})[task] = time.monotonic()
+            task = self._start(publication, topic, send, REPEAT_S if delayed else SENDING_S)
         if (error := await asyncio.shield(task)) is None:
             return
         if error.in_doubt and error.code != "cluster-replaced":
             raise OperationalError(str(error)) from error
         del publication.sends[topic]
         raise error
+
+    def _start(
+        self, publication: Publication, topic: str, send: Callable[[float], Awaitable[object]], timeout_s: float
+    ) -> asyncio.Task[CorgiError | None]:
+        task = publication.sends[topic] = self._client.spawn(self._send(publication, topic, send, timeout_s))
+        self._sending.setdefault(topic, {})[task] = time.monotonic()
+        return task
 
     async def _wait_for_overdue(self, topic: str, wait_s: float) -> None:
         """Wait until no message to a topic is overdue. Raises "timeout" after `wait_s`."""

@@ -52,6 +52,12 @@ class Connection:
         self._dialing: asyncio.Task[Corgi] | None = None
         self._aborting: asyncio.Task[None] | None = None
 
+    @property
+    def current(self) -> Corgi | None:
+        """The client, if it is connected. Any thread may read this."""
+        task = self._dialing
+        return _open_client(task) if task is not None and task.done() else None
+
     async def client(self) -> Corgi:
         """Return the connected client. Concurrent calls share one attempt; a call after a failure tries again."""
         task, loop = self._dialing, asyncio.get_running_loop()

@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from contextlib import closing, suppress
 from typing import Any, TypeVar
 
-from corgi import Corgi, CorgiError
-from corgi._internal import Call, CallAbandonedError, Calls, ThreadWaiter, Waiter, limits
+from corgi import Corgi, CorgiError, Receipt
+from corgi._internal import Call, CallAbandonedError, Calls, Handover, ThreadWaiter, Waiter, direct_publisher_of, limits
 from corgi.contrib.jobs import threads
 from corgi.contrib.jobs.connection import Connection
 from corgi.contrib.jobs.tokens import hashable_token
@@ -113,6 +113,15 @@ class ProcessClient:
             raise _closed()
         return self._calls.run(function, limit if timeout_s is None else limits.at_most(timeout_s))
 
+    def publish_directly(
+        self, topic: str, value: bytes, *, key: object, headers: object, priority: object, timeout_s: float | None
+    ) -> Receipt | Handover | None:
+        """Try to publish from the calling thread. Unless this returns a receipt, continue with `was_stored`."""
+        mq = self.connection.current
+        if mq is None or self.green or self._is_closing or not self._calls.is_available:
+            return None
+        return direct_publisher_of(mq).publish(topic, value, key, headers, priority, timeout_s)
+
     def post(self, function: Callable[..., object], *arguments: object) -> None:
         """Call a plain function in the client's thread, without waiting. Calls keep their order."""
         if not self.closed:
@@ -195,6 +204,19 @@ class ProcessClient:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+
+
+async def was_stored(sent: Handover | None, timeout_s: float | None) -> bool:
+    """Wait for a direct publish, in the client's thread. False means that the message must be published as usual.
+
+    That is also so after a permanent refusal, which may have a remedy, such as creating a deleted topic again.
+    """
+    try:
+        return sent is not None and await sent.receipt(timeout_s) is not None
+    except CorgiError as error:
+        if error.in_doubt or error.retryable:
+            raise
+        return False
 
 
 def _closed() -> CorgiError:

@@ -15,13 +15,13 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar
 
-from corgi import Corgi, CorgiError, Received, Receiver
-from corgi._internal import limits
+from corgi import Corgi, CorgiError, Receipt, Received, Receiver
+from corgi._internal import Handover, continuing, limits, seconds
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S, Connection, is_transient
 from corgi.contrib.jobs.lifecycle import follow_up_headers, job_id, retry_headers, start
 from corgi.contrib.jobs.names import GROUP
-from corgi.contrib.jobs.process_client import ProcessClient
+from corgi.contrib.jobs.process_client import ProcessClient, was_stored
 from corgi.contrib.jobs.settlements import Settlements
 from corgi.contrib.jobs.topics import creating, ensure_task_queue
 
@@ -80,16 +80,55 @@ async def publish_task(connection: Connection, topic: str, body: bytes, **option
     A message with the ID of the running task is its retry. That is dropped if the task was cancelled, or if
     a middleware reacts to its end notice.
     """
+    if _complete_options(connection, topic, options):
+        await _store_task(connection, topic, body, options)
+
+
+def send_task(client: ProcessClient, topic: str, body: bytes, *, delay: float | None, **options: Any) -> None:
+    """The blocking form of `publish_task`, with the options `key`, `headers` and `priority`."""
+    if not _complete_options(client.connection, topic, options):
+        return
+    timeout_s = None if options["timeout"] is None else seconds(options["timeout"], "publish_timeout")
+    fields = {name: options.get(name) for name in ("key", "headers", "priority")}
+    sent = None if delay else client.publish_directly(topic, body, timeout_s=timeout_s, **fields)
+    if not isinstance(sent, Receipt):
+        store = partial(_store_task, topic=topic, body=body, options=options | {"delay": delay})
+        with continuing(sent):
+            wait_for(client, partial(_continue_or, sent, timeout_s, store), limits.PUBLISHES)
+
+
+async def _continue_or(
+    sent: Handover | None,
+    timeout_s: float | None,
+    store: Callable[[Connection], Awaitable[object]],
+    connection: Connection,
+) -> None:
+    """Wait for a direct publish, or else call `store`. As in `request`, a running task outlasts a replaced cluster."""
+    try:
+        if await was_stored(sent, timeout_s):
+            return
+    except CorgiError as error:
+        if current_task.get() is None or not is_transient(error):
+            raise
+    await store(connection)
+
+
+def _complete_options(connection: Connection, topic: str, options: dict[str, Any]) -> bool:
+    """Add the timeout and the running task's headers to a publish. Return False if it must be dropped."""
     running = current_task.get()
     task_id = options.get("headers", {}).get("id")
     if running is not None and task_id and running.header("id") == task_id:
         if running.cancelled or running.header(end_notices.REASON) is not None:
-            return
+            return False
         options["headers"] |= retry_headers(job_id(running))
     elif running is not None:
         options["headers"] = options.get("headers", {}) | follow_up_headers(job_id(running), topic)
     # The client's default timeout would not apply to a message that shares a batch with a running task's.
     options["timeout"] = connection.options.get("publish_timeout") if current_task.get() is None else UNLIMITED_S
+    return True
+
+
+async def _store_task(connection: Connection, topic: str, body: bytes, options: dict[str, Any]) -> None:
     await request(
         connection,
         lambda mq: creating(lambda: mq.publish(topic, body, **options), lambda: ensure_task_queue(mq, topic)),
