@@ -187,3 +187,50 @@ def test_celery_worker_exits_if_an_attribute_is_missing():
     assert done.returncode == 1
     assert "Celery, which lacks Request._context" in done.stderr
     assert "use Celery 5.5 to 5.7" in done.stderr
+
+
+def library_function(module, name, variables):
+    """Return a function as another version of a library might define it."""
+    namespace = {"__name__": module}
+    exec(f"def {name}({', '.join(variables)}): pass", namespace)  # noqa: S102 - a fixed template
+    return namespace[name]
+
+
+def inspected_variables():
+    functions = [
+        ("celery.app.task", "Task", "retry", {"self", "exc"}),
+        ("kombu.messaging", "Producer", "_publish", {"message"}),
+    ]
+    if celery.VERSION >= (5, 7):
+        functions.append(("celery.worker.request", "Request", "_retry_worker_lost", {"self", "exc", "exc_info"}))
+    for module, owner, name, variables in functions:
+        for missing in sorted(variables):
+            yield pytest.param(module, owner, name, variables, missing, id=f"{name}-{missing}")
+
+
+@pytest.mark.parametrize(("module", "owner", "name", "variables", "missing"), list(inspected_variables()))
+def test_missing_local_variable_is_reported_at_startup(module, owner, name, variables, missing, monkeypatch):
+    monkeypatch.setattr(f"{module}.{owner}.{name}", library_function(module, name, variables - {missing}))
+    with pytest.raises(corgi.CorgiError, match=rf"lacks the variable {missing} in {module}\.{name}") as raised:
+        start_celery()
+    assert raised.value.code == "unsupported-version"
+
+
+@pytest.mark.parametrize(("module", "name"), [("celery.app.retries", "retry"), ("celery.app.task", "send_retry")])
+def test_moved_retry_is_reported_at_startup(module, name, monkeypatch):
+    monkeypatch.setattr("celery.app.task.Task.retry", library_function(module, name, ["self", "exc"]))
+    with pytest.raises(corgi.CorgiError, match=r"lacks the function celery\.app\.task\.retry"):
+        start_celery()
+
+
+def test_wrapped_retry_is_checked(monkeypatch):
+    original = library_function("celery.app.task", "retry", ["self"])
+    monkeypatch.setattr("celery.app.task.Task.retry", functools.wraps(original)(lambda *_: None))
+    with pytest.raises(corgi.CorgiError, match="lacks the variable exc"):
+        start_celery()
+
+
+@pytest.mark.parametrize("replacement", [Mock(), lambda *_: None], ids=["mock", "function"])
+def test_application_may_replace_retry(replacement, monkeypatch):
+    monkeypatch.setattr("celery.app.task.Task.retry", replacement)
+    start_celery()

@@ -9,14 +9,22 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import celery
+from celery.app.task import Task
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult
 from celery.utils import log
 from kombu import Producer
 
-from corgi.contrib.private.checks import require
+from corgi.contrib.private.checks import require, require_locals
 
-_require = partial(require, "Celery", tested="5.5 to 5.7")
+TESTED = "5.5 to 5.7"
+_require = partial(require, "Celery", tested=TESTED)
+_require_locals = partial(require_locals, "Celery", tested=TESTED)
+
+# The functions whose local variables are read from the call stack, by module and name.
+RETRY = ("celery.app.task", "retry")
+RETRY_WORKER_LOST = ("celery.worker.request", "_retry_worker_lost")
+PUBLISH = ("kombu.messaging", "_publish")
 
 
 # The result backend
@@ -30,6 +38,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         _require(KeyValueStoreBackend, "_set_with_state", "_ensure_not_eager")
         _require(AsyncResult("sample", backend=self, app=app), "_cache", "_maybe_set_cache")
         _require(log, "_in_sighandler")
+        _require_locals(Task.retry, RETRY, "self", "exc")
 
     def _put_result(self, key: bytes, value: str | bytes, state: str) -> None:
         raise NotImplementedError
@@ -52,12 +61,12 @@ def retrying() -> Retrying | None:
     frame = inspect.currentframe()
     while frame is not None:
         function = frame.f_globals.get("__name__"), frame.f_code.co_name
-        if function == ("celery.app.task", "retry"):
+        if function == RETRY:
             task, error = frame.f_locals["self"], frame.f_locals["exc"]
             stack = ["Traceback (most recent call last):\n", *traceback.format_stack(frame, limit=2)]
             causes = traceback.format_exception(error) if isinstance(error, BaseException) else []
             return Retrying(task, task.request, error, "".join(causes or stack))
-        if function == ("celery.worker.request", "_retry_worker_lost"):
+        if function == RETRY_WORKER_LOST:
             lost, error = frame.f_locals["self"], frame.f_locals["exc"]
             return Retrying(lost.task, lost._context, error, frame.f_locals["exc_info"].traceback)
         frame = frame.f_back
@@ -68,7 +77,7 @@ def message_being_published() -> Any:
     """Return the message for which Kombu makes the caller's declaration, or None. Only the call stack has it."""
     frame = inspect.currentframe()
     while frame is not None:
-        if (frame.f_globals.get("__name__"), frame.f_code.co_name) == ("kombu.messaging", "_publish"):
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) == PUBLISH:
             return frame.f_locals.get("message")
         frame = frame.f_back
     return None
@@ -102,14 +111,16 @@ def in_signal_handler() -> bool:
 
 
 def check_worker(consumer: Any) -> None:
-    """Raise CorgiError "unsupported-version" if an attribute that a worker needs is missing."""
+    """Raise CorgiError "unsupported-version" if an attribute or a variable that a worker needs is missing."""
     from celery.worker.request import Request  # publishers do not need Celery's worker
 
     _require(consumer, "_maximum_prefetch_restored")
     _require(Producer, "_publish")
+    _require_locals(Producer._publish, PUBLISH, "message")
     _require(Request, "_on_ack", "_eta", "_context", "_announce_revoked", "_announce_cancelled")
     if celery.VERSION >= (5, 7):
         _require(Request, "_retry_worker_lost", "_success_was_stored")
+        _require_locals(Request._retry_worker_lost, RETRY_WORKER_LOST, "self", "exc", "exc_info")
 
 
 def has_full_prefetch(consumer: Any) -> bool:
