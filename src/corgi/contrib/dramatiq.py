@@ -8,6 +8,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -52,6 +53,8 @@ T = TypeVar("T")
 JOIN_POLL_S = 0.05
 RESULTS_S = 600  # Dramatiq's default result_ttl; the topic's retention grows with longer ones
 
+_adding_middleware: ContextVar[bool] = ContextVar("corgi_adding_middleware", default=False)
+
 
 class ClusterUnavailable(FrameworkError, ConnectionClosed):
     """A failure that may pass. After `enqueue`, `in_doubt` says whether the message may be stored."""
@@ -90,6 +93,7 @@ class CorgiBroker(Broker):
         **connect_options: Any,
     ) -> None:
         private.check_broker()
+        self._consumed: set[str] = set()  # the queues that a worker reads; `queues` also has those of other services
         super().__init__(middleware=middleware)
         self._client = partial(client_for, url, **TIMEOUTS | connect_options)
         with _translated():
@@ -98,20 +102,36 @@ class CorgiBroker(Broker):
         self._consumers: dict[tuple[threading.Thread, str], _Consumer] = {}
 
     def declare_queue(self, queue_name: str) -> None:
-        """Register a queue. Its topic is created on first use."""
-        if queue_name not in self.queues:
-            with _translated():
-                topic = queue_topic(self._prefix, queue_name)
+        """Register a queue for this process's worker to read. Its topic is created on first use."""
+        if queue_name not in self._consumed:
+            topic = self._topic_name(queue_name)
             self.emit_before("declare_queue", queue_name)
             self.queues[queue_name] = topic
+            self._consumed.add(queue_name)
             self.emit_after("declare_queue", queue_name)
+
+    def add_middleware(self, middleware: Middleware, **position: Any) -> None:
+        """Add a middleware, and announce only the consumed queues to it. A worker finds its queues in this way."""
+        token = _adding_middleware.set(True)
+        try:
+            super().add_middleware(middleware, **position)
+        finally:
+            _adding_middleware.reset(token)
+
+    def get_declared_queues(self) -> set[str]:
+        """Return the queues that this process has declared or has sent to."""
+        return set(self._consumed if _adding_middleware.get() else self.queues)
 
     def enqueue(self, message: Message[Any], *, delay: int | None = None) -> Message[Any]:
         """Store a message durably. The cluster holds a delayed message until it is due, in milliseconds.
 
         The message options `broker_priority` (0 to 15, higher is sooner) and `corgi_key` are honoured.
+        This process's worker starts to read the message's queue only if it knows the actor.
         """
-        self.declare_queue(message.queue_name)
+        if message.actor_name in self.actors:
+            self.declare_queue(message.queue_name)
+        elif message.queue_name not in self.queues:
+            self.queues[message.queue_name] = self._topic_name(message.queue_name)
         self.emit_before("enqueue", message, delay)
         topic, body = self.queues[message.queue_name], message.encode()
         options: dict[str, Any] = {
@@ -190,6 +210,10 @@ class CorgiBroker(Broker):
         if queue_name not in self.queues:
             raise QueueNotFound(queue_name)
         return cast("str", self.queues[queue_name])
+
+    def _topic_name(self, queue_name: str) -> str:
+        with _translated():
+            return queue_topic(self._prefix, queue_name)
 
 
 class _Delivery(MessageProxy):
