@@ -28,7 +28,7 @@ def main():
     gc.set_threshold(100_000)
     avoids = partial(known_failures.is_triggered, allowed=options.known)
     site = SITES.get(options.site, VirtualSite)
-    site.patience_s = options.patience
+    site.patience_s += options.patience
     choices = {"length": options.steps, "forced": options.forced, "without": options.without, "make_site": site}
     ends_at = time.monotonic() + 60 * options.minutes
     failures = Counter()
@@ -68,7 +68,7 @@ def _parse_arguments():
     add = parser.add_argument
     add("--model", choices=MODELS, help="default: streams for every fifth seed, reads for every eleventh, else jobs")
     add("--site", choices=SITES, help="run the job model on real processes, through this interface")
-    add("--patience", type=float, default=VirtualSite.patience_s, help="the seconds for which a difference may last")
+    add("--patience", type=float, default=0.0, help="further seconds for which a difference may last")
     add("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed (default: a random one)")
     add("--seeds", type=int, default=10**6, help="the number of programs")
     add("--minutes", type=float, default=10, help="start no program after this time (default: 10)")

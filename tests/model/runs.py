@@ -7,10 +7,11 @@ from abc import ABC, abstractmethod
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 from random import Random
 
 import corgi
-from model.states import UNKNOWN_OUTCOME, Mismatch, PossibleStates, Refusal, TooManyStates
+from model.states import UNAVAILABLE, UNKNOWN_OUTCOME, Mismatch, PossibleStates, Refusal, Stall, TooManyStates
 from model.steps import Wait, near_deadlines
 from model.virtual_site import VirtualSite
 
@@ -21,6 +22,7 @@ PAUSE_MAX_S = 2.0
 DRAWS_MAX = 200  # for one step
 THEMED_SHARE = 0.3  # of the seeds
 THEME_WEIGHT = 14
+IN_DOUBT_CODES = ("timeout", "no-quorum", "outcome-unknown")
 # The share of the seeds that have each feature of the cluster.
 SITE_FEATURES = {"three_nodes": 0.15, "small_limits": 0.5, "chunks": 0.3, "objects": 0.15}
 
@@ -46,6 +48,8 @@ class Run(ABC):
     features = ()
     step_kinds = ()
     themes = ((),)  # features and kinds of step that belong together, but would rarely meet by chance
+    lag_s = 0.1  # for which a listing may still be wrong after the first pause
+    stall_s = 1.5  # a busy worker keeps its prefetched messages for 0.4 s, or if it expects to start them, for 1.4 s
     repeated_call_errors = ()  # the refusals of a call whose first attempt has succeeded unnoticed
 
     def __init__(self, program, make_site=VirtualSite):
@@ -59,8 +63,10 @@ class Run(ABC):
         self.failure = None
         self.is_conclusive = True
         self.is_disturbed = False
+        self.disturbed_at = -inf  # the end of the latest fault
         self._leader_epochs = {}
         self._events = 0
+        self._stopped_s = 0.0  # the length of the faults by which the pending leases and backoffs may be late
         self._needs_thorough_check = False
         self._is_over = False
         self._tasks = []
@@ -128,6 +134,10 @@ class Run(ABC):
         """Return whether the manual promises that two steps take effect one after the other."""
         return first.is_atomic or second.is_atomic or self.program.partitions == 1
 
+    def delay_after(self, step):
+        """Return how late the manual lets a step's effects be. Leases and backoffs stand still with the cluster."""
+        return self._stopped_s if isinstance(step, Wait) else 0.0
+
     # For steps and handlers
 
     def draw_step(self, chance, state, *, overlapping=False):
@@ -158,7 +168,10 @@ class Run(ABC):
     @contextmanager
     def disturbed(self):
         self.is_disturbed = True
+        began = self.site.now()
         yield
+        self.disturbed_at = self.site.now()
+        self._stopped_s += self.disturbed_at - began
         self.states.observe(self.model.change_leader)
         self.is_disturbed = False
         self._leader_epochs = self.site.leader_epochs()
@@ -168,34 +181,58 @@ class Run(ABC):
         try:
             return await step.perform(self, state)
         except corgi.CorgiError as error:
-            self._say(f"    {type(step).__name__} raises {error.code}: {error.message}")
-            self._needs_thorough_check = True
-            if self.is_disturbed and _is_transient(error):
-                return UNKNOWN_OUTCOME
-            return Refusal(error.code)
+            return self.result_of_error(step, error)
 
-    async def agree(self, *, thorough=False):
-        """Wait until the product agrees with the model. Raise the difference if nothing happens for too long."""
+    def result_of_error(self, step, error):
+        """Apply the manual's rule: only an error in doubt may have taken effect, and only a fault causes one."""
+        doubt = " in doubt" if error.in_doubt else ""
+        self._say(f"    {type(step).__name__} raises {error.code}{doubt}: {error.message}")
+        self._needs_thorough_check = True
+        if error.in_doubt and error.code not in IN_DOUBT_CODES:
+            raise Mismatch(f"a write in doubt raises {error.code}", error)
+        if error.in_doubt and not self.is_disturbed:
+            raise Mismatch("a write is in doubt without a fault", error)
+        if error.in_doubt:
+            return UNKNOWN_OUTCOME
+        if self.is_disturbed and _is_transient(error):
+            return UNAVAILABLE
+        return Refusal(error.code)
+
+    async def agree(self, *, thorough=False, delay_s=0.0):
+        """Wait until the product agrees with the model. Raise a difference that lasts longer than the manual allows.
+
+        That time counts from the latest event. ``delay_s`` is added for a step whose effects are documented as later.
+        """
         pause_s = FIRST_PAUSE_S
         events = None
         while True:
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
             if events != self._events:
                 events = self._events
-                gives_up_at = self.site.now() + self.site.patience_s
+                quiet_since = self.site.now()
+            looked_at = self.site.now()
             try:
                 self.states.observe(lambda _: None)
-                compare = await self.look(thorough=thorough or len(self.states) > 1)
+                compare = await self._look(thorough=thorough or len(self.states) > 1)
                 if events == self._events:
                     self.states.observe(compare)
                     return
-            except corgi.CorgiError as error:
-                if not _is_transient(error) or self.site.now() > gives_up_at:
-                    raise Mismatch(f"a read raises {error.code}", error) from error
-            except Mismatch:
-                if self.site.now() > gives_up_at:
+                left_s = inf
+            except Mismatch as mismatch:
+                allowed_s = self.stall_s if isinstance(mismatch, Stall) else self.lag_s
+                left_s = quiet_since + allowed_s + delay_s + self.site.patience_s - looked_at
+                if left_s <= 0 and events == self._events:
                     raise
+            pause_s = min(2 * pause_s, PAUSE_MAX_S, max(left_s, FIRST_PAUSE_S))
+
+    async def _look(self, *, thorough):
+        try:
+            return await self.look(thorough=thorough)
+        except corgi.CorgiError as error:
+            mismatch = Mismatch(f"a read raises {error.code}", error)
+            if not _is_transient(error):
+                self._end(mismatch)
+            raise mismatch from error
 
     # Execution
 
@@ -211,7 +248,7 @@ class Run(ABC):
     async def _main(self, steps):
         self._began = self.site.now()
         self._ended = asyncio.Event()
-        self.mq = await self.site.connect()
+        self.mq = self.site.caller = await self.site.connect()
         leaks = self.site.leak_check(self.mq)
         self.spawn(self._take_all(steps))
         try:
@@ -250,8 +287,10 @@ class Run(ABC):
         self._say(repr(step))
         self._needs_thorough_check = len(self.taken) % THOROUGH_EVERY == 0
         self.states.observe(self.model.begin_step)
+        if not any(map(near_deadlines, self.states)):
+            self._stopped_s = 0.0
         await step.execute(self, next(iter(self.states)))
-        await self.agree(thorough=self._needs_thorough_check)
+        await self.agree(thorough=self._needs_thorough_check, delay_s=self.delay_after(step))
 
     def _random_steps(self, chance, length, avoids):
         for _ in range(length):

@@ -10,10 +10,12 @@ class Site(ABC):
     name = ""  # in ``real.sites.SITES``
     worker_options = MappingProxyType({})
     faults = ()  # the kinds that ``strike`` or ``lasting`` accepts
-    patience_s = 12.0  # how long the product may differ from the model while nothing happens
+    outages = ()  # further kinds for ``strike``, which outlast timeouts and sessions
+    patience_s = 0.0  # how much longer than the manual allows the product may differ from the model
 
     def __init__(self, program):
         self.program = program
+        self.caller = None  # the client that makes the calls of steps
 
     def supports(self, step):
         """Return whether the step can run here. A program skips the others."""
@@ -22,6 +24,10 @@ class Site(ABC):
     def allows(self, step, state):
         """Return whether a step that is supported, and applies, can run here in this state."""
         return True
+
+    def stops_service(self, kind):
+        """Return whether an outage leaves the workers without a leader."""
+        return False
 
     def leak_check(self, client):
         """Return a ``LeakCheck`` that starts now, or None if the nodes cannot be inspected."""

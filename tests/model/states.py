@@ -12,7 +12,8 @@ import msgspec
 STATES_MAX = 2_000
 NOT_APPLIED = "not applied"
 ANY_RESULT = "any result"  # the call has taken effect
-UNKNOWN_OUTCOME = "unknown outcome"  # the call may have taken effect
+UNKNOWN_OUTCOME = "unknown outcome"  # the call is in doubt, so it may have taken effect
+UNAVAILABLE = "refused because of a fault"  # the call has not taken effect, and never will
 
 _answers = ContextVar("answers")
 _encode = msgspec.msgpack.Encoder().encode
@@ -26,6 +27,10 @@ class Mismatch(Exception):
         self.rule = rule
 
 
+class Stall(Mismatch):
+    """Work that is due and has not happened. It may take longer than a listing may be wrong."""
+
+
 class TooManyStates(Exception):
     """The manual allows more outcomes than can be followed, so the program ends without a verdict."""
 
@@ -34,6 +39,13 @@ class Refusal(NamedTuple):
     """The result of a call that must fail, and change nothing."""
 
     code: str
+
+
+class PartlyFailed(NamedTuple):
+    """The result of a list of independent writes, with the numbers of the messages that have failed."""
+
+    refused: tuple
+    in_doubt: tuple
 
 
 class State(msgspec.Struct, kw_only=True):
@@ -59,6 +71,9 @@ class State(msgspec.Struct, kw_only=True):
 
     def change_leader(self):
         """Forget what the manual allows a new leader not to know."""
+
+    def lose_sessions(self):
+        """Allow, until the next step, what follows when no leader is reachable for longer than a session lasts."""
 
 
 def either():
@@ -96,7 +111,7 @@ class PossibleStates:
             for state, _ in self._outcomes(branch.state, event, now, mismatches):
                 kept[_Branch(state, branch.results)] = None
         if not kept:
-            mismatch = mismatches[-1]
+            mismatch = max(reversed(mismatches), key=lambda one: isinstance(one, Stall))
             mismatch.args = ("; or ".join(dict.fromkeys(map(str, reversed(mismatches)))),)
             raise mismatch
         self._branches = list(kept)
@@ -172,7 +187,11 @@ def _agrees(actual, expected):
     if actual == UNKNOWN_OUTCOME:
         return True
     if expected == NOT_APPLIED:
+        return actual == UNAVAILABLE
+    if actual == UNAVAILABLE:
         return False
+    if isinstance(actual, PartlyFailed):
+        return True
     if expected == ANY_RESULT:
         return not isinstance(actual, Refusal)
     return actual in (expected, ANY_RESULT)

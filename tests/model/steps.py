@@ -2,15 +2,19 @@
 
 import asyncio
 from contextlib import nullcontext
+from functools import partial
 from typing import ClassVar
 
 import msgspec
+from msgspec.structs import replace
 
-from model.states import ANY_RESULT, UNKNOWN_OUTCOME, Refusal
+from model.states import ANY_RESULT, UNAVAILABLE, UNKNOWN_OUTCOME, Refusal
 
 SHORT_S = 16.0  # a wait that ends during a program
 LONG_S = 36_000.0  # one that never does
+OUTAGE_S = 32.0  # longer than the SDK's default timeouts and its sessions
 OFFSETS_MS = (0, 0, 1, 2, 3, 5, 8, 15)  # between two things that happen at once
+OUTAGE_OFFSETS_MS = (-1_000, -5, 0, 1, 1, 2, 3, 5, 8)
 MOVES = ("backup and restore", "planned promotion")  # faults after which the clients use another cluster
 LASTING_FAULTS = ("lasting full disk",)  # these end only after the step's effects have been compared
 
@@ -46,6 +50,13 @@ class Step(msgspec.Struct, frozen=True):
 
     async def perform(self, run, state):
         """Make the call, and return its result. ``state`` is the model before the step."""
+
+    def amend(self, result, state):
+        """Correct the model after a call under a fault, for example because its caller has received no handle."""
+
+    def can_meet(self, other, state):
+        """Return whether the model has rules for this step during a fault, or together with another step."""
+        return True
 
     def parts(self):
         return (self,)
@@ -92,9 +103,29 @@ class Fault(Step):
     async def execute(self, run, state):
         with run.disturbed():
             async with run.disconnected() if self.kind in MOVES else nullcontext():
-                await run.site.strike(self.kind, self.node)
+                await self.strike(run)
         if self.kind in MOVES:
             run.report("the clients use another cluster", lambda state: state.move_to_another_cluster())
+
+    async def strike(self, run):
+        await run.site.strike(self.kind, self.node)
+
+
+class Outage(Fault):
+    """A fault that lasts until calls have timed out and sessions have lapsed."""
+
+    weights = (0, 0, 0, 1)
+    duration_s = OUTAGE_S + 8
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        kind = pick(chance, run.site.outages)
+        return kind and cls(kind, chance.randint(1, 3))
+
+    async def strike(self, run):
+        if run.site.stops_service(self.kind):
+            run.report("no leader is reachable", lambda state: state.lose_sessions())
+        await super().strike(run)
 
 
 class During(Step):
@@ -103,6 +134,7 @@ class During(Step):
     weights = (0, 0, 2, 4)
     duration_s = 12.0
     can_overlap = False
+    fault_type: ClassVar = Fault
 
     step: Step
     fault: Fault
@@ -111,7 +143,8 @@ class During(Step):
     @classmethod
     def draw(cls, chance, state, run):
         step = run.draw_step(chance, state, overlapping=True)
-        return step and cls(step, Fault.draw(chance, state, run), chance.choice(OFFSETS_MS))
+        fault = step and cls.fault_type.draw(chance, state, run)
+        return fault and cls(step, fault, chance.choice(OFFSETS_MS))
 
     def parts(self):
         return self.step, self.fault
@@ -119,7 +152,9 @@ class During(Step):
     def can_run(self, run):
         if self.fault.kind in LASTING_FAULTS and self.step.publishes:
             return False
-        return super().can_run(run) and run.site.supports(self.fault) and self.step.can_run(run)
+        if not (super().can_run(run) and run.site.supports(self.fault) and self.step.can_run(run)):
+            return False
+        return all(self.step.can_meet(self.fault, state) for state in run.states)
 
     async def execute(self, run, state):
         if self.fault.kind in LASTING_FAULTS:
@@ -129,14 +164,35 @@ class During(Step):
             return
         run.states.begin([self.step])
         with run.disturbed():
-            strike = _after(self.after_ms, run.site.strike, self.fault.kind, self.fault.node)
-            result, _ = await asyncio.gather(run.result_of(self.step, state), strike)
-            if result == UNKNOWN_OUTCOME and self.step.is_repeatable:
-                result = await run.result_of(self.step, state)
-        if self.step.is_repeatable and result != UNKNOWN_OUTCOME:
-            is_expected = not isinstance(result, Refusal) or result.code in run.repeated_call_errors
-            result = ANY_RESULT if is_expected else result
+            call = _after(-self.after_ms, run.result_of, self.step, state)
+            result, _ = await asyncio.gather(call, _after(self.after_ms, self.fault.strike, run))
+            if self.step.is_repeatable:
+                result = await self._completed(result, run, state)
         run.states.end([result])
+        run.states.observe(partial(self.step.amend, result))
+
+    async def _completed(self, result, run, state):
+        """Repeat a call that is in doubt. A refused one is not repeated, so that a late effect would show."""
+        if result != UNKNOWN_OUTCOME:
+            return result
+        result = await run.result_of(self.step, state)
+        if result in (UNKNOWN_OUTCOME, UNAVAILABLE):
+            return UNKNOWN_OUTCOME
+        is_expected = not isinstance(result, Refusal) or result.code in run.repeated_call_errors
+        return ANY_RESULT if is_expected else result
+
+
+class DuringOutage(During):
+    """A call that an outage interrupts. With a negative ``after_ms``, it is made after the outage has begun."""
+
+    weights = (0, 0, 1, 2)
+    duration_s = Outage.duration_s + 4
+    fault_type = Outage
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        drawn = super().draw(chance, state, run)
+        return drawn and replace(drawn, after_ms=chance.choice(OUTAGE_OFFSETS_MS))
 
 
 class Together(Step):
@@ -168,6 +224,8 @@ class Together(Step):
             return False
         if not run.can_race(first, second):
             return False
+        if not all(first.can_meet(second, state) and second.can_meet(first, state) for state in run.states):
+            return False
         return all(map(second.applies, run.states.after(first))) and all(map(first.applies, run.states.after(second)))
 
     async def execute(self, run, state):
@@ -177,7 +235,7 @@ class Together(Step):
         run.states.end(list(map(_without_count, self.parts(), results)))
 
 
-COMMON_STEPS = (Wait, Fault, During, Together)
+COMMON_STEPS = (Wait, Fault, During, Together, Outage, DuringOutage)
 
 
 def near_deadlines(state):
@@ -196,5 +254,5 @@ def _without_count(step, result):
 
 
 async def _after(delay_ms, call, *arguments):
-    await asyncio.sleep(delay_ms / 1000)
+    await asyncio.sleep(max(delay_ms, 0) / 1000)
     return await call(*arguments)

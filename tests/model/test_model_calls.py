@@ -13,7 +13,7 @@ EXEMPT = {
         "Corgi events get health history lateness mirrors replay replay_batches search status topic_known trace",
         "Corgi trace_page transactions whoami",
         "DeadLetters backlog page unresolved",
-        "Groups describe filters get_filter list oldest",
+        "Groups describe filters get_filter idle list oldest",
         "JobBatch follow result results status",
         "Jobs list",
         "Queues controls describe list page peek stats top",

@@ -717,3 +717,7 @@ def test_expiry_of_a_reopened_job_leaves_its_running_successor_alone():
         seed=289484196,
         features=["expiry_letters", "results", "two_groups"],
     )
+
+
+def test_reset_applies_the_filter_to_a_running_job():
+    JobRun.check(Publish(1), StartWorker(2), SetFilter("y"), Reset())

@@ -17,6 +17,7 @@ from corgi.sim.step_limit import EndlessStep, limiting_steps
 from model.leaks import LeakCheck
 from model.site import Site
 from model.states import Mismatch
+from model.steps import OUTAGE_S
 from virtual_cluster import VirtualCluster
 
 # The manual describes what happens beyond these limits, so shrinking them would change the rules.
@@ -27,6 +28,7 @@ OBJECTS = {"object_bytes": 4_000}
 DOWN_S = 0.3
 FAULT_S = 1.2
 RECOVERY_S = 1.3
+RECONNECT_S = 2.0  # further recovery after an outage, because clients dial with a backoff
 NOISE = "noise"
 
 
@@ -35,6 +37,7 @@ class VirtualSite(Site):
         "kill", "kill", "power", "snapshot", "snapshot", "hand over", "isolate", "disconnect", "overload", "full disk",
         "lasting full disk",
     )  # fmt: skip
+    outages = ("long crash", "lost majority", "long partition", "caller offline", "caller unheard")
 
     def run(self, main):
         has = self.program.features.__contains__
@@ -75,8 +78,14 @@ class VirtualSite(Site):
     async def connect(self):
         return await corgi.connect(self.cluster.servers)
 
+    def stops_service(self, kind):
+        return kind in ("long crash", "lost majority")
+
     def leak_check(self, client):
         return LeakCheck(self.cluster, client)
+
+    def supports(self, step):
+        return getattr(step, "kind", "") != "long partition" or len(self.nodes.members) > 1
 
     def leader_epochs(self):
         epochs = sorted((group.id, group.machine.epoch) for one in self._processes() for group in one.node.groups)
@@ -92,7 +101,19 @@ class VirtualSite(Site):
         members = self.nodes.members
         inject = getattr(self, "_" + kind.replace(" ", "_"))
         await inject(members[(node - 1) % len(members)])
-        await asyncio.sleep(RECOVERY_S)
+        await asyncio.sleep(RECOVERY_S + RECONNECT_S * (kind in self.outages))
+
+    async def cut_off(self, client, seconds, *, silently):
+        """Take a client off the network. Its connections either break at once, or carry nothing."""
+        shell = client._shell
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(shell, "_network", _NoNetwork())
+            for wire in (shell.uplink, shell.downlink):
+                patch.setattr(wire, "send", lambda data, receive: None)
+            if not silently:
+                _break_connections(shell)
+            await asyncio.sleep(seconds)
+            _break_connections(shell)
 
     @asynccontextmanager
     async def lasting(self, kind):
@@ -102,10 +123,32 @@ class VirtualSite(Site):
         finally:
             self._set_disks_full(False)
 
-    async def _kill(self, node, *, power=False):
+    async def _kill(self, node, *, power=False, down_s=DOWN_S):
         self.cluster.world.after(0, partial(self.nodes.kill, node, power=power))
-        self.cluster.world.after(DOWN_S, self.nodes.start, node)
-        await asyncio.sleep(FAULT_S)
+        self.cluster.world.after(down_s, self.nodes.start, node)
+        await asyncio.sleep(max(FAULT_S, down_s))
+
+    async def _long_crash(self, _):
+        await asyncio.gather(*[self._kill(node, power=True, down_s=OUTAGE_S) for node in self.nodes.members])
+
+    async def _lost_majority(self, survivor):
+        """Leave one node of three, which still answers. A single node crashes."""
+        others = [node for node in self.nodes.members if node != survivor] or [survivor]
+        await asyncio.gather(*[self._kill(node, down_s=OUTAGE_S) for node in others])
+
+    async def _long_partition(self, node):
+        """Separate a node from the others, but not from the clients."""
+        for other in set(self.nodes.members) - {node}:
+            self.nodes.network.block(node, other)
+            self.nodes.network.block(other, node)
+        await asyncio.sleep(OUTAGE_S)
+        self.cluster.heal()
+
+    async def _caller_offline(self, _):
+        await self.cut_off(self.caller, OUTAGE_S, silently=False)
+
+    async def _caller_unheard(self, _):
+        await self.cut_off(self.caller, OUTAGE_S, silently=True)
 
     async def _power(self, _):
         await asyncio.gather(*[self._kill(node, power=True) for node in self.nodes.members])
@@ -153,6 +196,17 @@ class VirtualSite(Site):
 
     def _processes(self):
         return [self.nodes.process_of(node) for node in self.nodes.up()]
+
+
+def _break_connections(shell):
+    for transport in shell.transports:
+        if transport.session.open:
+            transport.abort()
+
+
+class _NoNetwork:
+    def connect(self, node, listener):
+        return None
 
 
 class _VirtualThreads:

@@ -1,13 +1,18 @@
 """Steps that configure, reset and delete consumer groups and the topic."""
 
 import asyncio
+from itertools import takewhile
 
-from model.jobs.records import ALL, HOURLY, KEYS, MAIN, OUTPUTS, TOPIC, Group, View, rate_text
+from model.jobs.publishing import Publish
+from model.jobs.records import ALL, HOURLY, KEYS, MAIN, OUTPUTS, POLLER, TOPIC, Group, View, rate_text
 from model.jobs.steering import GroupStep
 from model.states import Refusal, either
 from model.steps import SHORT_S, Step, pick
 
 LIMITS = {"key_concurrency": (2, 3), "concurrency": (3, 6), "key_rate": (4, HOURLY), "rate": (5,)}
+HEARD_S = 0.2  # until the workers have heard of a reset
+RETENTION_S = 4.0
+RETENTION_CHECKS_S = 2.5  # for the check of each second, and the dead letters
 SETTINGS = {"queue_messages_max": (1, 2), "queue_age_ms": (int(SHORT_S * 1000),), "max_bytes": (1,)}
 
 
@@ -115,23 +120,41 @@ class Reset(GroupStep):
         return cls(chance.choice(("earliest", "latest")), group=pick(chance, state.groups))
 
     def applies(self, state):
-        if not super().applies(state) or not state.groups[self.group].exists or state.running(self.group):
+        if not super().applies(state) or not state.groups[self.group].exists:
             return False
         workers = state.consumers(self.group).values()
         may_start = any(not state.obstacle(job, self.group) for job, _ in state.waiting(self.group))
-        if may_start and any(worker.slots for worker in workers):  # as after a racing step, so it would be running
+        if may_start and workers and state.partitions > 1:  # in a slot that the reset of another partition has freed
             return False
         return not any(worker.key for worker in workers) and not (state.has("cleanup") and self.to == "earliest")
 
+    def can_meet(self, other, state):
+        """A verdict or a start at the moment of a reset may count or not, in each partition."""
+        return not state.consumers(self.group) and not state.running(self.group)
+
     def apply(self, state):
+        """Timed leases end at once. A worker keeps its keys until it has heard of the reset."""
+        holders = [(job, view.holder, view.cancelled) for job, view in state.running(self.group)]
         if self.to == "earliest":
             _rewind(state, self.group)
-            return
-        for job, _ in state.unsettled(self.group):
-            state.remove(job, self.group, "skipped")
+        else:
+            for job, _ in state.unsettled(self.group):
+                state.remove(job, self.group, "skipped")
+        for job, holder, cancelled in holders:
+            view = job.views[self.group]
+            view.holder, view.cancelled, view.revoked = holder, cancelled, True
+            if holder == POLLER:
+                state.finish(job, self.group, "release")
 
     async def perform(self, run, state):
+        if not state.running(self.group):
+            await run.mq.groups.reset(self.group, TOPIC, self.to)
+            return
+        run.resetting = self.group
         await run.mq.groups.reset(self.group, TOPIC, self.to)
+        await asyncio.sleep(HEARD_S)
+        run.report_abandoned_jobs()
+        run.resetting = None
 
 
 class DeleteGroup(GroupStep):
@@ -183,7 +206,7 @@ class Alter(Step):
 
 
 class Trim(Step):
-    """Delete all stored messages, while none is in flight. Those that are not settled expire."""
+    """Delete all stored messages, while no worker has prefetched any. Those that are not settled expire."""
 
     calls = ("Topics.trim",)
     weights = (0, 0, 1)
@@ -191,10 +214,10 @@ class Trim(Step):
     is_repeatable = True
 
     def applies(self, state):
-        for group in state.groups:
-            if state.running(group) or (state.consumers(group) and state.unsettled(group)):
-                return False
-        return bool(state.log) and not state.has_open_transaction
+        return bool(state.log) and not state.has_open_transaction and not _may_have_prefetched(state)
+
+    def can_meet(self, other, state):
+        return not any(map(state.running, state.groups))
 
     def apply(self, state):
         for job in state.log:
@@ -202,11 +225,55 @@ class Trim(Step):
                 if view.may_end == "expired" and state.has("expiry_letters") and not job.deleted and either():
                     state.settle(job, group, "expired")  # just before the trim, so it has a dead letter
             job.deleted = True
-            for group in state.groups:
+            for group, view in job.views.items():
                 state.remove(job, group, "expired")
+                if view.holder == POLLER:
+                    state.finish(job, group, "release")
 
     async def perform(self, run, state):
         await run.mq.topics.trim(TOPIC, "latest")
+
+
+class Retain(Step):
+    """Publish a job, and set ``retention_ms`` for a moment, so that it deletes all messages but that one."""
+
+    weights = (0, 0, 1, 2)
+    duration_s = RETENTION_S + RETENTION_CHECKS_S + 2
+    can_overlap = False
+
+    job: int
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(next(run.numbers))
+
+    def applies(self, state):
+        if _may_have_prefetched(state):
+            return False
+        if state.has("expiry_letters") and not all(group.is_in_all_partitions for group in state.groups.values()):
+            return False  # a consumer group gets dead letters only in the partitions in which it has started
+        if state.partitions > 1 and any(_holds_retention(state, job) for job in state.log):
+            return False  # the model does not know the partition of every job
+        return bool(state.log) and not state.has_open_transaction and not state.settings
+
+    async def execute(self, run, state):
+        await asyncio.sleep(RETENTION_S + 0.5)
+        await Publish(self.job, "r").execute(run, state)
+        await super().execute(run, state)
+
+    def apply(self, state):
+        old = [job for job in state.log if job.number != self.job]
+        if state.has("expiry_letters"):
+            _expire_waiting(state, old)
+        for job in takewhile(lambda job: not _holds_retention(state, job), old):
+            job.deleted = True
+            for group in state.groups:
+                state.remove(job, group, "expired")  # one that is running still occupies its key
+
+    async def perform(self, run, state):
+        await run.mq.topics.alter(TOPIC, retention_ms=int(RETENTION_S * 1000))
+        await asyncio.sleep(RETENTION_CHECKS_S)
+        await run.mq.topics.alter(TOPIC, retention_ms=None)
 
 
 class RecreateTopic(Step):
@@ -288,7 +355,25 @@ class InvalidCall(Step):
                 await mq.groups.reset(MAIN, TOPIC, "latest", partitions=[0, 99])
 
 
-STEPS = (Pause, Resume, Configure, SetFilter, Reset, DeleteGroup, Alter, Trim, RecreateTopic, InvalidCall)
+STEPS = (Pause, Resume, Configure, SetFilter, Reset, DeleteGroup, Alter, Trim, Retain, RecreateTopic, InvalidCall)
+
+
+def _may_have_prefetched(state):
+    """A worker still runs a deleted job that it has prefetched, and the model does not see those."""
+    return any(state.consumers(group) and state.waiting(group) for group in state.groups)
+
+
+def _holds_retention(state, job):
+    """Retention waits for a timed lease, and with ``queue_dead_letters`` for any unsettled job in flight."""
+    held = [view for view in job.views.values() if view.holder]
+    return any(view.holder == POLLER or (state.has("expiry_letters") and not view.settled) for view in held)
+
+
+def _expire_waiting(state, jobs):
+    for job in jobs:
+        for name, view in job.views.items():
+            if not view.holder:
+                state.remove(job, name, "expired")
 
 
 def _rewind(state, group):

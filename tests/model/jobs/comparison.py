@@ -4,8 +4,10 @@ A comparison also learns the details that the manual leaves open, such as IDs an
 This module imports nothing from Corgi.
 """
 
+from math import inf
+
 from model.jobs.records import ALL, COROUTINE_KINDS, POLLER, RESULT_KINDS, Seen, rate_text
-from model.states import Mismatch, expect
+from model.states import Mismatch, Stall, expect
 
 UNLISTED = "unlisted"
 
@@ -34,8 +36,14 @@ def compare(seen, state):
         expect("settings", seen.settings, state.settings)
 
 
-def listed_states(state, view):
+def listed_states(state, job, view):
     """Return the states in which a job may be listed."""
+    if job.deleted and view.holder:
+        return [UNLISTED]
+    return _statuses(state, view)
+
+
+def _statuses(state, view):
     if view.holder and view.settled and state.has("cleanup"):  # its message may have been deleted
         return ["running", UNLISTED]
     if view.holder:
@@ -63,7 +71,7 @@ def _compare_listing(state, group, items):
     for job, view in state.views(group):
         item = listed.get(job.number)
         actual = item.state if item else UNLISTED
-        allowed = listed_states(state, view)
+        allowed = listed_states(state, job, view)
         if actual not in allowed:
             raise Mismatch(f"a job is {actual} instead of {allowed[0]}", group, job.number)
         view.listed_as_retrying = actual == "retrying"
@@ -95,16 +103,22 @@ def _check_progress(state, group):
         reader = state.reader_of(job, group)
         has_taker = reader in free if reader else has_free_worker
         if has_taker and state.is_owed(job, group):
-            raise Mismatch("a job does not start", group, job.number)
+            raise Stall("a job does not start", group, job.number)
     is_limited = state.groups[group].is_in_all_partitions and not state.has_open_transaction
     if is_limited and not workers and state.excess(group):
-        raise Mismatch("a queue stays above its length limit", group)
+        raise Stall("a queue stays above its length limit", group)
 
 
 def _check_cancellations(state, group, notified):
     for job, view in state.running(group):
         if view.cancelled and state.holder_kind(view) in COROUTINE_KINDS:
             raise Mismatch("the handler of a cancelled job continues", group, job.number)
+        if view.revoked:
+            raise Mismatch("a handler continues after a reset", group, job.number)
+        if view.times_out_at < state.now:
+            raise Mismatch("a handler outlasts its timeout", group, job.number)
+        if view.times_out_at < inf:
+            raise Stall("a handler is about to time out", group, job.number)
         if view.holder != POLLER:
             expect("message.cancelled", (group, job.id) in notified, view.cancelled, group, job.number)
 
@@ -131,6 +145,8 @@ def _compare_timers(state, items):
 
 def _compare_outcomes(state, outcomes):
     for number, caller in state.callers.items():
+        if caller.has_no_handle:
+            continue
         actual = outcomes.get(number, "nothing")
         allowed = caller.endings or ["nothing"]
         if actual != allowed[0]:
@@ -144,7 +160,7 @@ def _compare_status(state, number, status):
     if job is None:
         allowed = caller.endings[-1:] or ["delayed"]
     elif open_views:
-        allowed = [listed for view in open_views for listed in listed_states(state, view)]
+        allowed = [listed for view in open_views for listed in _statuses(state, view)]
     elif "succeeded" in caller.endings:
         allowed = ["succeeded"]
     elif caller.endings[-1] == "skipped" or job.deleted:  # a reopened job then keeps its previous ending
@@ -192,5 +208,5 @@ def _compare_outputs(state, outputs):
             state.outputs.append(number)
             del state.batches[number]
         elif is_due and not any(map(state.open_views, batch.jobs)):
-            raise Mismatch("a finished batch gets no callback", number)
+            raise Stall("a finished batch gets no callback", number)
     expect("results and callbacks", sorted(outputs), sorted(state.outputs))

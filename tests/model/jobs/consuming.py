@@ -2,14 +2,30 @@
 
 import asyncio
 
+from msgspec.structs import astuple
+
 import corgi
-from model.jobs.records import ATTEMPTS, KEYS, MAIN, POLLER, RECEIVER_KINDS, RESULT_KINDS, TOPIC, Seen, Worker
+from model.jobs.records import (
+    ATTEMPTS,
+    HANDLER_TIMEOUT_S,
+    KEYS,
+    MAIN,
+    POLLER,
+    RECEIVER_KINDS,
+    RESULT_KINDS,
+    TIMED_KINDS,
+    TOPIC,
+    Seen,
+    Worker,
+)
 from model.jobs.workers import Consumer, Order
-from model.states import ANY_RESULT, Mismatch, Refusal
-from model.steps import LONG_S, SHORT_S, Step, pick
+from model.states import ANY_RESULT, UNKNOWN_OUTCOME, Mismatch, Refusal, either
+from model.steps import LONG_S, SHORT_S, Outage, Step, pick
 
 WORKERS_MAX = 2  # in a consumer group
 LEASE_AFTER_DEATH_S = 3.0
+CUT_OFF_S = 12.0  # longer than a session
+REATTACH_S = 3.0
 COLD_READ_S = 2.0  # after a restart, a poll may need several reads from the object store
 KINDS = ("run", "run", "pattern", "threads", "exactly_once", "exactly_once", "batches", "reader", *RECEIVER_KINDS)
 VERDICTS = ("ack", "ack", "ack", "retry", "retry", "reject", "postpone")
@@ -36,6 +52,7 @@ class StartWorker(Step):
     group: str = MAIN
     slots: int = 64
     key: str | None = None
+    has_timeout: bool = False
 
     @classmethod
     def draw(cls, chance, state, run):
@@ -45,7 +62,8 @@ class StartWorker(Step):
             kind = chance.choice(RESULT_KINDS)
         if kind == "reader":
             return cls(next(run.numbers), kind, group, key=chance.choice(KEYS))
-        return cls(next(run.numbers), kind, group, 2 if state.has("few_slots") else 64)
+        has_timeout = state.has("handler_timeout") and kind in TIMED_KINDS
+        return cls(next(run.numbers), kind, group, 2 if state.has("few_slots") else 64, has_timeout=has_timeout)
 
     def applies(self, state):
         others = [worker for worker in state.workers.values() if worker.group == self.group]
@@ -55,6 +73,10 @@ class StartWorker(Step):
             return self.key and not state.has("priorities") and all(worker.key != self.key for worker in others)
         return not self.key and (self.kind not in RESULT_KINDS or state.has("results"))
 
+    def can_meet(self, other, state):
+        """A worker that cannot look up its topics raises the error, like any other call."""
+        return not isinstance(other, Outage)
+
     async def perform(self, run, state):
         mq = await run.site.connect()
         run.report(f"worker {self.worker} is connected", self._join)
@@ -63,7 +85,7 @@ class StartWorker(Step):
 
     def _join(self, state):
         slots = 1 if self.key else self.slots
-        state.workers[self.worker] = Worker(self.group, self.kind, slots, state.step_began, self.key)
+        state.workers[self.worker] = Worker(self.group, self.kind, slots, state.step_began, self.key, self.has_timeout)
         if self.kind != "elsewhere":
             state.create_group(self.group, in_all_partitions=not self.key)
 
@@ -96,8 +118,50 @@ class KillWorker(_WorkerStep):
         before = await _leaders(run)
         run.consumers.pop(self.worker).kill()
         await asyncio.sleep(LEASE_AFTER_DEATH_S + 0.5)
-        moved = {partition for partition, _ in await _leaders(run) - before}
-        run.report(f"{len(moved)} partitions have new leaders", lambda state: state.check_deaths(group, moved))
+        await _check_deaths(run, group, before)
+
+
+class CutOffWorker(_WorkerStep):
+    """Take a worker off the network until its session has ended. It must give up a key before another worker has it."""
+
+    weights = (0, 0, 1, 2)
+    duration_s = CUT_OFF_S + REATTACH_S + 1
+
+    silently: bool = False
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(pick(chance, state.workers), chance.random() < 0.5)
+
+    def applies(self, state):
+        """The model leaves out jobs that continue beside their next attempt, and a reader, whose queue others take."""
+        if not super().applies(state) or state.workers[self.worker].key:
+            return False
+        group = state.workers[self.worker].group
+        own = [job for job, view in state.running(group) if view.holder == self.worker]
+        all_end = all(job.key and state.ends_with_lease(job, group) for job in own)
+        return all_end and state.groups[group].key_concurrency == 1
+
+    async def perform(self, run, state):
+        group = state.workers[self.worker].group
+        before = await _leaders(run)
+        run.report(f"worker {self.worker} is cut off", self._cut_off)
+        await run.site.cut_off(run.consumers[self.worker].mq, CUT_OFF_S, silently=self.silently)
+        run.report(f"worker {self.worker} is back", self._return)
+        await asyncio.sleep(REATTACH_S)
+        await _check_deaths(run, group, before)
+
+    def _cut_off(self, state):
+        worker = state.workers[self.worker]
+        worker.is_cut_off = True
+        state.suspect_all(worker.group)
+
+    def _return(self, state):
+        worker = state.workers[self.worker]
+        if any(view.holder == self.worker for _, view in state.running(worker.group)):
+            raise Mismatch("a handler outlasts its session")
+        worker.is_cut_off = False
+        state.suspect_all(worker.group)
 
 
 class SetPrefetch(_WorkerStep):
@@ -169,6 +233,29 @@ class Finish(Step):
         return self.verdict in VERDICTS + FURTHER_VERDICTS.get(kind, ())
 
 
+class TimeOut(Step):
+    """Give a running job a short timeout. A job with the plan "hang" meets the worker's own ``handler_timeout``."""
+
+    weights = (0, 2, 4)
+    can_overlap = False
+
+    job: int
+    group: str = MAIN
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(*running_job(chance, state))
+
+    def applies(self, state):
+        view = state.view(self.job, self.group)
+        return view and view.holder not in (0, POLLER) and state.workers[view.holder].has_timeout
+
+    async def perform(self, run, state):
+        message = run.attempts[self.group, state.job(self.job).id].message
+        run.consumers[state.view(self.job, self.group).holder].limit_attempt(message)
+        message.extend(HANDLER_TIMEOUT_S)
+
+
 class Progress(Step):
     calls = ("Delivered.progress",)
     can_overlap = False
@@ -215,12 +302,25 @@ class Poll(Step):
         waiting = [job for job, view in state.waiting(self.group) if not view.may_end]
         return any(state.is_owed(job, self.group) for job in waiting) or ANY_RESULT
 
+    def can_meet(self, other, state):
+        """The model cannot date a short lease that an outage has delayed, or follow many that may exist."""
+        return not isinstance(other, Outage) or (self.lease_s == LONG_S and self.limit <= 2)
+
+    def amend(self, result, state):
+        """A poll in doubt may have leased jobs, whose receipts are lost."""
+        left = self.limit if result == UNKNOWN_OUTCOME else 0
+        for job, view in state.waiting(self.group):
+            if left and not state.obstacle(job, self.group) and either():
+                view.holder, view.lease_ends, view.may_end = POLLER, state.step_began + self.lease_s, ""
+                view.has_no_receipt = True
+                left -= 1
+
     async def perform(self, run, state):
         is_owed = self.apply(state) is True
         is_predictable = is_owed and run.taken[-1] is self
         wait_s = COLD_READ_S if is_owed else 0.3
         if is_predictable:
-            wait_s = run.site.patience_s
+            wait_s += run.site.patience_s
         options = {"limit": self.limit, "wait": wait_s, "lease": self.lease_s, "attempts": ATTEMPTS}
         leases = await run.mq.leases.receive(TOPIC, group=self.group, **options)
         if len(leases) > self.limit:
@@ -247,7 +347,11 @@ class _LeaseStep(Step):
 
     def applies(self, state):
         view = state.view(self.job, self.group)
-        return view and view.holder == POLLER
+        return view and view.holder == POLLER and not view.has_no_receipt
+
+    def can_meet(self, other, state):
+        """A short lease or backoff would count from the repeated call, which the model cannot date."""
+        return not isinstance(other, Outage) or SHORT_S not in astuple(self)
 
     def receipt(self, run, state):
         return run.receipts[self.group, state.job(self.job).id]
@@ -299,7 +403,14 @@ class Extend(_LeaseStep):
         await run.mq.leases.extend(TOPIC, self.receipt(run, state), self.lease_s)
 
 
-STEPS = (StartWorker, StopWorker, KillWorker, SetPrefetch, Finish, Progress, Poll, Settle, Extend)
+STEPS = (
+    StartWorker, StopWorker, KillWorker, CutOffWorker, SetPrefetch, Finish, TimeOut, Progress, Poll, Settle, Extend,
+)  # fmt: skip
+
+
+async def _check_deaths(run, group, leaders_before):
+    moved = {partition for partition, _ in await _leaders(run) - leaders_before}
+    run.report(f"{len(moved)} partitions have new leaders", lambda state: state.check_deaths(group, moved))
 
 
 async def _leaders(run):

@@ -63,7 +63,7 @@ async def observe(run, state, *, thorough):
 
 async def _observe_group(run, state, group, thorough):
     mq = run.mq
-    expected = {one for _, view in state.views(group) for one in listed_states(state, view)}
+    expected = {one for job, view in state.views(group) for one in listed_states(state, job, view)}
     jobs = []
     for job_state in ("ready", "retrying", "running"):
         if thorough or job_state in expected:

@@ -1,7 +1,7 @@
 """Steps that add jobs. A job's value is its number."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from math import inf
 
 from msgspec.structs import replace
@@ -12,10 +12,11 @@ from corgi.client.publish.transactions import Identity, Part, TwoPhases
 from corgi.client.transport.requests import route_of
 from model.jobs.consuming import running_job
 from model.jobs.records import KEYS, MAIN, OUTPUTS, POLLER, TOPIC, Batch, Caller, Job
-from model.states import Refusal, either
-from model.steps import LONG_S, SHORT_S, Step, pick
+from model.states import UNAVAILABLE, UNKNOWN_OUTCOME, Mismatch, PartlyFailed, Refusal, either
+from model.steps import LONG_S, SHORT_S, Outage, Step, pick
 
 DELAY_S = SHORT_S - 2  # so that a delayed job can run before it expires
+REQUEST_TIMEOUT_S = 10.0
 MEASURED_S = 2.5  # until the nodes know the size of a topic
 ABANDONED_S = 10.0  # how long a dead submitter may hold up other jobs
 # Verdicts that handlers give at once, from the last to the first.
@@ -27,7 +28,10 @@ PLANS = {
     "retry twice": ("retry", "retry"),
     "postpone": ("postpone",),
     "keep postponing": ("postpone",) * 12,
+    "hang": ("hang",),  # until the worker's ``handler_timeout``, if it has one
+    "keep hanging": ("hang",) * 3,
 }
+IN_DOUBT_MAX = 6  # messages of one call, because each doubles the possible states
 
 
 class _Publishing(Step):
@@ -96,6 +100,10 @@ class Publish(_Publishing):
             state.callers[self.job] = Caller()
         state.add(job)
         return "stored"
+
+    def amend(self, result, state):
+        if result == UNKNOWN_OUTCOME and self.job in state.callers:
+            state.callers[self.job].has_no_handle = True
 
     async def perform(self, run, state):
         run.plan([self.job], PLANS[self.plan])
@@ -173,12 +181,7 @@ class PublishToLimitedTopic(Step):
 
     async def perform(self, run, state):
         await asyncio.sleep(MEASURED_S)
-        mq = await run.site.connect()
-        try:
-            await mq.publish(TOPIC, str(self.job), key="a", headers={"task": "x"}, timeout=1)
-        finally:
-            run.site.kill(mq)  # or it would send the message again later, as its error says
-            await _close_killed(mq)
+        await run.mq.publish(TOPIC, str(self.job), key="a", headers={"task": "x"}, timeout=1)
 
 
 class Request(_Publishing):
@@ -270,24 +273,54 @@ class _Several(_Publishing):
         return [_message(job) for job in self.jobs()]
 
 
-class PublishMany(_Several):
+class _Independent(_Several):
+    """Messages that each have their own result."""
+
+    def can_meet(self, other, state):
+        return not isinstance(other, Outage) or len(self.keys) <= IN_DOUBT_MAX
+
+    def amend(self, result, state):
+        if not isinstance(result, PartlyFailed):
+            return
+        for number in (*result.refused, *result.in_doubt):
+            job = state.job(number)
+            if number in result.refused and job.id:
+                raise Mismatch("a refused message is delivered", number)
+            if number in result.refused or (not job.id and either()):
+                state.log.remove(job)
+
+    def result(self, run, outcomes):
+        """Return the result of the step, given the receipt or the error of each message."""
+        failed = {UNAVAILABLE: [], UNKNOWN_OUTCOME: []}
+        for number, outcome in enumerate(outcomes, self.first):
+            if isinstance(outcome, corgi.CorgiError):
+                result = run.result_of_error(self, outcome)
+                if result not in failed:
+                    return result
+                failed[result].append(number)
+        if any(failed.values()):
+            return PartlyFailed(tuple(failed[UNAVAILABLE]), tuple(failed[UNKNOWN_OUTCOME]))
+        return None
+
+
+class PublishMany(_Independent):
     calls = ("Corgi.publish_many",)
     weights = (0, 1, 2, 3)
     sizes = (2, 4, 6, 12)
 
     async def perform(self, run, state):
-        (await run.mq.publish_many(TOPIC, self.messages(run))).raise_first()
+        return self.result(run, await run.mq.publish_many(TOPIC, self.messages(run)))
 
 
-class PublishNowait(_Several):
+class PublishNowait(_Independent):
     calls = ("Corgi.publish_nowait", "Corgi.flush")
 
     async def perform(self, run, state):
         messages = self.messages(run)
         receipts = [run.mq.publish_nowait(TOPIC, one.value, key=one.key, headers=one.headers) for one in messages]
-        await run.mq.flush()
-        for receipt in receipts:
-            await receipt
+        with suppress(corgi.CorgiError) if run.is_disturbed else nullcontext():  # each receipt has its own error
+            await run.mq.flush()
+        return self.result(run, [await _outcome_of(receipt) for receipt in receipts])
 
 
 class PublishAtomically(_Several):
@@ -310,8 +343,16 @@ class SubmitBatch(_Several):
     calls = ("Corgi.submit_batch",)
     weights = (0, 1, 3)
 
+    @property
+    def is_repeatable(self):
+        return bool(self.first % 2)
+
     def applies(self, state):
         return super().applies(state) and state.has("results")
+
+    def can_meet(self, other, state):
+        """Only a repeated call returns the handle of a batch that is in doubt."""
+        return self.is_repeatable or not isinstance(other, Outage)
 
     def apply(self, state):
         numbers = [job.number for job in self.jobs()]
@@ -473,6 +514,10 @@ class Prepare(_Publishing):
     def apply(self, state):
         state.prepared[self.job] = Job(self.job, self.job, self.key, stored_at=state.step_began)
 
+    def amend(self, result, state):
+        if result == UNKNOWN_OUTCOME:  # without a handle, no step decides it
+            state.prepared.pop(self.job, None)
+
     async def perform(self, run, state):
         options = {"key": self.key, "headers": {"task": "x"}, "producer": "shop", "check_after": "1h"}
         run.prepared[self.job] = await run.mq.prepare(TOPIC, str(self.job), **options)
@@ -533,7 +578,7 @@ class PublishUncommitted(_Publishing):
         part = Part(route.topic, partition, route.groups[partition], 1, batch)
         phases = TwoPhases(run.mq._shell)
         await phases.begin(run.transaction)
-        await phases.store(run.transaction, [part], (), life_s=900, timeout_s=run.site.patience_s)
+        await phases.store(run.transaction, [part], (), life_s=900, timeout_s=REQUEST_TIMEOUT_S)
 
 
 class EndTransaction(Step):
@@ -558,7 +603,7 @@ class EndTransaction(Step):
     async def perform(self, run, state):
         phases = TwoPhases(run.mq._shell)
         if self.commit:
-            await phases.commit(run.transaction, timeout_s=run.site.patience_s)
+            await phases.commit(run.transaction, timeout_s=REQUEST_TIMEOUT_S)
         else:
             await phases.fence(run.transaction)
 
@@ -568,6 +613,13 @@ STEPS = (
     SubmitBatch, SubmitManyBatches, RepeatBatch, CancelBatch, CancelBatchJobs, KillSubmitter, Prepare, Decide,
     PublishUncommitted, EndTransaction,
 )  # fmt: skip
+
+
+async def _outcome_of(receipt):
+    try:
+        return await receipt
+    except corgi.CorgiError as error:
+        return error
 
 
 async def _close_killed(mq):
@@ -584,7 +636,8 @@ def _key(chance, state):
 def _plan(chance, state):
     if not state.has("quick_handlers"):
         return ""
-    return chance.choice(("", "", "", "ack", "ack", "ack", *PLANS))
+    plans = [plan for plan in PLANS if state.has("handler_timeout") or "hang" not in plan]
+    return chance.choice(("", "", "", "ack", "ack", "ack", *plans))
 
 
 def _message(job):

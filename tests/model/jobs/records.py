@@ -14,10 +14,12 @@ KEYS = ("a", "b", "c")
 ALL = "*"  # in place of a key
 HOURLY = 1 / 3_600  # a rate that a key does not recover from while the model waits
 ATTEMPTS = 3
+HANDLER_TIMEOUT_S = 0.2
 POLLER = -1  # the holder of every timed lease
 
 RESULT_KINDS = ("results", "typed")
 COROUTINE_KINDS = ("run", "pattern", "exactly_once", *RESULT_KINDS)  # a cancellation interrupts their handlers
+TIMED_KINDS = (*COROUTINE_KINDS, "threads")  # these can have a ``handler_timeout``
 RECEIVER_KINDS = ("receiver", "reserver")
 
 
@@ -48,6 +50,9 @@ class View(msgspec.Struct):
     holder: int = 0  # the worker that runs it, also after a cancellation or a purge
     lease_ends: float = inf
     cancelled: bool = False  # while it has a holder
+    has_no_receipt: bool = False  # because its poll was in doubt
+    revoked: bool = False  # by a reset, of which its holder has not heard yet
+    times_out_at: float = inf  # under ``handler_timeout``
     examined: bool = False  # by a filter
     reopened: bool = False
     suspect: bool = False  # a worker that may have had it has died
@@ -93,6 +98,7 @@ class Caller(msgspec.Struct):
     gives_up_at: float = inf
     is_request: bool = False
     has_only_id: bool = False  # and not the handle that a submit returns
+    has_no_handle: bool = False  # because the submit was in doubt
     progress: int | None = None
 
 
@@ -102,6 +108,8 @@ class Worker(msgspec.Struct):
     slots: int
     since: float
     key: str | None = None  # of a reader
+    has_timeout: bool = False
+    is_cut_off: bool = False
 
 
 class Delivery(NamedTuple):

@@ -10,6 +10,7 @@ from msgspec import field
 from model.jobs.records import (
     ALL,
     ATTEMPTS,
+    COROUTINE_KINDS,
     HOURLY,
     MAIN,
     OTHER,
@@ -30,6 +31,7 @@ EXPIRY_SLACK_S = 1.5
 RATE_SLACK_S = 0.5
 LOWER_PRIORITY_ONE_IN = 20
 OVERTAKES_MAX = 8
+TIMEOUT_SLACK_S = 0.02
 DEAD_LETTER_S = 0.05  # a key waits until its dead letter is stored
 SESSION_TIMEOUT_S = 10.0
 RETURN_S = 61.0  # for which a new leader may put off that timeout
@@ -53,6 +55,7 @@ class JobModel(State, kw_only=True):
     settings: dict[str, int] = field(default_factory=dict)
     altered_at: float = 0.0  # when the settings last changed
     uncounted_deaths: set[str] = field(default_factory=set)  # partitions
+    sessions_may_lapse: bool = False  # during this step
 
     def __post_init__(self):
         for name in (MAIN, OTHER) if self.has("two_groups") else (MAIN,):
@@ -226,6 +229,7 @@ class JobModel(State, kw_only=True):
     def begin_step(self):
         super().begin_step()
         self.freed_ids.clear()
+        self.sessions_may_lapse = False
         for job in self.log:
             for view in job.views.values():
                 view.overtaken_by.clear()
@@ -235,6 +239,9 @@ class JobModel(State, kw_only=True):
             group.rates_since = self.now
             group.deliveries.clear()
             group.spent.add(ALL)
+
+    def lose_sessions(self):
+        self.sessions_may_lapse = True
 
     # Endings
 
@@ -452,6 +459,9 @@ class JobModel(State, kw_only=True):
         view.holder = 0
         view.lease_ends = inf
         view.cancelled = False
+        view.has_no_receipt = False
+        view.revoked = False
+        view.times_out_at = inf
         view.available_at = self.step_began
         if view.settled or verdict == "release":
             return
@@ -469,6 +479,30 @@ class JobModel(State, kw_only=True):
             view.postponed = False
             view.not_before = self.step_began + wait_s
 
+    def interrupt(self, job, group, *, is_stopping):
+        """End an attempt that its worker has given up. Of the reasons that the manual has, two use an attempt."""
+        view = job.views[group]
+        worker = self.workers[view.holder]
+        if view.cancelled or view.revoked or is_stopping:
+            self.finish(job, group, "release")
+        elif view.times_out_at <= self.now + TIMEOUT_SLACK_S:
+            self.finish(job, group, "retry")
+        elif worker.is_cut_off:
+            view.crashes += 1
+            view.suspect = True
+            self.finish(job, group, "retry" if self._counts_death(job) else "release")
+        elif self.sessions_may_lapse and self.ends_with_lease(job, group):
+            self.finish(job, group, "release")
+        else:
+            raise Mismatch("a handler is interrupted without a reason", job.number)
+
+    def ends_with_lease(self, job, group):
+        """Return whether a running job is cancelled when its lease lapses: a coroutine that handles a key."""
+        kind = self.holder_kind(job.views[group])
+        if kind == "batches":  # the model does not know which jobs share a list
+            return True
+        return kind in COROUTINE_KINDS and job.key is not None
+
     def leave(self, number, *, killed=False):
         """Remove a worker. Its started jobs use an attempt only if it has died."""
         group = self.workers[number].group
@@ -476,11 +510,15 @@ class JobModel(State, kw_only=True):
             if view.holder == number:
                 view.crashes += killed
                 self.finish(job, group, "retry" if killed and self._counts_death(job) else "release")
-        for _, view in self.waiting(group):
-            view.suspect |= killed
-        if killed:  # it may have started any job
-            self.groups[group].spent.add(ALL)
+        if killed:
+            self.suspect_all(group)
         del self.workers[number]
+
+    def suspect_all(self, group):
+        """Note the end of a worker's session. It may have started any job."""
+        for _, view in self.waiting(group):
+            view.suspect = True
+        self.groups[group].spent.add(ALL)
 
     def _counts_death(self, job):
         """A death during a change of leader is not counted. Nodes also change leaders to balance their load."""

@@ -20,7 +20,7 @@ class JobRun(Run):
     model = JobModel
     features = (
         "keyless", "priorities", "results", "cleanup", "expiry", "expiry_letters", "delays", "names", "quick_handlers",
-        "few_slots", "two_groups", "colocated", "small_batches",
+        "few_slots", "two_groups", "colocated", "small_batches", "handler_timeout",
     )  # fmt: skip
     step_kinds = (
         *COMMON_STEPS, *publishing.STEPS, *timing.STEPS, *consuming.STEPS, *steering.STEPS, *administration.STEPS,
@@ -34,6 +34,8 @@ class JobRun(Run):
         ("small_batches", "Alter", "StartWorker", "Finish"),
         ("results", "delays", "FireTimer", "RetryLetter", "ReplayLetter", "StartWorker"),
         ("Poll", "Purge", "PurgeAll", "Fault"),
+        ("handler_timeout", "quick_handlers", "StartWorker", "TimeOut"),
+        ("StartWorker", "Reset", "Retain"),
     )
     repeated_call_errors = ("job-over", "timer-over", "unknown-schedule", "unknown-group")
 
@@ -46,7 +48,8 @@ class JobRun(Run):
         self.attempts = {}  # by consumer group and job ID
         self.receipts = {}  # likewise
         self.plans = {}  # by consumer group and value
-        self.stopping = []  # consumers
+        self.started_consumers = []  # also those that are stopping
+        self.resetting = None  # the consumer group whose running jobs a reset is taking away
         self.transaction = None
         await self.create_topic()
         colocate_with = TOPIC if "colocated" in self.program.features else ""
@@ -71,7 +74,7 @@ class JobRun(Run):
         await self.mq.topics.create(TOPIC, queues=True, partitions=self.program.partitions, **settings)
 
     def can_race(self, first, second):
-        """The model does not reset running jobs, and a new worker may start one at once."""
+        """Leave out the races whose outcome depends on the moment at which a new worker attaches."""
         kinds = {type(first), type(second)}
         if kinds == {administration.Reset, consuming.StartWorker} and first.group == second.group:
             return False
@@ -80,11 +83,15 @@ class JobRun(Run):
         return super().can_race(first, second)
 
     def report(self, text, event):
-        for consumer in self.stopping:
-            consumer.report_abandoned_threads()
+        self.report_abandoned_jobs()
         super().report(text, event)
 
+    def report_abandoned_jobs(self):
+        for consumer in self.started_consumers:
+            consumer.report_abandoned_jobs()
+
     async def look(self, *, thorough):
+        self.report_abandoned_jobs()
         state = next(iter(self.states))
         if state.settings and any(view.may_end for group in state.groups for _, view in state.waiting(group)):
             await asyncio.sleep(LIMIT_CHECK_S)

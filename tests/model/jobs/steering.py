@@ -72,7 +72,8 @@ class CancelSubmitted(Step):
         return cls(pick(chance, run.handles))
 
     def applies(self, state):
-        return self.job in state.callers and bool(state.timer(self.job) or state.job(self.job))
+        has_handle = self.job in state.callers and not state.callers[self.job].has_no_handle
+        return has_handle and bool(state.timer(self.job) or state.job(self.job))
 
     def apply(self, state):
         if timer := state.timer(self.job):

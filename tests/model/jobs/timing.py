@@ -5,7 +5,7 @@ from math import ceil, inf
 
 from model.jobs.records import KEYS, MAIN, TOPIC, Job, Schedule
 from model.states import Refusal, either
-from model.steps import LONG_S, SHORT_S, Step, pick
+from model.steps import LONG_S, SHORT_S, Outage, Step, pick
 
 SCHEDULE = "report"
 
@@ -99,6 +99,9 @@ class PutSchedule(Step):
 
     def applies(self, state):
         return not (self.soon and state.timers)  # the model does not know their order
+
+    def can_meet(self, other, state):
+        return not (self.soon and isinstance(other, Outage))  # a repeated call would be too late for this year
 
     def apply(self, state):
         due = ceil(state.step_began + SHORT_S) if self.soon else inf

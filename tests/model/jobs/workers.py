@@ -8,8 +8,19 @@ from typing import Any, NamedTuple
 
 import corgi
 from model.jobs.interference import Interference
-from model.jobs.records import ATTEMPTS, ELSEWHERE, OUTPUTS, RECEIVER_KINDS, RESULT_KINDS, TOPIC, Job, Seen
+from model.jobs.records import (
+    ATTEMPTS,
+    ELSEWHERE,
+    HANDLER_TIMEOUT_S,
+    OUTPUTS,
+    RECEIVER_KINDS,
+    RESULT_KINDS,
+    TOPIC,
+    Job,
+    Seen,
+)
 from model.states import Mismatch
+from model.steps import LONG_S
 
 PADDING_BYTES = 1_500  # of a job that a handler returns, so that several need more than one small batch
 GRACE_S = 0.5  # of a stop
@@ -43,31 +54,50 @@ class Consumer:
         self._step = step
         self._stop = asyncio.Event()
         self._gives_up_at = inf
+        self._times_out_at = {}  # by message
+        self._abandoned_at_stop = []  # messages
         self._attempts = {}
-        self._abandoned = set()  # the attempts that the model no longer counts as running
         self._interference = Interference()
         self._has_left = False
         self._is_killed = False
         self.task = run.spawn(self._work())
+        run.started_consumers.append(self)
 
     async def stop(self):
         self._stop.set()
         self._gives_up_at = self._run.site.now() + GRACE_S
-        self._run.stopping.append(self)
-        try:
-            await self.task
-        finally:
-            self._run.stopping.remove(self)
+        await self.task
 
-    def report_abandoned_threads(self):
-        """A thread cannot be interrupted. Once it is notified, its job may start again, even before ``run`` returns."""
-        if self._step.kind != "threads":
-            return
+    def report_abandoned_jobs(self):
+        """Report the jobs of threads and receivers, which cannot be interrupted, once their messages say so.
+
+        Such a job may start again at once. Its former holder then acknowledges it, which must be ignored.
+        """
         for seen, attempt in list(self._attempts.items()):
-            is_overdue = attempt.message.cancelled and self._run.site.now() >= self._gives_up_at  # it stays "cancelled"
-            if (attempt.message.abandoned or is_overdue) and seen not in self._abandoned:
-                self._abandoned.add(seen)
+            if self._attempts.get(seen) is attempt and self._is_abandoned(seen, attempt.message):
+                self._forget(seen)
                 self._report(f"abandons {seen.value}", partial(self._interrupted, seen))
+                if self._stop.is_set():
+                    self._abandoned_at_stop.append(attempt.message)
+                if self._step.kind in RECEIVER_KINDS:
+                    attempt.message.ack()
+                elif not attempt.order.done():
+                    attempt.order.set_result(Order("ack"))
+
+    def _is_abandoned(self, seen, message):
+        is_resetting = self._run.resetting == self._step.group
+        if self._step.kind in RECEIVER_KINDS:
+            return is_resetting and not message.leased
+        if self._step.kind != "threads":
+            return False
+        is_given_up = is_resetting or self._run.site.now() >= min(self._gives_up_at, self._times_out_at.get(seen, inf))
+        return message.abandoned or (message.cancelled and is_given_up)  # it stays "cancelled"
+
+    def limit_attempt(self, message):
+        """Report that an attempt has HANDLER_TIMEOUT_S left."""
+        seen = Seen.of(message)
+        self._times_out_at[seen] = self._run.site.now() + HANDLER_TIMEOUT_S
+        self._report(f"lets {seen.value} time out", partial(self._limited, seen))
 
     def kill(self):
         self._is_killed = True
@@ -83,7 +113,7 @@ class Consumer:
                 await self._read()
             else:
                 await self._call_handlers()
-            messages = [attempt.message for attempt in self._attempts.values()]
+            messages = [attempt.message for attempt in self._attempts.values()] + self._abandoned_at_stop
             if self._step.kind == "threads" and not all(one.cancelled or one.abandoned for one in messages):
                 raise Mismatch("a thread is not told that its worker has given up its job")
             if any(one.cancelled and one.abandoned for one in messages if self._step.kind == "threads"):
@@ -109,6 +139,8 @@ class Consumer:
         options = {"group": step.group, "attempts": ATTEMPTS, "concurrency": step.slots}
         options |= {"stop": self._stop, "rebalance_timeout": GRACE_S, "backoff": "10ms"}
         options |= self._run.site.worker_options
+        if step.has_timeout:
+            options["handler_timeout"] = HANDLER_TIMEOUT_S
         match step.kind:
             case "batches":
                 await mq.run_batches(self._handle_list, TOPIC, batch=3, **options)
@@ -218,14 +250,21 @@ class Consumer:
         text = f"starts {seen.value}, attempt {message.attempt}"
         self._report(text, lambda state: state.start(seen, step.group, step.worker, message.attempt))
         self._attempts[seen] = self._run.attempts[step.group, seen.id] = Attempt(message, order, step.kind)
-        if plan := self._run.plans.get((step.group, seen.value)):
-            order.set_result(Order(plan.pop()))
+        plan = self._run.plans.get((step.group, seen.value))
+        verdict = plan.pop() if plan else ""
+        if step.has_timeout and verdict == "hang":
+            self.limit_attempt(message)
+        elif step.has_timeout:
+            message.extend(LONG_S)
+        if verdict not in ("", "hang"):
+            order.set_result(Order(verdict))
         return order
 
     def _finish(self, message, order):
-        if self._has_left:
-            return
         seen = Seen.of(message)
+        attempt = self._attempts.get(seen)
+        if self._has_left or not attempt or attempt.message is not message:  # it was abandoned
+            return
         self._forget(seen)
         self._report(f"gives {seen.value} the verdict {order.verdict}", partial(self._finished, seen, order))
         match order.verdict:
@@ -242,6 +281,7 @@ class Consumer:
 
     def _forget(self, seen):
         attempt = self._attempts.pop(seen, None)
+        self._times_out_at.pop(seen, None)
         job = self._step.group, seen.id
         if attempt and self._run.attempts.get(job) is attempt:  # another worker may have started an abandoned job
             del self._run.attempts[job]
@@ -267,10 +307,12 @@ class Consumer:
             state.add(Job(number, number, key))
 
     def _interrupted(self, seen, state):
-        job, view = self._held(state, seen)
-        if not (view.cancelled or self._stop.is_set()):
-            raise Mismatch("a handler is interrupted without a reason", job.number)
-        state.finish(job, self._step.group, "release")
+        job, _ = self._held(state, seen)
+        state.interrupt(job, self._step.group, is_stopping=self._stop.is_set())
+
+    def _limited(self, seen, state):
+        _, view = self._held(state, seen)
+        view.times_out_at = state.now + HANDLER_TIMEOUT_S
 
 
 async def _start(message):

@@ -67,6 +67,10 @@ class StreamModel(State):
             group.is_rebalancing = False
             group.before_reset = {}
 
+    def lose_sessions(self):
+        for group in self.groups.values():
+            group.rebalance()
+
     def advance(self):
         """Consumers commit past the messages that their filter leaves out."""
         for group in self.groups.values():

@@ -6,11 +6,24 @@ from typing import NamedTuple
 import corgi
 from corgi.client.core.slices import KeyedSlices
 from model.runs import Run
-from model.states import Mismatch, expect
-from model.steps import COMMON_STEPS
+from model.states import Mismatch, Stall, expect
+from model.steps import COMMON_STEPS, Outage
 from model.streams.rules import GROUPS, OUTPUTS, TOPIC, StreamModel
-from model.streams.steps import STEPS, DeleteGroup, Finish, Publish, Reset, SetFilter, StartWorker, StopWorker, Trim
+from model.streams.steps import (
+    STEPS,
+    DeleteGroup,
+    Finish,
+    KillWorker,
+    Publish,
+    Reset,
+    SetFilter,
+    StartWorker,
+    StopWorker,
+    Trim,
+)
 
+SESSION_TIMEOUT_S = 10.0
+HEARTBEAT_S = 3.0
 # The manual gives these pairs no order: "latest" is resolved before it is used, and workers join and leave gradually.
 UNORDERED = (
     {Publish, Reset}, {Publish, Trim}, {StartWorker, Trim}, {StartWorker, SetFilter}, {StartWorker, DeleteGroup},
@@ -49,6 +62,16 @@ class StreamRun(Run):
         if Reset in kinds and (Finish in kinds or "quick_handlers" in self.program.features):
             return False  # a reset fences the owner, so a verdict at that moment may be discarded
         return not all(step.publishes and step.how == "commit" for step in (first, second))
+
+    def delay_after(self, step):
+        """A dead member is removed after its session timeout. So is the former ID of one that has joined again.
+
+        A new coordinator reaches a member only with that member's next heartbeat.
+        """
+        has_lost_sessions = isinstance(step, Outage) and self.site.stops_service(step.kind)
+        if has_lost_sessions or isinstance(step, KillWorker):
+            return SESSION_TIMEOUT_S
+        return max(super().delay_after(step), self.disturbed_at + HEARTBEAT_S - self.site.now())
 
     async def look(self, *, thorough):
         mq = self.mq
@@ -90,7 +113,7 @@ def _compare(seen, state):
     for name, group in state.groups.items():
         for number, progress in group.progress.items():
             if state.must_start(group, number):
-                raise Mismatch("a message does not start", name, number)
+                raise Stall("a message does not start", name, number)
             if progress.is_complete and progress.holder:
                 raise Mismatch("a handler continues after a reset", name, number)
         expect("existence of a consumer group", name in seen.groups, group.exists, name)

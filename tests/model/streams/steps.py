@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 import corgi
 from model.states import Mismatch, Refusal, expect
-from model.steps import SHORT_S, Step, pick
+from model.steps import SHORT_S, Outage, Step, pick
 from model.streams.rules import GROUPS, OUTPUTS, TOPIC, Group, Message, Progress
 from model.streams.shares import share_member
 from model.streams.workers import Member
@@ -20,7 +20,13 @@ PARTITIONS_MAX = 4
 REBALANCE_S = 1.0
 
 
-class Publish(Step):
+class _StreamStep(Step):
+    def can_meet(self, other, state):
+        """The model does not see when a member commits, so it cannot say which messages an outage repeats."""
+        return not isinstance(other, Outage) or not any(group.orders for group in state.groups.values())
+
+
+class Publish(_StreamStep):
     """Publish a message for each pair of key and partition."""
 
     weights = (6, 10)
@@ -68,7 +74,7 @@ class Publish(Step):
             yield Message(number, partition, f"{key}{partition}", self.kind)
 
 
-class _GroupStep(Step, kw_only=True):
+class _GroupStep(_StreamStep, kw_only=True):
     group: str = GROUPS[0]
 
     @classmethod
@@ -97,6 +103,9 @@ class StartWorker(_GroupStep):
         if state.has("slices") and self.order == "partition":
             return False
         return len(state.groups[self.group].orders) < MEMBERS_MAX
+
+    def can_meet(self, other, state):
+        return not isinstance(other, Outage)
 
     async def perform(self, run, state):
         run.members[self.worker] = Member(run, self, await run.site.connect())
@@ -243,7 +252,7 @@ class SetFilter(_GroupStep):
             await run.mq.groups.remove_filter(self.group, TOPIC)
 
 
-class Trim(Step):
+class Trim(_StreamStep):
     """Delete all messages while no worker has any. A consumer group continues after them."""
 
     is_atomic = False
@@ -261,7 +270,7 @@ class Trim(Step):
         await run.mq.topics.trim(TOPIC, "latest")
 
 
-class AddPartition(Step):
+class AddPartition(_StreamStep):
     is_repeatable = True
 
     count: int

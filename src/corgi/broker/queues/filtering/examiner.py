@@ -4,7 +4,8 @@ Each pass decodes the next messages once, and writes one command with an ``Exami
 that are far apart in the log are read separately, so that one with a backlog does not hold back the others.
 
 Invariant: only a message that was read and does not match is settled. One that is in flight, or waits for a retry, was
-delivered before the filter existed, and is left to its consumer. A new leader first waits for the workers' reports.
+delivered before the filter existed, and is left to its consumer, unless a reset has revoked it. A new leader first waits
+for the workers' reports.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ class Examiner:
         self._matcher = Matcher(part.log.filters)
         self._reached: dict[str, int] = {}  # the end of each group's last examination under these filters
         self._delivered_to: dict[str, int] = {}  # a group may have unexamined messages in flight before this offset
+        self._resets: dict[str, int] = {}  # of each group, at the last pass
         self._is_writing = False
         self._has_failed = False
         self._task = Task(self._run, part.wake, part.scope.fail, urgent=True)
@@ -74,6 +76,7 @@ class Examiner:
             self._matcher = Matcher(log.filters)
             self._reached.clear()
             self._delivered_to.clear()
+            self._resets.clear()
         version, decided = log.version, decided_end(log)
         changes: Changes = dict.fromkeys(filter(self._reads_partitions, log.filters))
         starts = self._starts([name for name in log.filters if name not in changes], decided)
@@ -97,6 +100,9 @@ class Examiner:
             if self._reached.get(name) != settled.examined:  # a new filter, a new leader or a reset
                 self._reached[name] = settled.examined
                 self._delivered_to[name] = log.end
+            if self._resets.get(name, settled.resets) != settled.resets:  # the workers drop what they have in flight
+                self._delivered_to[name] = 0
+            self._resets[name] = settled.resets
             if settled.examined < decided:
                 starts[name] = min(settled.next_open(max(settled.examined, log.start)), decided)
         return starts

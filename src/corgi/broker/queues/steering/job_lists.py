@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import groupby
 
-from corgi.base.errors import OK
+from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
@@ -48,6 +48,8 @@ class JobLists(Service):
             await self._led.barrier(part)
             consumers = self._led.view_of(part, message.group)
             consumers.require_reports()
+            if consumers.dispatch.handover.awaits_index:  # a running job would be missing, or have another state
+                raise CorgiError("unsettled", "the new leader is still restoring the leases")
             return ListJobsReply(OK, "", *self._page(consumers, message))
 
     @handles(CheckTimers, permission=views_jobs)
