@@ -379,3 +379,22 @@ def test_retry_that_fails_in_its_declaration_reports_the_attempt_that_continues(
         connection.Producer().publish("refused", retry_policy=policy, **options)
     eventually_sync(lambda: len(stored(node, "celery.other")) == 2)
     assert (sent.value.__cause__.in_doubt, refused.value.__cause__.in_doubt) == (True, False)
+
+
+@pytest.mark.parametrize("queues", [["mail"], ["mail", "audit"]])
+def test_publish_continues_after_its_declaration_has_reconnected(app: Celery, node: Node, queues: list[str]) -> None:
+    """Kombu retries a declaration on a new channel, and leaves the closed one to the producer."""
+    create_queue = broker.Broker.create_queue
+    failures = [corgi.CorgiError("timeout")]
+
+    async def fail_once(*arguments: Any) -> None:
+        if failures:
+            raise failures.pop()
+        await create_queue(*arguments)
+
+    declare = [kombu.Queue(name) for name in queues]
+    with app.connection() as connection, mock.patch.object(broker.Broker, "create_queue", fail_once):
+        producer = connection.Producer()
+        for body in ("first", "second"):
+            producer.publish(body, routing_key="mail", declare=declare, retry=True, retry_policy={"max_retries": 1})
+    assert len(stored(node, "celery.mail")) == 2

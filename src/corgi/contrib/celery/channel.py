@@ -158,6 +158,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         self.events: dict[str, set[Any]] = defaultdict(set)
         self.on_withdrawn: Callable[[], None] | None = None
         self._owner = transport
+        self._kombu_connection = transport.client
         self._consumers: dict[str, Consumer] = {}  # by tag
         self._by_topic: dict[str, Consumer] = {}
         self._sources: list[tuple[Source, Consumer | None]] = []  # None for the durable queues
@@ -305,7 +306,21 @@ class Channel(StdChannel):  # type: ignore[misc]
         **_: Any,
     ) -> None:
         message = Envelope(*message[:5], (exchange or "", routing_key or ""), int(time.time() * 1000))
-        self._owner.publish(message, confirm_timeout or timeout)
+        self._publisher().publish(message, confirm_timeout or timeout)
+
+    def _publisher(self) -> Owner:
+        """Return the connection's current transport, which need not be this channel's.
+
+        1. A publish takes its channel, and declares its queue.
+        2. The declaration fails. Kombu discards the transport, connects again, and repeats the declaration.
+        3. The publish continues on the channel from step 1.
+        """
+        if self._owner.client is not None:
+            return self._owner
+        if not self._kombu_connection.connected:
+            raise ClusterUnavailable("the connection is closed; the message was not sent")
+        successor: Owner = self._kombu_connection.transport
+        return successor
 
     # Consuming
 

@@ -8,6 +8,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
+from amqp.exceptions import RecoverableConnectionError
 from celery.exceptions import BackendError
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.transport import base
@@ -43,8 +44,8 @@ class Transport(base.Transport):  # type: ignore[misc]
     can_parse_url = True
     driver_type = driver_name = DRIVER
     implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES)
-    recoverable_connection_errors = (ClusterUnavailable,)
-    connection_errors = (ClusterUnavailable, OperationalError, BackendError)  # a worker reconnects after these
+    recoverable_connection_errors = (ClusterUnavailable, RecoverableConnectionError)  # Kombu's, for a closed channel
+    connection_errors = (*recoverable_connection_errors, OperationalError, BackendError)  # a worker then reconnects
     channel_errors = (ChannelError,)
     recoverable_channel_errors = ()
 
