@@ -17,6 +17,7 @@ from django.utils import timezone
 
 import corgi
 from corgi.contrib.django.framework import exceptions, signals
+from corgi.contrib.jobs.options import WorkerOptions
 from corgi.contrib.jobs.workers import TIMEOUTS
 from waiting import PATIENCE_S, eventually_sync
 
@@ -150,7 +151,7 @@ def use_an_attempt():
 
 
 def check_exhausted_task():
-    position.get_backend().settings["CRASHES"] = 1
+    position.get_backend().worker_options = WorkerOptions(attempts=1)
     exhausted = position.enqueue()
     use_an_attempt()
     work_until(lambda: is_finished(exhausted))

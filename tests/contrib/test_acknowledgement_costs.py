@@ -8,6 +8,7 @@ from corgi.client.core.client import Client
 from corgi.contrib import jobs
 from corgi.contrib.dramatiq import CorgiBroker
 from corgi.contrib.jobs import settlements
+from corgi.contrib.jobs.options import WorkerOptions
 from corgi.contrib.jobs.workers import BlockingSource, current_task
 from corgi.wire.queue_messages import SettleMessages
 from waiting import PATIENCE_S, eventually_sync
@@ -33,7 +34,7 @@ def requests(monkeypatch):
 
 @pytest.fixture
 def source(servers, name):
-    source = BlockingSource(jobs.client_for(servers), [name], PREFETCH, 5)
+    source = BlockingSource(jobs.client_for(servers), [name], PREFETCH, WorkerOptions())
     assert source.ready(PATIENCE_S)
     yield source
     source.close()

@@ -24,6 +24,7 @@ from corgi.contrib import jobs
 from corgi.contrib import taskiq as corgi_taskiq
 from corgi.contrib.celery import endings as celery_endings
 from corgi.contrib.jobs.endings import Ending, EndingsThread
+from corgi.contrib.jobs.options import WorkerOptions
 from corgi.contrib.jobs.workers import current_task
 from waiting import PATIENCE_S
 
@@ -78,7 +79,7 @@ def test_dead_connection_of_the_thread_fails_only_one_attempt(servers: str, pref
     with corgi.connect_sync(servers) as mq:
         mq.publish(topic, b"task", headers={"id": b"t1", "task": b"mail"})
     cancelled(servers, topic, "t1")
-    thread = EndingsThread(client, lambda: [topic], store)
+    thread = EndingsThread(client, lambda: [topic], store, WorkerOptions())
     try:
         assert stored.wait(PATIENCE_S)
     finally:

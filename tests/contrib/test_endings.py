@@ -20,6 +20,7 @@ from corgi.client.admin.job_search import EVER
 from corgi.client.admin.topics import Topics
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.contrib.jobs import GROUP, endings, ensure_queue, ensure_task_queue, lifecycle
+from corgi.contrib.jobs.options import WorkerOptions
 from corgi.contrib.jobs.topics import ensure_notices
 
 pytestmark = pytest.mark.long
@@ -60,7 +61,8 @@ async def serving(virtual_cluster, start_s: float = 1) -> AsyncIterator[Applicat
     async with corgi.connect(virtual_cluster.servers) as mq:
         await ensure_queue(mq, QUEUE)  # as an earlier release has created it
         application = Application(mq)
-        reader = asyncio.create_task(endings.Endings(application, lambda: [QUEUE]).serve(application.record))
+        notices = endings.Endings(application, lambda: [QUEUE], WorkerOptions())
+        reader = asyncio.create_task(notices.serve(application.record))
         await asyncio.sleep(start_s)
         yield application
         reader.cancel()

@@ -35,8 +35,8 @@ from corgi.contrib.jobs import (
 )
 from corgi.contrib.jobs.endings import Ending, EndingsThread
 from corgi.contrib.jobs.lifecycle import TaskEndedError
+from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.workers import (
-    CRASHES_DEFAULT,
     TIMEOUTS,
     BlockingSource,
     FrameworkError,
@@ -79,7 +79,9 @@ class CorgiBroker(Broker):
         url: The `servers` of `corgi.connect`. By default, the cluster that the environment names.
         middleware: As for any Dramatiq broker.
         prefix: The prefix of the topic names.
-        crashes: A message is dead-lettered after this many of its workers have died.
+        attempts: A message is dead-lettered after this many of its workers have died.
+        session_timeout: How long a silent worker keeps its messages, in seconds or as text such as "5m".
+        crashes: An alias of `attempts`.
         **connect_options: Other arguments of `corgi.connect`, such as `profile`.
     """
 
@@ -89,7 +91,9 @@ class CorgiBroker(Broker):
         *,
         middleware: list[Middleware] | None = None,
         prefix: str = "dramatiq",
-        crashes: int = CRASHES_DEFAULT,
+        attempts: int = ATTEMPTS_DEFAULT,
+        session_timeout: float | str = LONG_SESSION_DEFAULT,
+        crashes: int | None = None,
         **connect_options: Any,
     ) -> None:
         private.check_broker()
@@ -98,7 +102,7 @@ class CorgiBroker(Broker):
         self._client = partial(client_for, url, **TIMEOUTS | connect_options)
         with _translated():
             self._prefix = check_prefix(prefix)
-        self._crashes = crashes
+            self._options = WorkerOptions(attempts if crashes is None else crashes, session_timeout)
         self._consumers: dict[tuple[threading.Thread, str], _Consumer] = {}
 
     def declare_queue(self, queue_name: str) -> None:
@@ -150,8 +154,8 @@ class CorgiBroker(Broker):
         topic, key = self._topic(queue_name), (threading.current_thread(), queue_name)
         if key not in self._consumers:
             with _translated():
-                source = BlockingSource(self._client(), [topic], prefetch, self._crashes)
-                endings = EndingsThread(self._client(), lambda: [topic], partial(_record_ending, self))
+                source = BlockingSource(self._client(), [topic], prefetch, self._options)
+                endings = EndingsThread(self._client(), lambda: [topic], partial(_record_ending, self), self._options)
             forget = partial(self._consumers.pop, key, None)
             self._consumers[key] = _Consumer(self, source, endings, queue_name, timeout / 1000, forget)
         return self._consumers[key]

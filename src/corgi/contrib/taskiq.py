@@ -33,8 +33,8 @@ from corgi._internal import allows_attempt
 from corgi.contrib.jobs import Connection, ResultStore, check_prefix, queue_topic
 from corgi.contrib.jobs.endings import Ending, Endings
 from corgi.contrib.jobs.lifecycle import finish_running, keep_running, start
+from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.workers import (
-    CRASHES_DEFAULT,
     HEADER_CHARACTERS_MAX,
     TIMEOUTS,
     FrameworkError,
@@ -81,7 +81,9 @@ class CorgiBroker(AsyncBroker):
         queues: The queues that a worker reads. Tasks without `queue_name` go to the first.
         prefetch: The maximum number of unacknowledged tasks in one worker process.
         prefix: The prefix of the topic names.
-        crashes: A task is dead-lettered after this many of its workers have died.
+        attempts: A task is dead-lettered after this many of its workers have died.
+        session_timeout: How long a silent worker keeps its tasks, in seconds or as text such as "5m".
+        crashes: An alias of `attempts`.
         **connect_options: Other arguments of `corgi.connect`, such as `profile`.
     """
 
@@ -92,7 +94,9 @@ class CorgiBroker(AsyncBroker):
         queues: str | Sequence[str] = "default",
         prefetch: int = 100,
         prefix: str = "taskiq",
-        crashes: int = CRASHES_DEFAULT,
+        attempts: int = ATTEMPTS_DEFAULT,
+        session_timeout: float | str = LONG_SESSION_DEFAULT,
+        crashes: int | None = None,
         **connect_options: Any,
     ) -> None:
         super().__init__()
@@ -100,7 +104,7 @@ class CorgiBroker(AsyncBroker):
         self._prefix = check_prefix(prefix)
         self._topics = [queue_topic(prefix, name) for name in ([queues] if isinstance(queues, str) else queues or [""])]
         self._prefetch = prefetch
-        self._crashes = crashes
+        self._options = WorkerOptions(attempts if crashes is None else crashes, session_timeout)
         self._source: TaskSource | None = None
         self._endings: asyncio.Task[None] | None = None
         self._deliveries = _Deliveries(self._finished)
@@ -124,11 +128,11 @@ class CorgiBroker(AsyncBroker):
     async def listen(self) -> AsyncGenerator[bytes | AckableMessage, None]:
         """Yield tasks. Taskiq ends the iteration when it stops, and acknowledges its running tasks later."""
         source = self._source = self._source or TaskSource(
-            self._connection, self._topics, self._prefetch, self._crashes
+            self._connection, self._topics, self._prefetch, self._options
         )
         source.resume()
         if self._endings is None:
-            endings = Endings(self._connection, lambda: self._topics)
+            endings = Endings(self._connection, lambda: self._topics, self._options)
             self._endings = asyncio.create_task(endings.serve(self._record_ending))
         is_first = True  # Taskiq can end the iteration before it starts its only task, which the drain must not return
         try:
@@ -169,7 +173,7 @@ class CorgiBroker(AsyncBroker):
         if received.settled or task.cancelled() or (error := task.exception()) is None:
             return
         logger.error("a middleware has failed in attempt %d of task %s", received.attempt, task_id, exc_info=error)
-        if allows_attempt(received.attempt + 1, self._crashes):
+        if allows_attempt(received.attempt + 1, self._options.attempts):
             _ = received.retry(reason=error)
         else:
             giving_up = asyncio.create_task(self._give_up(task_id, received, error))

@@ -7,7 +7,7 @@ from django.conf import settings
 from django.core.management import execute_from_command_line
 
 if not settings.configured:
-    options = {"URL": contract_task.URL, "CRASHES": ATTEMPTS, "CONNECT": TIMEOUTS}
+    options = {"URL": contract_task.URL, "ATTEMPTS": ATTEMPTS, "CONNECT": TIMEOUTS}
     settings.configure(
         INSTALLED_APPS=["corgi.contrib.django"],
         TASKS={"default": {"BACKEND": "corgi.contrib.django.CorgiBackend", "QUEUES": [], "OPTIONS": options}},

@@ -2,14 +2,14 @@
 
 import dramatiq
 from contract_task import QUEUE, SENDERS, URL, perform
-from contract_terms import ATTEMPTS, TIMEOUTS
+from contract_terms import ATTEMPTS, SESSION_S, TIMEOUTS
 from dramatiq.errors import ConnectionClosed
 from dramatiq.results import ResultFailure, ResultMissing, Results
 
 from corgi.contrib.dramatiq import CorgiBackend, CorgiBroker
 
 ERRORS = ConnectionClosed
-broker = CorgiBroker(URL, crashes=ATTEMPTS, **TIMEOUTS)
+broker = CorgiBroker(URL, attempts=ATTEMPTS, session_timeout=SESSION_S, **TIMEOUTS)
 broker.add_middleware(Results(backend=CorgiBackend(URL, **TIMEOUTS)))
 dramatiq.set_broker(broker)
 actor = dramatiq.actor(perform, queue_name=QUEUE or "default", store_results=True)

@@ -5,14 +5,16 @@ import functools
 import threading
 
 from contract_task import QUEUE, SENDERS, URL, perform_async
-from contract_terms import ATTEMPTS, PREFETCH_MAX, TIMEOUTS
+from contract_terms import ATTEMPTS, PREFETCH_MAX, SESSION_S, TIMEOUTS
 from taskiq import AsyncTaskiqTask
 from taskiq.exceptions import SendTaskError
 
 from corgi.contrib.taskiq import CorgiBroker, CorgiResultBackend
 
 ERRORS = SendTaskError
-broker = CorgiBroker(URL, queues=QUEUE or "default", prefetch=PREFETCH_MAX, crashes=ATTEMPTS, **TIMEOUTS)
+broker = CorgiBroker(
+    URL, queues=QUEUE or "default", prefetch=PREFETCH_MAX, attempts=ATTEMPTS, session_timeout=SESSION_S, **TIMEOUTS
+)
 broker.with_result_backend(CorgiResultBackend(URL, **TIMEOUTS))
 task = broker.register_task(perform_async, "perform")
 SENDERS.append(lambda _, name: task.kiq(name))

@@ -46,7 +46,8 @@ class EndedTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         def topics() -> list[str]:
             return [broker.cluster.queue(queue.name) for queue in tasks.queues if channel.has_topic(queue.name)]
 
-        self._thread = EndingsThread(broker.client, topics, partial(_revoke, consumer, broker, tasks.accept))
+        record = partial(_revoke, consumer, broker, tasks.accept)
+        self._thread = EndingsThread(broker.client, topics, record, broker.cluster.options)
 
     def stop(self, *_: Any) -> None:
         if self._thread is not None:

@@ -11,10 +11,11 @@ from typing import Any
 from urllib.parse import unquote
 
 from corgi import TLS, CorgiError, Endpoint
-from corgi._internal import between, limits, session_milliseconds
+from corgi._internal import between, limits
 from corgi.contrib import jobs
+from corgi.contrib.jobs.options import WorkerOptions
 from corgi.contrib.jobs.tokens import hashable_token
-from corgi.integration import ATTEMPTS_MAX, resolve, seconds
+from corgi.integration import resolve, seconds
 
 SCHEMES = ("corgi", "corgis")
 DEFAULT_PREFIX = "celery"
@@ -28,14 +29,12 @@ _SSL_KEYS = {"ca_certs": "ca", "certfile": "cert", "keyfile": "key", "server_hos
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class Options(WorkerOptions):
     """The contents of `broker_transport_options`. The Celery guide describes them."""
 
-    attempts: int = 5
     dead_letter_failures: bool = True
     partitions: int = 1
     publish_timeout: float | str = "60s"
-    session_timeout: float | str = "10s"
     compression: str = "none"
     profile: str | None = None
     token: Any = field(default=None, repr=False, compare=False)
@@ -50,10 +49,8 @@ class Options:
                     "invalid-argument", f"unknown transport option {name!r}", hint=f"did you mean {close}?"
                 )
         options = cls(**{name: given[name] for name in names & given.keys()})
-        between(options.attempts, "attempts", 1, ATTEMPTS_MAX)
         between(options.partitions, "partitions", 1, 1_000)
         seconds(options.publish_timeout, "publish_timeout")
-        session_milliseconds(options.session_timeout)
         return options
 
 

@@ -34,9 +34,9 @@ from corgi.contrib.jobs import (
     ensure_task_queue,
     queue_topic,
 )
+from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, SESSION_DEFAULT, WorkerOptions
 from corgi.contrib.jobs.results import expiry_headers
 from corgi.contrib.jobs.workers import (
-    CRASHES_DEFAULT,
     TIMEOUTS,
     FrameworkError,
     call,
@@ -59,7 +59,9 @@ _DEFAULTS: dict[str, Any] = {
     "STORED_OUTBOX": False,
     "RELAY": True,
     "DATABASE": None,
-    "CRASHES": CRASHES_DEFAULT,
+    "ATTEMPTS": ATTEMPTS_DEFAULT,
+    "SESSION_TIMEOUT": SESSION_DEFAULT,
+    "CRASHES": None,  # an alias of ATTEMPTS
 }
 _NORMAL_LEVEL = 7
 _ID_CHARACTERS_MAX = 64
@@ -86,7 +88,9 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         self.settings = _DEFAULTS | self.options
         database = self.settings["DATABASE"] or DEFAULT_DB_ALIAS
         suffix = f"-{database}" if self.settings["STORED_OUTBOX"] and database != DEFAULT_DB_ALIAS else ""
+        attempts = self.settings["ATTEMPTS" if self.settings["CRASHES"] is None else "CRASHES"]
         try:
+            self.worker_options = WorkerOptions(attempts, self.settings["SESSION_TIMEOUT"])
             self.prefix = check_prefix(self.settings["PREFIX"])
             producer = f"{self.prefix}-stored-outbox{suffix}"  # each table needs its own producer name
             journal_name(producer)  # refuses an alias that does not fit a topic name

@@ -48,7 +48,7 @@ class Worker:
         self._burst = burst
         self._error: BaseException | None = None
         self._topics = [queue_topic(backend.prefix, name) for name in queues]
-        self._source = BlockingSource(backend.client(), self._topics, threads, backend.settings["CRASHES"])
+        self._source = BlockingSource(backend.client(), self._topics, threads, backend.worker_options)
 
     def run(self) -> None:
         """Return once the running tasks have finished. Raises CorgiError if the queues can no longer be read."""
@@ -70,7 +70,8 @@ class Worker:
 
     def _run_threads(self) -> None:
         threads = [threading.Thread(target=self._work, name="corgi-worker", daemon=True) for _ in range(self._threads)]
-        endings = EndingsThread(self._backend.client(), lambda: self._topics, self._record_ending)
+        options = self._backend.worker_options
+        endings = EndingsThread(self._backend.client(), lambda: self._topics, self._record_ending, options)
         for thread in threads:
             thread.start()
         for thread in threads:

@@ -27,6 +27,7 @@ from corgi.base import end_notices
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.jobs.lifecycle import TaskEndedError
 from corgi.contrib.jobs.names import GROUP
+from corgi.contrib.jobs.options import WorkerOptions
 from corgi.contrib.jobs.process_client import ProcessClient
 from corgi.contrib.jobs.topics import creating, ensure_notices
 from corgi.contrib.jobs.workers import TaskSource, current_task
@@ -71,8 +72,9 @@ class Ending(NamedTuple):
 class Endings:
     """The endings of a worker's queues. `queues` returns their topics, which may change."""
 
-    def __init__(self, connection: Connection, queues: Callable[[], Sequence[str]]) -> None:
+    def __init__(self, connection: Connection, queues: Callable[[], Sequence[str]], options: WorkerOptions) -> None:
         self._connection = connection
+        self._options = WorkerOptions(ATTEMPTS, options.session_timeout)
         self._queues = queues
         self._source: TaskSource | None = None
         self._prepared: Sequence[str] = ()
@@ -134,7 +136,7 @@ class Endings:
             previous = self._source
             self._prepared = queues
             self._prepare_at = None
-            self._source = TaskSource(self._connection, queues, PREFETCH, ATTEMPTS, prepare=self._notice_topics)
+            self._source = TaskSource(self._connection, queues, PREFETCH, self._options, prepare=self._notice_topics)
             if previous is not None:
                 await previous.close()
         return self._source
@@ -180,10 +182,14 @@ class EndingsThread:
     """
 
     def __init__(
-        self, client: ProcessClient, queues: Callable[[], Sequence[str]], record: Callable[[Ending], None]
+        self,
+        client: ProcessClient,
+        queues: Callable[[], Sequence[str]],
+        record: Callable[[Ending], None],
+        options: WorkerOptions,
     ) -> None:
         self._client = client
-        self._endings = Endings(client.connection, queues)
+        self._endings = Endings(client.connection, queues, options)
         self._record = record
         self._stopping = False
         self._recording = threading.Lock()

@@ -21,6 +21,7 @@ from corgi.base import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S, Connection, is_transient
 from corgi.contrib.jobs.lifecycle import follow_up_headers, job_id, retry_headers, start
 from corgi.contrib.jobs.names import GROUP
+from corgi.contrib.jobs.options import WorkerOptions
 from corgi.contrib.jobs.process_client import ProcessClient, was_stored
 from corgi.contrib.jobs.settlements import Settlements
 from corgi.contrib.jobs.topics import creating, ensure_task_queue
@@ -28,7 +29,6 @@ from corgi.contrib.jobs.topics import creating, ensure_task_queue
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
 Prepare = Callable[[Corgi, Sequence[str]], Awaitable[Sequence[str]]]
-CRASHES_DEFAULT = 5  # a task is dead-lettered after this many of its workers have died
 PREFETCH_MAX = 10_000
 HEADER_CHARACTERS_MAX = 500
 TIMEOUTS = {"connect_timeout": "5s", "request_timeout": "5s", "publish_timeout": "5s"}  # defaults for corgi.connect
@@ -182,7 +182,7 @@ class TaskSource:
         connection: Connection,
         topics: Sequence[str],
         prefetch: int,
-        crashes: int,
+        options: WorkerOptions,
         *,
         prepare: Prepare = _create_queues,
     ) -> None:
@@ -190,7 +190,7 @@ class TaskSource:
         self._connection = connection
         self._topics = topics
         self._prefetch = min(prefetch, PREFETCH_MAX)
-        self._crashes = crashes
+        self._options = options
         self._draining = False
         self._closed = False
         self._receiver: Receiver[bytes] | None = None
@@ -254,8 +254,8 @@ class TaskSource:
     async def _open(self, mq: Corgi) -> Receiver[bytes]:
         topics = await self._prepare(mq, self._topics)
         self._receiver = mq.receiver(
-            topics, group=GROUP, prefetch=0 if self._draining else self._prefetch, attempts=self._crashes,
-            reserve=True, deliver_exhausted=True,
+            topics, group=GROUP, prefetch=0 if self._draining else self._prefetch, attempts=self._options.attempts,
+            session_timeout=self._options.session_timeout, reserve=True, deliver_exhausted=True,
         )  # fmt: skip
         return await self._receiver.__aenter__()
 
@@ -263,9 +263,9 @@ class TaskSource:
 class BlockingSource:
     """A `TaskSource` in a `ProcessClient`, for any thread or greenlet."""
 
-    def __init__(self, client: ProcessClient, topics: Sequence[str], prefetch: int, crashes: int) -> None:
+    def __init__(self, client: ProcessClient, topics: Sequence[str], prefetch: int, options: WorkerOptions) -> None:
         self._client = client
-        self._source = TaskSource(client.connection, topics, prefetch, crashes)
+        self._source = TaskSource(client.connection, topics, prefetch, options)
         self._settlements = Settlements(client.post)
         self._send_at = max(1, prefetch // 2)
 
