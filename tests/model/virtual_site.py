@@ -2,7 +2,6 @@
 
 import asyncio
 import sys
-from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from functools import partial
 from random import Random
@@ -52,6 +51,7 @@ class VirtualSite(Site):
             invisible |= FURTHER_LIMITS
         with limits.shrunk(invisible), pytest.MonkeyPatch.context() as patch:
             patch.setattr(threads, "ThreadPoolExecutor", _VirtualThreads)
+            patch.setattr(threads.HandlerThreads, "_run_next", _start_next_job)
             self.cluster = VirtualCluster(self.program.seed, **options)
             self.nodes = self.cluster.nodes
             self.nodes.log_starts._asked = _EveryTrim()
@@ -210,28 +210,34 @@ class _NoNetwork:
 
 
 class _VirtualThreads:
-    """An executor for handlers that return a task instead of blocking. Like a thread, it cannot be cancelled."""
+    """An executor that calls at once, for ``_start_next_job``."""
 
     def __init__(self, *arguments, **options):
         pass
 
     def submit(self, function, *arguments):
-        future = Future()
-        future.set_running_or_notify_cancel()
-        function(*arguments).add_done_callback(partial(self._finish, future))
-        return future
+        function(*arguments)
 
     def shutdown(self, **options):
         pass
 
-    @staticmethod
-    def _finish(future, task):
-        if task.cancelled():
-            future.set_result(None)
-        elif task.exception():
-            future.set_exception(task.exception())
-        else:
-            future.set_result(task.result())
+
+def _start_next_job(pool):
+    """Start a handler that returns a task instead of blocking. Like a thread, it cannot be cancelled."""
+
+    def finish(task):
+        job.is_done = True
+        if not task.cancelled():
+            job.error = task.exception()
+            job.result = None if job.error else task.result()
+        pool._finished.append(job)
+        pool._report()
+
+    if not pool._waiting:
+        return False
+    job = pool._waiting.popleft()
+    job.context.run(pool._handler, *job.arguments).add_done_callback(finish)
+    return True
 
 
 class _EveryTrim(dict):

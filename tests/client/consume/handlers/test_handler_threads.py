@@ -1,12 +1,15 @@
-"""A thread's outcome when a blocked event loop learns of it and of the timeout at once."""
+"""Handing jobs to threads and their outcomes back: in bulk, and when a blocked event loop learns of a timeout too."""
 
 import asyncio
+import itertools
+import sys
 import threading
 from contextlib import closing
 
 import pytest
 
 from corgi.client.consume.handlers.threads import HandlerThreads
+from waiting import PATIENCE_S
 
 
 async def call_on_blocked_loop(handler):
@@ -35,3 +38,73 @@ async def test_returned_awaitable_does_not_escape_the_timeout():
     future = asyncio.get_running_loop().create_future()
     with pytest.raises(TimeoutError):
         await call_on_blocked_loop(lambda: future)
+
+
+@pytest.fixture
+def long_switch_interval():
+    """Threads then take turns only when one blocks, so that hand-offs can be counted."""
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(PATIENCE_S)
+    yield
+    sys.setswitchinterval(interval)
+
+
+@pytest.mark.parametrize("daemon", [False, True])
+async def test_quick_jobs_share_their_hand_offs(daemon, monkeypatch, long_switch_interval):
+    loop, hand_offs = asyncio.get_running_loop(), []
+    with closing(HandlerThreads(loop, lambda number: -number, 100, daemon=daemon)) as threads:
+        for owner, name in [(threads._pool, "submit"), (threads, "_collect")]:
+            original = getattr(owner, name)
+            monkeypatch.setattr(owner, name, lambda *more, original=original: hand_offs.append(original(*more)))
+        for _ in range(10):
+            results = await asyncio.gather(*[threads.call(None, number) for number in range(100)])
+            assert results == [-number for number in range(100)]
+    assert len(hand_offs) < 200  # 2,000 if each job had its own
+
+
+@pytest.mark.parametrize("daemon", [False, True])
+async def test_blocking_job_delays_neither_earlier_outcomes_nor_later_jobs(daemon, long_switch_interval):
+    may_end = threading.Event()
+    with closing(HandlerThreads(asyncio.get_running_loop(), lambda work: work(), 3, daemon=daemon)) as threads:
+        for order in itertools.permutations([int, str, may_end.wait]):
+            calls = {work: asyncio.ensure_future(threads.call(None, work)) for work in order}
+            try:
+                assert await asyncio.wait_for(asyncio.gather(calls[int], calls[str]), PATIENCE_S) == [0, ""]
+            finally:
+                may_end.set()
+            await calls[may_end.wait]
+            may_end.clear()
+
+
+async def test_all_jobs_of_the_concurrency_block_at_once():
+    barrier = threading.Barrier(50, timeout=PATIENCE_S)
+    with closing(HandlerThreads(asyncio.get_running_loop(), barrier.wait, 50, daemon=False)) as threads:
+        for _ in range(3):
+            assert sorted(await asyncio.gather(*[threads.call(None) for _ in range(50)])) == list(range(50))
+
+
+async def test_job_that_is_abandoned_while_it_waits_never_starts(monkeypatch):
+    started, reliefs = [], []
+    with closing(HandlerThreads(asyncio.get_running_loop(), started.append, 2, daemon=False)) as threads:
+        monkeypatch.setattr(threads._pool, "submit", lambda *call: reliefs.append(call))
+        abandoned, kept = (asyncio.ensure_future(threads.call(None, name)) for name in ("abandoned", "kept"))
+        await asyncio.sleep(0)
+        abandoned.cancel()
+        monkeypatch.undo()
+        threads._pool.submit(*reliefs.pop())
+        await kept
+    assert (started, threads._busy) == (["kept"], 0)
+
+
+async def test_jobs_continue_after_a_thread_could_not_be_started(monkeypatch):
+    def refuse(_thread):
+        raise RuntimeError("can't start new thread")
+
+    started = []
+    with closing(HandlerThreads(asyncio.get_running_loop(), started.append, 2, daemon=False)) as threads:
+        monkeypatch.setattr(threading.Thread, "start", refuse)
+        with pytest.raises(RuntimeError, match="new thread"):
+            await threads.call(None, "refused")
+        monkeypatch.undo()
+        await threads.call(None, "next")
+    assert started == ["next"]

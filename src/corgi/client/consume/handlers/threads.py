@@ -11,6 +11,7 @@ import concurrent.futures
 import inspect
 import logging
 import threading
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -111,8 +112,48 @@ class DaemonPool(ThreadPoolExecutor):
             del run  # an idle thread must not keep a message
 
 
+class _Job:
+    """One call of the handler. ``waiter`` is cancelled if the call is abandoned."""
+
+    __slots__ = ("arguments", "context", "error", "is_done", "result", "waiter")
+
+    def __init__(self, waiter: asyncio.Future[None], arguments: tuple[object, ...]) -> None:
+        self.waiter = waiter
+        self.arguments = arguments
+        self.context = copy_context()
+        self.is_done = False
+        self.result: Any = None
+        self.error: BaseException | None = None
+
+    def run(self, handler: Callable[..., Any]) -> None:
+        if self.waiter.cancelled():
+            return
+        try:
+            self.result = self.context.run(handler, *self.arguments)
+        except BaseException as error:  # noqa: BLE001 - the caller gets it
+            self.error = error
+        finally:
+            self.is_done = True
+            del self  # the error's traceback keeps this frame
+
+    def outcome(self) -> Any:
+        try:
+            if self.error is not None:
+                raise self.error
+            return self.result
+        finally:
+            self.error = None  # its traceback refers to this job
+
+
 class HandlerThreads:
-    """Calls one handler in threads, which are started on demand. With ``daemon``, an exit does not wait for them."""
+    """Calls one handler in threads, which are started on demand. With ``daemon``, an exit does not wait for them.
+
+    Jobs and their outcomes cross between threads in bulk. One thread runs waiting jobs until none is left, and then
+    wakes the event loop once. A handler may block, however, so a thread first calls a *relief*: another thread, which
+    gets the interpreter's lock only if a handler blocks or computes for long.
+
+    Invariant: while a job waits or an outcome is unreported, a relief is on its way, or a thread is between two jobs.
+    """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, handler: Callable[..., Any], concurrency: int, *, daemon: bool
@@ -120,10 +161,14 @@ class HandlerThreads:
         self._loop = loop
         self._handler = future_safe(handler)
         self._size = concurrency + SPARE_THREADS
-        self._pool = (DaemonPool if daemon else ThreadPoolExecutor)(self._size, "corgi-handler")
+        self._pool = (DaemonPool if daemon else ThreadPoolExecutor)(self._size + 1, "corgi-handler")
         self._busy = 0
         self._freed = asyncio.Event()
         self._warned = False
+        self._waiting: deque[_Job] = deque()
+        self._finished: deque[_Job] = deque()
+        self._relief = threading.Lock()  # held from the call for a relief until it arrives
+        self._is_reported = False  # the event loop is about to collect the finished jobs
 
     async def wait_for_thread(self) -> None:
         """Return when ``call`` can start at once, so that waiting for a thread never counts towards a timeout."""
@@ -144,26 +189,74 @@ class HandlerThreads:
 
     async def call(self, timeout: asyncio.Timeout | None, *arguments: object) -> Any:
         """Run the handler in the caller's context, which carries the message's trace."""
-        future = self._pool.submit(copy_context().run, self._handler, *arguments)
+        job = _Job(self._loop.create_future(), arguments)
+        self._waiting.append(job)
         self._busy += 1
-        future.add_done_callback(self._finished_in_thread)
         try:
-            return await asyncio.wrap_future(future, loop=self._loop)
+            self._call_relief()
+            await job.waiter
+        except RuntimeError:  # no thread could be started, but a running one may have taken the job
+            job.waiter.cancel()
+            raise
         except asyncio.CancelledError:  # a blocked loop learns of the outcome and the timeout at once; the outcome wins
-            if timeout is None or not timeout.expired() or not future.done() or future.cancelled():
+            if timeout is None or not timeout.expired() or not job.is_done:
                 raise
-        if inspect.isawaitable(future.result()):  # no time is left for it
-            raise TimeoutError
-        return future.result()
+            if inspect.isawaitable(job.result):  # no time is left for it
+                raise TimeoutError from None
+        return job.outcome()
 
     def close(self) -> None:
         """Release the idle threads, without waiting for abandoned ones."""
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    def _finished_in_thread(self, _future: object) -> None:
-        with suppress(RuntimeError):  # an abandoned thread can outlive the loop
-            self._loop.call_soon_threadsafe(self._finished)
+    def _call_relief(self) -> None:
+        """Wake a thread unless one is on its way. Raises RuntimeError if none can be started."""
+        if self._relief.acquire(blocking=False):
+            call = [self._relief]  # released once, also if a pool that has raised still makes the call
+            try:
+                self._pool.submit(self._serve, call)
+            except RuntimeError:
+                _answer(call)
+                raise
 
-    def _finished(self) -> None:
-        self._busy -= 1
+    def _serve(self, call: list[threading.Lock]) -> None:
+        _answer(call)
+        self._report()
+        while self._run_next():
+            pass
+        self._report()
+
+    def _run_next(self) -> bool:
+        try:
+            job = self._waiting.popleft()
+        except IndexError:
+            return False
+        if self._waiting or (self._finished and not self._is_reported):
+            try:
+                self._call_relief()
+            except RuntimeError:
+                self._report()
+        job.run(self._handler)
+        self._finished.append(job)
+        del job  # as in ``_Job.run``
+        return True
+
+    def _report(self) -> None:
+        if self._finished and not self._is_reported:
+            self._is_reported = True
+            with suppress(RuntimeError):  # an abandoned thread can outlive the loop
+                self._loop.call_soon_threadsafe(self._collect)
+
+    def _collect(self) -> None:
+        self._is_reported = False
+        while self._finished:
+            waiter = self._finished.popleft().waiter
+            self._busy -= 1
+            if not waiter.done():
+                waiter.set_result(None)
         self._freed.set()
+
+
+def _answer(call: list[threading.Lock]) -> None:
+    with suppress(IndexError):
+        call.pop().release()
