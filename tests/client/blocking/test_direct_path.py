@@ -29,7 +29,7 @@ class Scene:
         self.mq = mq
         self.topic = topic
         self.direct = direct
-        self.lines = mq._direct._lines
+        self.lines = mq._mq._direct._lines
 
     def publish(self, value, **options):
         return self.mq.publish(self.topic, value, key="key", **options)
@@ -271,3 +271,50 @@ def test_threads_keep_their_order_through_a_stall_and_a_failover(tmp_path, monke
             messages = list(mq.replay("orders"))
     for number, count in enumerate(counts):
         assert [int(one.value) for one in messages if one.key == b"%d" % number] == list(range(count))
+
+
+@pytest.fixture
+def jobs(scene):
+    """The name of a topic with results, to which the scene's client submits directly."""
+    topic = f"{scene.topic}-jobs"
+    scene.mq.topics.create(topic, kind="jobs", results="1h", partitions=1, priorities=2)
+    warm_up(lambda: scene.mq.submit(topic, b"warm"), scene.direct)
+    return topic
+
+
+def results_of(mq, topic, submitted):
+    stop = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(mq.run, lambda job: job.value * 2, topic, group="workers", results=True, stop=stop)
+        try:
+            return [mq.job(job.id).result(PATIENCE_S) for job in submitted]
+        finally:
+            stop.set()
+            running.result()
+
+
+def test_directly_submitted_job_has_its_result(scene, jobs):
+    options = [{}, {"key": "key"}, {"headers": {"name": "value"}, "priority": 1, "timeout": "100h"}]
+    submitted = [scene.mq.submit(jobs, b"%d" % number, **one) for number, one in enumerate(options)]
+    assert len(scene.direct) == 3
+    assert results_of(scene.mq, jobs, submitted) == [b"00", b"11", b"22"]
+
+
+def test_submit_that_loses_its_line_returns_the_one_stored_job(scene, jobs, monkeypatch):
+    def lose_answer(exchange):
+        exchange()
+        return corgi.CorgiError("outcome-unknown")
+
+    once(monkeypatch, DirectLine, "exchange", lose_answer)
+    job = scene.mq.submit(jobs, b"a")
+    assert [message.value for message in scene.mq.replay(jobs)].count(b"a") == 1
+    assert results_of(scene.mq, jobs, [job]) == [b"aa"]
+
+
+def test_direct_submit_refuses_what_an_awaited_one_refuses(scene, jobs):
+    for topic, options in [(scene.topic, {}), (jobs, {"priority": 9}), (jobs, {"headers": {"name": 1.5}})]:
+        with pytest.raises(corgi.CorgiError) as direct:
+            scene.mq.submit(topic, b"a", **options)
+        with pytest.raises(corgi.CorgiError) as awaited:
+            scene.mq.submit(topic, b"a", partition=0, **options)
+        assert str(direct.value) == str(awaited.value)

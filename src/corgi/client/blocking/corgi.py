@@ -21,10 +21,11 @@ from typing import Any, Self, TypeVar, Unpack, overload
 
 from corgi.base.errors import CorgiError
 from corgi.client import corgi as asynchronous
-from corgi.client.arguments import Compression, Duration, Headers, Read, StartAt, Time, seconds
+from corgi.client.arguments import Compression, Duration, Headers, Read, StartAt, Time
 from corgi.client.blocking import limits
 from corgi.client.blocking.calls import CallAbandonedError
 from corgi.client.blocking.consuming import GroupSubscription, QueueReader, Subscription
+from corgi.client.blocking.direct_calls import DirectCalls
 from corgi.client.blocking.generated.corgi import CorgiForwarders
 from corgi.client.blocking.generated.dead_letters import DeadLetters
 from corgi.client.blocking.generated.groups import Groups
@@ -53,10 +54,10 @@ from corgi.client.consume.handlers.threads import ExitRequest, future_safe
 from corgi.client.consume.options import BatchOptions, GroupOptions, HandlerOptions
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES
 from corgi.client.messages import Message, Receipt
-from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.prepared import Check
-from corgi.client.publish.publishing import DelayedPublishOptions, Key, PublishOptions, Value, direct_publisher_of
+from corgi.client.publish.publishing import DelayedPublishOptions, Key, PublishOptions, Value
 from corgi.client.publish.timers import Timer as AsyncTimer
+from corgi.client.results.submitting import SubmitOptions
 from corgi.client.trace.events import EventKind
 from corgi.client.trace.model import TraceEvent, TracePlace
 from corgi.client.trace.records import EventStart
@@ -73,7 +74,6 @@ __all__ = [
 
 V = TypeVar("V")
 Delivered = BlockingDelivered  # the type of the messages that handlers receive
-_DIRECT_OPTIONS = {"key", "headers", "priority", "timeout"}
 
 
 class Topic(TopicForwarders[V]):
@@ -162,7 +162,7 @@ class Corgi(CorgiForwarders):
     def __init__(self, thread: LoopThread, mq: asynchronous.Corgi) -> None:
         super().__init__(thread, mq)
         thread.calls.options = asynchronous.options_of(mq)
-        self._direct = direct_publisher_of(mq)
+        self._direct = DirectCalls(thread, mq)
         self.topics = Topics(thread, mq.topics)
         self.groups = Groups(thread, mq.groups)
         self.queues = Queues(thread, mq.queues)
@@ -186,24 +186,12 @@ class Corgi(CorgiForwarders):
     ) -> Timer: ...
     def publish(self, topic: str, value: Value, **options: Any) -> Receipt | Timer:
         """Like `corgi.Corgi.publish`."""
-        sent = self._publish_directly(topic, value, options)
-        if isinstance(sent, Receipt):
-            return sent
-
-        async def publish() -> Receipt | AsyncTimer:
-            receipt = None if sent is None else await sent.receipt(_timeout_s(options))
-            return receipt or await self._mq.publish(topic, value, **options)
-
-        with continuing(sent):
-            outcome = self._thread.call(publish, limits.one_publish(options.get("timeout")))
+        outcome: Receipt | AsyncTimer = self._direct.publish(topic, value, options)
         return Timer(self._thread, outcome) if isinstance(outcome, AsyncTimer) else outcome
 
-    def _publish_directly(self, topic: str, value: Value, options: dict[str, Any]) -> Receipt | Handover | None:
-        calls = self._thread.calls
-        if not (options.keys() <= _DIRECT_OPTIONS and calls.is_available):
-            return None
-        get = options.get
-        return self._direct.publish(topic, value, get("key"), get("headers"), get("priority"), _timeout_s(options))
+    def submit(self, topic: str, value: Value, **options: Unpack[SubmitOptions]) -> SubmittedJob[bytes]:
+        """Like `corgi.Corgi.submit`."""
+        return SubmittedJob(self._thread, self._direct.submit(topic, value, options))
 
     def atomic(self, name: str = "", *, timeout: Duration = "60s") -> Atomic:
         """Start a transaction: `with mq.atomic() as tx`."""
@@ -408,8 +396,3 @@ def connect(
 
 async def _awaited(connecting: asynchronous.Connecting) -> asynchronous.Corgi:
     return await connecting
-
-
-def _timeout_s(options: dict[str, Any]) -> float | None:
-    timeout = options.get("timeout")
-    return None if timeout is None else seconds(timeout, "timeout")

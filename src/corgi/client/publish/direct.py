@@ -31,9 +31,13 @@ from corgi.client.transport.shell import Shell
 from corgi.wire.messages import Produce, ProduceReply
 
 RECORD_BYTES_MAX = 16 * KIB  # a socket takes this without blocking, and a larger one gains little
-_REUSABLE = (dict, list, tuple)  # the kinds of headers that can be read again by an ordinary publish
 
 AwaitReceipt = Callable[[Outcome, float], Awaitable[Receipt]]
+
+
+def can_be_read_again(headers: object) -> bool:
+    """Return whether an ordinary publish can still use these headers after a direct one has read them."""
+    return headers is None or isinstance(headers, (dict, list, tuple))
 
 
 class Handover:
@@ -114,7 +118,7 @@ class DirectPublisher:
         return self._send(queue, ticket, line, DirectAttempt(sequence, encoded, now, deadline))
 
     def _headers(self, topic: str, headers: Any, priority: Any) -> list[Header]:
-        if headers is not None and not isinstance(headers, _REUSABLE):
+        if not can_be_read_again(headers):
             raise TypeError
         if priority is not None:
             headers = job_headers(headers, priority, None)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import TypedDict, TypeVar, cast
+from functools import partial
+from typing import NamedTuple, TypedDict, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -16,6 +17,8 @@ from corgi.base.records import Header
 from corgi.base.settlements import EXPIRED_LETTER, NOT_RECEIVED_IN_TIME, NOT_STARTED_IN_TIME
 from corgi.client.arguments import Duration, Headers, OwnHeaders, Time, as_bytes, seconds, topic_name
 from corgi.client.core.routing import TopicRoute
+from corgi.client.messages import Receipt
+from corgi.client.publish.direct import can_be_read_again
 from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import Once, send_once
 from corgi.client.publish.publishing import Key, Publisher, Value
@@ -58,6 +61,13 @@ class SubmitOptions(RequestOptions, total=False):
     dedup_for: Duration | None
     timer_id: str | None
     replace: bool
+
+
+class PreparedJob(NamedTuple):
+    """A job's headers, and the function that returns the job once a publish with them has its receipt."""
+
+    headers: list[Header]
+    stored: Callable[[Receipt], SubmittedJob[bytes]]
 
 
 async def route_with_results(shell: Shell, topic: str, timeout_s: float = 0.0) -> TopicRoute:
@@ -108,10 +118,26 @@ class Submitter:
             topic, value, key=options.get("key"), headers=headers, partition=options.get("partition"),
             timeout=options.get("timeout"),
         )  # fmt: skip
+        return self._stored(token, expiry_of(headers) or 0, decode, receipt)
+
+    def prepare(self, topic: str, headers: Headers | None, priority: int | None) -> PreparedJob | None:
+        """Prepare a plain job in any thread. Return None if ``submit`` must wait for something, or refuse it."""
+        try:
+            settings = self._shell.core.routing.topics[topic].settings
+            if not (settings.results_group and can_be_read_again(headers)):
+                return None
+            token = new_token(self._shell)
+            all_headers = with_token(job_headers(headers, priority, None), token)
+            check_job_options(topic, settings, priority, expires=False)
+            return PreparedJob(all_headers, partial(self._stored, token, expiry_of(all_headers) or 0, bytes))
+        except (CorgiError, TypeError, KeyError):
+            return None
+
+    def _stored(self, token: bytes, expires_ms: int, decode: Callable[[bytes], R], receipt: Receipt) -> SubmittedJob[R]:
         if receipt.offset < 0:
             raise CorgiError("outcome-unknown", "the job was stored, but its offset was not reported")
-        query = JobQuery(token, receipt.offset, expires_ms=expiry_of(headers) or 0, scope=self._scope(topic))
-        return SubmittedJob(self.watch, JobAddress(topic, receipt.partition, query), decode)
+        query = JobQuery(token, receipt.offset, expires_ms=expires_ms, scope=self._scope(receipt.topic))
+        return SubmittedJob(self.watch, JobAddress(receipt.topic, receipt.partition, query), decode)
 
     async def request(
         self, topic: str, value: Value, decode: Callable[[bytes], R], timeout: Duration, options: RequestOptions

@@ -30,7 +30,7 @@ from corgi.client.publish.job_options import Expiry
 from corgi.client.publish.prepared import Check, OpenTransaction
 from corgi.client.publish.publishing import Item, Key, Value
 from corgi.client.publish.receipts import Outcomes
-from corgi.client.results.submitting import RequestOptions, SubmitOptions
+from corgi.client.results.submitting import RequestOptions
 from corgi.client.trace.model import MessageTrace
 from corgi.client.transport.endpoint import Endpoint
 from corgi.wire.messages import StatusReply
@@ -388,29 +388,6 @@ class CorgiForwarders:
     ) -> Iterator[list[Message[bytes]]]:
         """Like `replay`, but faster: yield lists of messages, each from one partition and in order."""
         return self._thread.iterate(self._mq.replay_batches(topic, start, end, partitions=partitions, read=read), 1)
-
-    def submit(self, topic: str, value: Value, **options: Unpack[SubmitOptions]) -> SubmittedJob[bytes]:
-        """Publish a job whose outcome you can wait for. This returns once the job is stored.
-
-        Args:
-            topic: A topic that was created with `results`.
-            value: The job's value.
-            **options: These options of `publish`: `key`, `headers`, `partition`, `timeout`, `priority`, `expires`,
-                `delay`, `deliver_at`, `dedup_id`, `dedup_for`, `timer_id` and `replace`.
-
-        Returns:
-            The job or, for a duplicate `dedup_id` or `timer_id`, the first job.
-
-        Raises:
-            CorgiError: As for `publish`, or `invalid-argument` for a topic without results. `duplicate` if
-                `timer_id` belongs to a message that was not submitted.
-        """
-        return SubmittedJob(
-            self._thread,
-            self._thread.call(
-                lambda: self._mq.submit(topic, value, **options), limits.one_publish(options.get("timeout"))
-            ),
-        )
 
     def job(self, id: str) -> SubmittedJob[bytes]:
         """Resume a submitted job, in any process. This sends no request.
