@@ -21,6 +21,7 @@ from corgi._internal import finish_with_result
 from corgi.auth.access import CLUSTER_NAME, Kind
 from corgi.gateway.sqs.moves import TASK, Task
 from corgi.integration import PollTerms, poll_leases
+from waiting import eventually
 
 Values = dict[str, Any]
 Given = Callable[[corgi.Corgi], Awaitable[Values]]
@@ -152,8 +153,11 @@ async def a_group(mq: corgi.Corgi) -> Values:
 
 async def an_idle_group(mq: corgi.Corgi) -> Values:
     await a_group(mq)
-    while "old" not in await mq.groups.idle("1ms"):  # noqa: ASYNC110 - nothing reports that a group has become idle
-        await asyncio.sleep(0.01)
+
+    async def is_idle() -> bool:
+        return "old" in await mq.groups.idle("1ms")
+
+    await eventually(is_idle)
     return {}
 
 
