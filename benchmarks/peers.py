@@ -150,6 +150,8 @@ def arguments() -> argparse.ArgumentParser:
     parser.add_argument("--tests", type=names_of(TESTS), default=list(DEFAULT_TESTS), help="of " + ",".join(TESTS))
     parser.add_argument("--rounds", type=int, default=3, help="recorded rounds of each workload")
     parser.add_argument("--seconds", type=float, default=3.0, help="publishing time per turn")
+    parser.add_argument("--job-rounds", type=int, default=9, help="rounds of the job systems")
+    parser.add_argument("--job-seconds", type=float, default=0.75, help="publishing time per turn of a job system")
     parser.add_argument("--minutes", type=float, default=15.0, help="time limit per peer, with start and warm-up")
     parser.add_argument("--compile-minutes", type=float, default=15.0, help="further time to warm up Kafka first")
     parser.add_argument("--synced", action="store_true", help="make every broker sync to disk before it acknowledges")
@@ -249,7 +251,7 @@ def compare_jobs(options: argparse.Namespace) -> bool:
         "versions": {catalog.CORGI: corgi.__version__, catalog.REDIS: redis},
         "clients": {system.key: system.versions(packages) for system in systems},
     }
-    run["rounds"] = rounds.measure_all(systems, options.rounds, options.seconds, packages, tell)
+    run["rounds"] = rounds.measure_all(systems, options.job_rounds, options.job_seconds, packages, tell)
     print(*tables.page(run), sep="\n\n", flush=True)
     if options.write:
         write_jobs(options.write, run)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 CORGI, CORGI_THREE, REDIS = "Corgi", "Corgi, 3 nodes", "Redis"
 SDK = "Corgi's SDK"
+BLOCKING_SDK = f"{SDK}, blocking"
 
 
 class System(NamedTuple):
@@ -43,7 +44,7 @@ class System(NamedTuple):
 _BOTH = (CORGI, REDIS, CORGI_THREE)
 SYSTEMS = (
     System(SDK, "Sdk", (CORGI, CORGI_THREE)),
-    System(f"{SDK}, blocking", "BlockingSdk", (CORGI,)),
+    System(BLOCKING_SDK, "BlockingSdk", (CORGI,)),
     System("arq", "Arq", (REDIS,), ("arq",)),
     System("SAQ", "Saq", (REDIS,), ("saq[redis]",)),
     System("BullMQ", "BullMq", (REDIS,), ("bullmq",)),

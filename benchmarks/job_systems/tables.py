@@ -5,9 +5,9 @@ from __future__ import annotations
 import statistics
 from collections.abc import Sequence
 
-from benchmarks.brokers.report import NOTHING, aligned, round_ratios, shown, two_digits
+from benchmarks.brokers.report import NOTHING, aligned, ratio, shown
 from benchmarks.brokers.results import Run
-from benchmarks.job_systems.catalog import CORGI, CORGI_THREE, REDIS, SDK
+from benchmarks.job_systems.catalog import BLOCKING_SDK, CORGI, CORGI_THREE, REDIS, SDK
 
 BEGIN = "<!-- figures of the job systems -->"
 TITLES = {
@@ -20,6 +20,10 @@ TITLES = {
 RATES = ("enqueue_rate", "job_rate")
 HEADLINE = ("enqueue_ms", "job_rate", "result_ms")
 BEST_PEER = "the best of arq, SAQ and BullMQ"
+RATIOS = (
+    "Corgi's figures divided by Redis's in the same round, with the lowest and the highest ratio. "
+    f"The SDK is compared with {BEST_PEER}, and its blocking client with the asynchronous one:"
+)
 
 
 def headline(run: Run) -> list[str]:
@@ -44,14 +48,16 @@ def page(run: Run) -> list[str]:
         if server in servers
     ]
     ratios = [
-        [name, *(_ratio(_values(run, name, CORGI, key), _theirs(run, name, key)) for key in TITLES)]
-        for name in _on_corgi(run)
+        [name, server, *(ratio(_values(run, name, server, key), _theirs(run, name, key)) for key in TITLES)]
+        for name, servers in run["rounds"].items()
+        for server in (CORGI, CORGI_THREE)
+        if server in servers
     ]
     return [
         f"{_label(run)} and Python {run['machine']['python']}:",
         aligned([["Client", "Server", *TITLES.values()], *figures]),
-        f"One node's figures divided by Redis's in the same round. The SDK is compared with {BEST_PEER}:",
-        aligned([["Client", *TITLES.values()], *ratios]),
+        RATIOS,
+        aligned([["Client", "Server", *TITLES.values()], *ratios]),
     ]
 
 
@@ -70,7 +76,9 @@ def _values(run: Run, name: str, server: str, key: str) -> list[float]:
 
 
 def _theirs(run: Run, name: str, key: str) -> list[float]:
-    """Return the same client's figures on Redis, or for the SDK those of the best client that only Redis has."""
+    """Return the figures with which a client is compared. The SDK has no version for Redis."""
+    if name == BLOCKING_SDK:
+        return _values(run, SDK, CORGI, key)
     if name != SDK:
         return _values(run, name, REDIS, key)
     peers = [_values(run, peer, REDIS, key) for peer in run["rounds"] if list(run["rounds"][peer]) == [REDIS]]
@@ -80,8 +88,3 @@ def _theirs(run: Run, name: str, key: str) -> list[float]:
 
 def _median(values: Sequence[float]) -> str:
     return shown(statistics.median(values)) if values else NOTHING
-
-
-def _ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
-    ratios = round_ratios(ours, theirs)
-    return two_digits(statistics.median(ratios)) if ratios else NOTHING

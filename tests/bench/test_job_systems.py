@@ -7,7 +7,7 @@ from benchmarks import peers
 from benchmarks.brokers.report import with_block
 from benchmarks.brokers.turns import ROOT
 from benchmarks.job_systems import rounds, tables, tally
-from benchmarks.job_systems.catalog import CORGI, CORGI_THREE, REDIS, SDK, SYSTEMS
+from benchmarks.job_systems.catalog import BLOCKING_SDK, CORGI, CORGI_THREE, REDIS, SDK, SYSTEMS
 
 
 def figures(value, *without):
@@ -17,16 +17,19 @@ def figures(value, *without):
 def test_sdk_is_compared_with_the_best_peer_of_each_figure():
     measured = {
         SDK: {CORGI: [figures(8)], CORGI_THREE: [figures(5)]},
+        BLOCKING_SDK: {CORGI: [figures(4)]},
         "arq": {REDIS: [figures(4)]},
         "BullMQ": {REDIS: [figures(2, "result_ms")]},
-        "Dramatiq": {CORGI: [figures(3), figures(30)], CORGI_THREE: [], REDIS: [figures(1), figures(10)]},
+        "Dramatiq": {CORGI: [figures(2), figures(40)], REDIS: [figures(1), figures(10)]},
     }
     machine = {"cores": 2, "python": "3"}
     run = {"began": "2027-01-02", "machine": machine, "versions": {CORGI: "1", REDIS: "8"}, "rounds": measured}
     _, _, *ratios = [line.strip("|").split("|") for line in tables.page(run)[-1].splitlines()]
     assert [[cell.strip() for cell in row] for row in ratios] == [
-        [SDK, "4.00", "2.00", "2.00", "2.00", "4.00"],
-        ["Dramatiq", *["3.00"] * 5],
+        [SDK, CORGI, "4.00", "2.00", "2.00", "2.00", "4.00"],
+        [SDK, CORGI_THREE, "2.50", "1.25", "1.25", "1.25", "2.50"],
+        [BLOCKING_SDK, CORGI, *["0.50"] * 5],
+        ["Dramatiq", CORGI, *["3.00 (2.00–4.00)"] * 5],
     ]
 
 
