@@ -79,9 +79,9 @@ class CorgiBroker(Broker):
         url: The `servers` of `corgi.connect`. By default, the cluster that the environment names.
         middleware: As for any Dramatiq broker.
         prefix: The prefix of the topic names.
-        attempts: A message is dead-lettered after this many of its workers have died.
+        attempts: A message is dead-lettered after this many of its workers have died. The default is 5.
         session_timeout: How long a silent worker keeps its messages, in seconds or as text such as "5m".
-        crashes: An alias of `attempts`.
+        crashes: An alias of `attempts`, which takes precedence.
         **connect_options: Other arguments of `corgi.connect`, such as `profile`.
     """
 
@@ -91,9 +91,9 @@ class CorgiBroker(Broker):
         *,
         middleware: list[Middleware] | None = None,
         prefix: str = "dramatiq",
-        attempts: int = ATTEMPTS_DEFAULT,
+        attempts: int | None = None,
         session_timeout: float | str = LONG_SESSION_DEFAULT,
-        crashes: int | None = None,
+        crashes: int = ATTEMPTS_DEFAULT,
         **connect_options: Any,
     ) -> None:
         private.check_broker()
@@ -102,7 +102,7 @@ class CorgiBroker(Broker):
         self._client = partial(client_for, url, **TIMEOUTS | connect_options)
         with _translated():
             self._prefix = check_prefix(prefix)
-            self._options = WorkerOptions(attempts if crashes is None else crashes, session_timeout)
+            self._options = WorkerOptions(crashes if attempts is None else attempts, session_timeout)
         self._consumers: dict[tuple[threading.Thread, str], _Consumer] = {}
 
     def declare_queue(self, queue_name: str) -> None:

@@ -81,9 +81,9 @@ class CorgiBroker(AsyncBroker):
         queues: The queues that a worker reads. Tasks without `queue_name` go to the first.
         prefetch: The maximum number of unacknowledged tasks in one worker process.
         prefix: The prefix of the topic names.
-        attempts: A task is dead-lettered after this many of its workers have died.
+        attempts: A task is dead-lettered after this many of its workers have died. The default is 5.
         session_timeout: How long a silent worker keeps its tasks, in seconds or as text such as "5m".
-        crashes: An alias of `attempts`.
+        crashes: An alias of `attempts`, which takes precedence.
         **connect_options: Other arguments of `corgi.connect`, such as `profile`.
     """
 
@@ -94,9 +94,9 @@ class CorgiBroker(AsyncBroker):
         queues: str | Sequence[str] = "default",
         prefetch: int = 100,
         prefix: str = "taskiq",
-        attempts: int = ATTEMPTS_DEFAULT,
+        attempts: int | None = None,
         session_timeout: float | str = LONG_SESSION_DEFAULT,
-        crashes: int | None = None,
+        crashes: int = ATTEMPTS_DEFAULT,
         **connect_options: Any,
     ) -> None:
         super().__init__()
@@ -104,7 +104,7 @@ class CorgiBroker(AsyncBroker):
         self._prefix = check_prefix(prefix)
         self._topics = [queue_topic(prefix, name) for name in ([queues] if isinstance(queues, str) else queues or [""])]
         self._prefetch = prefetch
-        self._options = WorkerOptions(attempts if crashes is None else crashes, session_timeout)
+        self._options = WorkerOptions(crashes if attempts is None else attempts, session_timeout)
         self._source: TaskSource | None = None
         self._endings: asyncio.Task[None] | None = None
         self._deliveries = _Deliveries(self._finished)

@@ -59,9 +59,9 @@ _DEFAULTS: dict[str, Any] = {
     "STORED_OUTBOX": False,
     "RELAY": True,
     "DATABASE": None,
-    "ATTEMPTS": ATTEMPTS_DEFAULT,
+    "ATTEMPTS": None,
     "SESSION_TIMEOUT": SESSION_DEFAULT,
-    "CRASHES": None,  # an alias of ATTEMPTS
+    "CRASHES": ATTEMPTS_DEFAULT,  # an alias of ATTEMPTS, which takes precedence
 }
 _NORMAL_LEVEL = 7
 _ID_CHARACTERS_MAX = 64
@@ -88,7 +88,7 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         self.settings = _DEFAULTS | self.options
         database = self.settings["DATABASE"] or DEFAULT_DB_ALIAS
         suffix = f"-{database}" if self.settings["STORED_OUTBOX"] and database != DEFAULT_DB_ALIAS else ""
-        attempts = self.settings["ATTEMPTS" if self.settings["CRASHES"] is None else "CRASHES"]
+        attempts = self.settings["CRASHES" if self.settings["ATTEMPTS"] is None else "ATTEMPTS"]
         try:
             self.worker_options = WorkerOptions(attempts, self.settings["SESSION_TIMEOUT"])
             self.prefix = check_prefix(self.settings["PREFIX"])
