@@ -12,7 +12,16 @@ from corgi.client.admin.queues import checked_stats, count_messages
 from corgi.client.admin.topics import feature_level, history_of
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import renew_login
-from corgi.client.arguments import Headers, as_bytes, as_datetime, between, seconds, seconds_in, topic_name
+from corgi.client.arguments import (
+    Headers,
+    as_bytes,
+    as_datetime,
+    between,
+    milliseconds,
+    seconds,
+    seconds_in,
+    topic_name,
+)
 from corgi.client.blocking import limits
 from corgi.client.blocking.bridge import call_asynchronous
 from corgi.client.blocking.calls import Call, CallAbandonedError, Calls, ThreadWaiter, Waiter
@@ -33,6 +42,7 @@ from corgi.client.publish.first_values import publish_first
 from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.prepared import Draft
 from corgi.client.publish.publishing import direct_publisher_of
+from corgi.client.publish.timers import same_timer
 from corgi.client.publish.transaction_api import prepared_messages_of
 from corgi.client.results.snapshots import JobSnapshot, await_snapshot, snapshot_of, submitted_id
 from corgi.client.trace.context import with_current_trace
@@ -97,6 +107,7 @@ __all__ = [
     "jobs_of_task",
     "keep_running",
     "limits",
+    "milliseconds",
     "oauth",
     "open_lender",
     "options_of",
@@ -110,6 +121,7 @@ __all__ = [
     "retries_of",
     "retrieve_exception",
     "routing_of",
+    "same_timer",
     "seconds",
     "seconds_in",
     "session_milliseconds",

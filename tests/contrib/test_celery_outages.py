@@ -172,7 +172,7 @@ def test_nothing_is_sent_after_an_overdue_task(
 
 
 def test_an_unknown_outcome_is_not_retried(app: Celery, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publications, "REPEAT_S", BRIEF_S)
+    monkeypatch.setattr(publications, "SENDING_S", BRIEF_S)
     with node.stalled(), pytest.raises(OperationalError, match="outcome-unknown"):
         app.tasks["echo"].apply_async([1], countdown=3600, retry_policy={"max_retries": None})
 

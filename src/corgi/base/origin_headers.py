@@ -9,6 +9,7 @@ from corgi.base.records import Header, encode_batch, read_batch
 DEDUP_ID = "corgi-dedup-id"
 SCHEDULE = "corgi-schedule"  # the schedule's name
 SCHEDULED_AT = "corgi-scheduled-at"  # the time that the message stands for, in ms since 1970 as decimal text
+SEND_ID = "corgi-send-id"  # identifies one send of a delayed task, so that its sender can find it after an outage
 TIMER = "corgi-timer"  # a timer has held this task, so it is due, whatever time its framework has written into it
 
 TIMER_NAME_BYTES_MAX = 54

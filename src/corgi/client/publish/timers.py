@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 
@@ -49,6 +52,27 @@ LAST_DUE_MAX = 1_024  # remembered pairs of partition and delay
 LIMIT_DEFAULT = 100
 NAME_ATTEMPTS_MAX = 10  # to act on a named timer that is being replaced
 FIRE_S = 30.0  # for one request, which publishes many messages
+
+
+@dataclass(slots=True)
+class _Identity:
+    """What the cluster recognises a timer by. The first attempt chooses both."""
+
+    id: bytes = b""
+    partition: int | None = None
+
+
+_shared_identity: ContextVar[_Identity | None] = ContextVar("corgi_timer_identity", default=None)
+
+
+@contextmanager
+def same_timer() -> Iterator[None]:
+    """Make the delayed publishes in the block attempts of one timer. They must have the same arguments."""
+    token = _shared_identity.set(_Identity())
+    try:
+        yield
+    finally:
+        _shared_identity.reset(token)
 
 
 class Timer:
@@ -280,7 +304,8 @@ class Timers:
         if partition is not None:
             between(partition, "partition", 0, PARTITIONS_MAX)
         batch = encode_batch([(key, value, headers, time_ms)])
-        id_ = bytes.fromhex(self._shell.token() + self._shell.token())[:ID_BYTES]
+        identity = _shared_identity.get() or _Identity()
+        id_ = identity.id = identity.id or bytes.fromhex(self._shell.token() + self._shell.token())[:ID_BYTES]
         # The lane is entered before the first await, so that it has the order of the calls.
         ordered = key is not None or partition is not None
         lane = (topic, partition, key and bytes(key), delay_ms, due_ms) if ordered else id_
@@ -288,7 +313,9 @@ class Timers:
             began = self._shell.loop.time()
             route = await route_of(self._shell, topic, timeout_s)
             timeout_s = time_left(self._shell, timeout_s, began)
-            partition = choose_partition(route, key, partition, self._shell.chance())
+            if identity.partition is None:
+                identity.partition = choose_partition(route, key, partition, self._shell.chance())
+            partition = identity.partition
             message = PublishLater(id_, route.topic, partition, len(batch), due_ms, delay_ms)
             due_ms = await self._store(message, batch, int(route.groups[partition]), lane, entry, timeout_s)
         return Timer(self, timer_id(topic, partition, id_), topic, partition, due_ms)

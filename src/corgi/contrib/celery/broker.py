@@ -36,6 +36,7 @@ from corgi.contrib.celery.routes import BINDING, EXCHANGE, LISTENED, Key, Routes
 from corgi.contrib.celery.scratch import ABANDONED_S
 from corgi.contrib.celery.settings import Cluster
 from corgi.contrib.jobs import lifecycle
+from corgi.contrib.jobs.delays import is_delayed, publish_delayed
 from corgi.contrib.jobs.process_client import was_stored
 from corgi.contrib.jobs.workers import is_ended_task
 from corgi.integration import Header
@@ -220,7 +221,7 @@ class Broker:
                     if revoked:
                         await self.revocations.add(mq, revoked)
                     for topic, send in self._destinations(mq, message, headers, options, job):
-                        await self.publications.send_once(publication, topic, send, delayed="deliver_at" in options)
+                        await self.publications.send_once(publication, topic, send)
             except TimeoutError:
                 fate = "may still be stored" if publication.sends else "was not sent"
                 text = f"no answer within {timeout_s:g} s; the message {fate}"
@@ -275,7 +276,7 @@ class Broker:
             is_state = exchange.endswith(".pidbox") or (job and is_reply and not is_task)  # remote control, or a result
             marks = [FOLLOW_UP] if is_state else lifecycle.follow_up_headers(job, topic).items()
             return topic, lambda timeout_s: jobs.creating(
-                partial(self._store, mq, topic, message, [*headers, *marks], timeout=timeout_s, **given), create
+                partial(self._store, mq, topic, message, [*headers, *marks], timeout_s, job, **given), create
             )
 
         found = [destination(self.cluster.queue(one), partial(self.create_queue, mq, one), **options) for one in queues]
@@ -292,15 +293,21 @@ class Broker:
             )  # fmt: skip
         return found
 
-    async def _store(self, mq: Corgi, topic: str, message: Envelope, headers: list[Header], **options: Any) -> None:
+    async def _store(
+        self, mq: Corgi, topic: str, message: Envelope, headers: list[Header], timeout_s: float | None, job: str,
+        **options: Any,
+    ) -> None:  # fmt: skip
+        publish: Callable[..., Awaitable[object]] = partial(mq.publish, timeout=timeout_s)
+        if timeout_s is not None and is_delayed(options):
+            publish = partial(publish_delayed, mq, timeout_s=timeout_s, in_task=bool(job))
         try:
-            await mq.publish(topic, message.body, headers=headers, **options)
+            await publish(topic, message.body, headers=headers, **options)
         except CorgiError as error:
             to_queue = topic.startswith(f"{self.cluster.prefix}.")
             if not (error.code == "record-too-large" and to_queue and _can_split(message, options)):
                 raise
             reference = await self.bodies.store(mq, message.body)
-            await mq.publish(topic, b"", headers=[*headers, (bodies.HEADER, reference)], **options)
+            await publish(topic, b"", headers=[*headers, (bodies.HEADER, reference)], **options)
 
     def _queue_event(self, message: Envelope, headers: list[Header]) -> None:
         if len(self._unconfirmed) < UNCONFIRMED_MAX:

@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable
 from kombu.exceptions import OperationalError
 
 from corgi import CorgiError
-from corgi.base.limits import REPEAT_S
 from corgi.contrib import jobs
 from corgi.contrib.celery.records import Envelope
 
@@ -88,9 +87,7 @@ class Publications:
             _ = self._start(publication, *publication.direct, SENDING_S)
             publication.direct = None
 
-    async def send_once(
-        self, publication: Publication, topic: str, send: Callable[[float], Awaitable[object]], *, delayed: bool = False
-    ) -> None:
+    async def send_once(self, publication: Publication, topic: str, send: Callable[[float], Awaitable[object]]) -> None:
         """Call `send` with its timeout, unless an earlier attempt has, and wait for the outcome.
 
         Raises:
@@ -101,7 +98,7 @@ class Publications:
         if task is None or not task.done():
             await self._wait_for_overdue(topic, publication.wait_s)
         if task is None:
-            task = self._start(publication, topic, send, REPEAT_S if delayed else SENDING_S)
+            task = self._start(publication, topic, send, SENDING_S)
         if (error := await asyncio.shield(task)) is None:
             return
         if error.in_doubt and error.code != "cluster-replaced":

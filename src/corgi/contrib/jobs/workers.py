@@ -19,6 +19,7 @@ from corgi import Corgi, CorgiError, Receipt, Received, Receiver
 from corgi._internal import Handover, continuing, limits, seconds
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S, Connection, is_transient
+from corgi.contrib.jobs.delays import is_delayed, publish_delayed
 from corgi.contrib.jobs.lifecycle import follow_up_headers, job_id, retry_headers, start
 from corgi.contrib.jobs.names import GROUP
 from corgi.contrib.jobs.options import WorkerOptions
@@ -131,8 +132,16 @@ def _complete_options(connection: Connection, topic: str, options: dict[str, Any
 async def _store_task(connection: Connection, topic: str, body: bytes, options: dict[str, Any]) -> None:
     await request(
         connection,
-        lambda mq: creating(lambda: mq.publish(topic, body, **options), lambda: ensure_task_queue(mq, topic)),
+        lambda mq: creating(lambda: _publish(mq, topic, body, **options), lambda: ensure_task_queue(mq, topic)),
     )
+
+
+async def _publish(mq: Corgi, topic: str, body: bytes, *, timeout: Any, **options: Any) -> None:
+    if is_delayed(options) and timeout is not None:
+        in_task = current_task.get() is not None
+        await publish_delayed(mq, topic, body, timeout_s=seconds(timeout, "timeout"), in_task=in_task, **options)
+    else:
+        await mq.publish(topic, body, timeout=timeout, **options)
 
 
 def is_ended_task(task_id: object) -> bool:
