@@ -406,3 +406,13 @@ async def test_a_reset_that_overtakes_an_examination_delivers_only_matches(mq, m
         await mq.groups.reset("mail", "orders", "earliest")
         write(*overtaken)
     assert await consume(mq) == ["paid"]
+
+
+@pytest.mark.long
+async def test_filter_is_applied_at_once_after_a_dispatcher_was_rebuilt(mq, virtual_cluster):
+    await mq.groups.set_filter("mail", "orders", PAID)
+    for _ in range(2):  # a periodic check can follow only one of them
+        virtual_cluster.nodes.process_of(1).node.services.led_partitions.discard()
+        await publish(mq, ["paid"])
+        [lease] = await mq.leases.receive("orders", group="mail", wait=ROUND_S)
+        assert await mq.leases.settle("orders", [corgi.Verdict(lease.receipt, "ack")]) == [None]

@@ -4,8 +4,8 @@ Each pass decodes the next messages once, and writes one command with an ``Exami
 that are far apart in the log are read separately, so that one with a backlog does not hold back the others.
 
 Invariant: only a message that was read and does not match is settled. One that is in flight, or waits for a retry, was
-delivered before the filter existed, and is left to its consumer, unless a reset has revoked it. A new leader first waits
-for the workers' reports.
+delivered before the filter existed, and is left to its consumer, unless a reset has revoked it. A new leader first
+waits for the workers' reports.
 """
 
 from __future__ import annotations

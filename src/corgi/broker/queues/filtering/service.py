@@ -10,7 +10,7 @@ from corgi.base.filters import filters_in
 from corgi.base.ids import TopicId
 from corgi.broker.queues.filtering.examiner import Examiner
 from corgi.broker.queues.led_partitions import LedPartitions
-from corgi.broker.queues.partition import Partition
+from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
@@ -29,6 +29,7 @@ class Filtering(Service):
         self._begun = False
         self._sleeps = sleeps
         self._is_checking = False
+        led.when_created.append(self._created)
         led.when_ended.append(self._ended)
         led.when_refiltered.append(self._refiltered)
 
@@ -49,6 +50,12 @@ class Filtering(Service):
             self.topics_changed(self._host.meta.topics.by_name)
         if self._topics:
             self._host.later(partial(self._check, group))
+
+    def _created(self, work: GroupConsumers) -> None:
+        """Start the examiner of a rebuilt dispatcher, so that its consumers do not wait for the next check."""
+        part = work.part
+        if work.name in part.log.filters and part not in self._examiners:
+            self._host.later(partial(self._examine, self._host.groups[part.group], part.log.topic, part.log.partition))
 
     def _refiltered(self, group: PaxosGroup) -> None:
         refiltered = group.machine.settled.changed.refiltered
