@@ -44,7 +44,7 @@ from model.jobs.steering import (
     RunAllNow,
 )
 from model.jobs.timing import CancelTimer, FireSchedule, FireTimer, PutSchedule
-from model.steps import LONG_S, SHORT_S, During, Fault, Together, Wait
+from model.steps import LONG_S, SHORT_S, During, Fault, Outage, Together, Wait
 
 pytestmark = pytest.mark.long
 
@@ -721,3 +721,21 @@ def test_expiry_of_a_reopened_job_leaves_its_running_successor_alone():
 
 def test_reset_applies_the_filter_to_a_running_job():
     JobRun.check(Publish(1), StartWorker(2), SetFilter("y"), Reset())
+
+
+def test_filtered_copy_does_not_leave_its_job_dead_in_a_recreated_topic():
+    JobRun.check(
+        PublishMany(first=7),
+        RecreateTopic(),
+        SetFilter(kind="y"),
+        StartWorker(worker=10),
+        Publish(job=12),
+        SubmitBatch(first=13),
+        Finish(job=13, verdict="reject"),
+        SetFilter(kind="x"),
+        ReplayLetter(job=13, copy=19),
+        Publish(job=20),
+        Outage("caller offline"),
+        seed=5021,
+        features=["cleanup", "priorities", "results"],
+    )

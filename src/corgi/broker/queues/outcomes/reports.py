@@ -54,6 +54,7 @@ from corgi.wire.outcome_messages import NO_PROGRESS, AwaitJobs, JobQuery, JobRep
 
 REPLY_BYTES_MAX = 4 * MIB
 _STORED_STATES: dict[bytes | None, State] = {b"cancelled": "cancelled", b"purged": "purged", b"expired": "expired"}
+_STATES_WITHOUT_RECORD = ("filtered", "no_result", "succeeded")  # these leave an earlier ending in the results topic
 _NOT_RECORDED = "its timer has ended and its message is deleted, so the cause is not recorded"
 
 
@@ -115,6 +116,7 @@ class Inquiry:
         self._progress_read_to = -1
         self._messages: dict[int, list[int]] = {}  # the recorded offsets of the jobs that have copies
         self._seen_open: set[int] = set()  # these jobs have ended during this request, if at all
+        self._superseded: set[int] = set()  # a copy of each has ended since its stored ending
         self._history = history_id(host.options.cluster.hex(), host.options.cluster_incarnation or "")
         self._scope = scope_of(self._history, part.log.topic)
         self._foreign = {index for index, job in self.unfinished.items() if job.scope not in ("", self._scope)}
@@ -377,6 +379,8 @@ class Inquiry:
     async def _confirm(self, known: dict[int, Ending]) -> None:
         """Where the history is not enough, replace its endings with those in the results topic."""
         certain = {index: ending for index, ending in known.items() if ending.is_certain or index in self._seen_open}
+        copied = certain.keys() & self._messages.keys()
+        self._superseded = {index for index in copied if certain[index].state in _STATES_WITHOUT_RECORD}
         for index, ending in known.items():
             if index not in certain or self._may_be_foreign(index, ending):
                 known[index] = ending._replace(state="result_expired", text="")
@@ -424,6 +428,7 @@ class Inquiry:
 
     async def _stored_endings(self, indexes: list[int], since_ms: int = 0) -> dict[int, Ending]:
         """Return the endings that the results topic has for jobs that have ended without a result."""
+        indexes = [index for index in indexes if index not in self._superseded]
         if not indexes:
             return {}
         keys = [ending_key(self.unfinished[index].token) for index in indexes]
