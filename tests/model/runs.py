@@ -22,7 +22,7 @@ PAUSE_MAX_S = 2.0
 DRAWS_MAX = 200  # for one step
 THEMED_SHARE = 0.3  # of the seeds
 THEME_WEIGHT = 14
-IN_DOUBT_CODES = ("timeout", "no-quorum", "outcome-unknown")
+IN_DOUBT_CODES = ("timeout", "no-quorum", "outcome-unknown")  # no fault here may cause one of the manual's exceptions
 # The share of the seeds that have each feature of the cluster.
 SITE_FEATURES = {"three_nodes": 0.15, "small_limits": 0.5, "chunks": 0.3, "objects": 0.15}
 
@@ -138,6 +138,10 @@ class Run(ABC):
         """Return how late the manual lets a step's effects be. Leases and backoffs stand still with the cluster."""
         return self._stopped_s if isinstance(step, Wait) else 0.0
 
+    def recovers_at(self):
+        """Return until when the latest fault or change of leader may keep the product from agreeing with the model."""
+        return -inf
+
     # For steps and handlers
 
     def draw_step(self, chance, state, *, overlapping=False):
@@ -198,10 +202,10 @@ class Run(ABC):
             return UNAVAILABLE
         return Refusal(error.code)
 
-    async def agree(self, *, thorough=False, delay_s=0.0):
+    async def agree(self, step=None, *, thorough=False):
         """Wait until the product agrees with the model. Raise a difference that lasts longer than the manual allows.
 
-        That time counts from the latest event. ``delay_s`` is added for a step whose effects are documented as later.
+        That time counts from the latest event. It is longer after a ``step`` whose effects are documented as later.
         """
         pause_s = FIRST_PAUSE_S
         events = None
@@ -220,7 +224,8 @@ class Run(ABC):
                 left_s = inf
             except Mismatch as mismatch:
                 allowed_s = self.stall_s if isinstance(mismatch, Stall) else self.lag_s
-                left_s = quiet_since + allowed_s + delay_s + self.site.patience_s - looked_at
+                allowed_s += self.delay_after(step) + self.site.patience_s
+                left_s = max(quiet_since + allowed_s, self.recovers_at()) - looked_at
                 if left_s <= 0 and events == self._events:
                     raise
             pause_s = min(2 * pause_s, PAUSE_MAX_S, max(left_s, FIRST_PAUSE_S))
@@ -290,7 +295,7 @@ class Run(ABC):
         if not any(map(near_deadlines, self.states)):
             self._stopped_s = 0.0
         await step.execute(self, next(iter(self.states)))
-        await self.agree(thorough=self._needs_thorough_check, delay_s=self.delay_after(step))
+        await self.agree(step, thorough=self._needs_thorough_check)
 
     def _random_steps(self, chance, length, avoids):
         for _ in range(length):

@@ -146,3 +146,27 @@ def test_member_starts_a_message_before_it_hears_of_a_reset():
         features=["chunks", "small_limits"],
         partitions=3,
     )
+
+
+@pytest.mark.long
+def test_member_that_stops_during_a_power_cut_stays_until_its_session_ends():
+    steps = StartWorker(1), StartWorker(5), During(StopWorker(5), Fault("power"), after_ms=1)
+    StreamRun.check(*steps, seed=5130, features=["slices"])
+
+
+@pytest.mark.long
+def test_rebalance_waits_for_a_heartbeat_after_the_coordinator_has_moved():
+    StreamRun.check(
+        Publish(number=1, keys="aca", partitions=(2, 1, 0), how="commit"),
+        Publish(number=4),
+        During(StartWorker(worker=7, kind="pattern"), Fault("hand over", node=2)),
+        Finish(number=2),
+        Publish(number=11),
+        StartWorker(worker=14),
+        Publish(number=15, partitions=(1,)),
+        DeleteGroup(),
+        StartWorker(worker=16),
+        seed=5115,
+        features=["colocated", "small_limits", "three_nodes", "transactions"],
+        partitions=3,
+    )

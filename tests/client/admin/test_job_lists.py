@@ -10,6 +10,7 @@ from steering_support import G, Worker, fail_over, jobs_in, offsets_in, topic_wi
 
 import corgi
 from corgi.base.ids import Offset
+from corgi.broker.key_index.indexer import Indexer
 from corgi.broker.queues.steering import job_lists
 from corgi.state.retry_table import NO_RETRIES, Try
 
@@ -45,6 +46,21 @@ async def test_running_time_survives_a_failover(mq, name, virtual_cluster):
     [job] = await jobs_in(mq, name, "running")
     assert 64_000 < job.running_ms < 66_000
     await mq.jobs.cancel(job.id, **G)
+    await worker.stop()
+
+
+async def test_listing_waits_until_a_new_leader_has_indexed_the_running_jobs(mq, name, virtual_cluster, monkeypatch):
+    await topic_with(mq, name, ("a", b"hang"))
+    worker = Worker(mq, name)
+    await asyncio.sleep(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(Indexer, "_read", lambda *_: (0, False))
+        virtual_cluster.nodes.kill(1)
+        virtual_cluster.world.after(0.3, virtual_cluster.nodes.start, 1)
+        listings = asyncio.gather(offsets_in(mq, name, "ready"), offsets_in(mq, name, "running"))
+        await asyncio.sleep(3)
+    assert await listings == [[], [0]]
+    await mq.jobs.cancel(f"{name}/0@0", **G)
     await worker.stop()
 
 

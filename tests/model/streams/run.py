@@ -1,13 +1,14 @@
 """The clients of a program on a plain topic, and the comparison of what they see with the model."""
 
 from functools import partial
+from math import inf
 from typing import NamedTuple
 
 import corgi
 from corgi.client.core.slices import KeyedSlices
 from model.runs import Run
 from model.states import Mismatch, Stall, expect
-from model.steps import COMMON_STEPS, Outage
+from model.steps import COMMON_STEPS, During, Outage
 from model.streams.rules import GROUPS, OUTPUTS, TOPIC, StreamModel
 from model.streams.steps import (
     STEPS,
@@ -47,6 +48,7 @@ class StreamRun(Run):
     async def set_up(self):
         self.members = {}  # by number
         self.coordinators = {}  # by consumer group
+        self._coordinator_moved_at = -inf
         self.plans = {}  # by message
         self.verdicts = {}  # by consumer group and message
         features, partitions = self.program.features, self.program.partitions
@@ -64,14 +66,19 @@ class StreamRun(Run):
         return not all(step.publishes and step.how == "commit" for step in (first, second))
 
     def delay_after(self, step):
-        """A dead member is removed after its session timeout. So is the former ID of one that has joined again.
+        """A member that has not left is removed after its session timeout.
 
-        A new coordinator reaches a member only with that member's next heartbeat.
+        That applies to a dead one, the former ID of one that has joined again, and one that has stopped during a fault.
         """
         has_lost_sessions = isinstance(step, Outage) and self.site.stops_service(step.kind)
-        if has_lost_sessions or isinstance(step, KillWorker):
+        may_not_have_left = isinstance(step, During) and isinstance(step.step, StopWorker)
+        if has_lost_sessions or may_not_have_left or isinstance(step, KillWorker):
             return SESSION_TIMEOUT_S
-        return max(super().delay_after(step), self.disturbed_at + HEARTBEAT_S - self.site.now())
+        return super().delay_after(step)
+
+    def recovers_at(self):
+        """A new coordinator reaches a member only with that member's next heartbeat."""
+        return max(self.disturbed_at, self._coordinator_moved_at) + HEARTBEAT_S + self.lag_s
 
     async def look(self, *, thorough):
         mq = self.mq
@@ -88,6 +95,8 @@ class StreamRun(Run):
         """A new coordinator restarts the session timeout of a killed member, so the wait for its removal restarts."""
         has_moved = group.coordinator != self.coordinators.get(group.name, group.coordinator)
         self.coordinators[group.name] = group.coordinator
+        if has_moved:
+            self._coordinator_moved_at = self.site.now()
         has_dead_member = all(group.members > len(state.groups[group.name].orders) for state in self.states)
         if has_moved and has_dead_member:
             self.report(f"node {group.coordinator} coordinates {group.name}", lambda _: None)
