@@ -75,6 +75,7 @@ class Configure(GroupStep):
         if not group.key_rate:
             group.spent.clear()
         setattr(group, self.limit, self.value or getattr(Group(), self.limit))
+        group.has_given_up_order |= group.key_concurrency > 1
         group.rates_since = state.step_began
         group.deliveries.clear()
 

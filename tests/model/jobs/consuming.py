@@ -140,7 +140,7 @@ class CutOffWorker(_WorkerStep):
         group = state.workers[self.worker].group
         own = [job for job, view in state.running(group) if view.holder == self.worker]
         all_end = all(job.key and state.ends_with_lease(job, group) for job in own)
-        return all_end and state.groups[group].key_concurrency == 1
+        return all_end and not state.groups[group].has_given_up_order
 
     async def perform(self, run, state):
         group = state.workers[self.worker].group

@@ -127,6 +127,7 @@ class Group(msgspec.Struct):
     letters: list[int] = []
     rejected_at: dict[str | None, float] = {}  # by key, when its latest dead letter began to be stored
     key_concurrency: int = 1
+    has_given_up_order: bool = False  # at some time; a job that was delivered then outlasts its lease
     concurrency: int | None = None
     key_rate: float | None = None  # per second
     spent: set[str] = set()  # the keys that may have used their rate, or ALL
