@@ -37,3 +37,9 @@ def test_shortening_never_lengthens(text):
 def test_error_that_is_passed_on_is_not_cut_again():
     once = shorten_arguments(f"{'x' * LONG!r} and {'y' * LONG} and {[1] * LONG}")
     assert shorten_arguments(once) == once
+
+
+def test_name_in_backticks_is_cut():
+    """That is how msgspec reports an unknown field of an HTTP request."""
+    text = shorten_arguments(f"unknown field `{'a b ' * 500}` - at `$.messages[0]`")
+    assert text == f"unknown field `{('a b ' * 500)[:197]}...` - at `$.messages[0]`"

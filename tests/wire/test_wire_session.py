@@ -142,7 +142,7 @@ def test_nothing_is_taken_before_the_hello_and_no_second_one() -> None:
 
 def test_failed_session_accepts_nothing_and_reports_once() -> None:
     pair = Pair()
-    pair.server.fail(CorgiError("overloaded", "x" * 5000))
+    pair.server.fail(CorgiError("overloaded", "too many. " * 500))
     pair.server.fail(CorgiError("closed"))
     with pytest.raises(CorgiError, match="closed"):
         pair.server.request(frame_of(m.Ping()))

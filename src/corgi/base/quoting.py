@@ -17,6 +17,7 @@ _ARGUMENT = re.compile(
     \[ [^][]* \]?                          # a list
     | (?<!\w) b? ' (?:\\.|[^'\\])* '?      # a string
     | (?<!\w) b? " (?:\\.|[^"\\])* "?
+    | (?<!\w) ` [^`]* `?                   # a name, as msgspec quotes it
     | [^\s'"[]+                            # a word
     """,
     re.VERBOSE | re.DOTALL,
@@ -36,7 +37,7 @@ def shorten_arguments(text: str) -> str:
 
 def _shortened(match: re.Match[str]) -> str:
     argument = match[0]
-    closing = argument[-1] if argument[-1] in "'\"]" else ""
+    closing = argument[-1] if argument[-1] in "'\"`]" else ""
     if len(argument) <= QUOTED_CHARACTERS_MAX + 2 * len(closing):
         return argument
     return f"{argument[: QUOTED_CHARACTERS_MAX - len('...') + len(closing)]}...{closing}"

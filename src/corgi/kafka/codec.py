@@ -9,7 +9,8 @@ A message is a frozen struct whose annotations give the wire type and versions o
 
 ``str`` has an int16 length and ``bytes`` an int32 length, or a compact one in flexible versions. ``| None`` makes them,
 and arrays, nullable. A field that a version lacks is read as its default and is not written. Tagged fields (KIP-482)
-are written if they differ from their default, and unknown tags are skipped.
+are written if they differ from their default, and unknown tags are skipped. A field named ``message`` is an error
+message, and long arguments in it are cut when it is written.
 
 Decoding is bounded: counts are checked against the remaining bytes before allocating, nesting follows the declarations,
 and a message has at most ELEMENTS_MAX elements and tags in total.
@@ -31,6 +32,7 @@ from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_ori
 import msgspec
 
 from corgi.base.errors import CorgiError
+from corgi.base.quoting import shorten_arguments
 from corgi.kafka.primitives import STRING_BYTES_MAX, Reader, put_count, put_text, put_uvarint, short
 
 
@@ -256,7 +258,17 @@ def _field(info: msgspec.structs.FieldInfo, hint: Any, version: int, flexible: b
     if default is msgspec.NODEFAULT and info.default_factory is not msgspec.NODEFAULT:
         default = info.default_factory()
     present = since <= version <= until and (tag is None or flexible)
-    return _Field(info.name, _type_of(hint, version, flexible) if present else None, default, tag)
+    kind = _type_of(hint, version, flexible) if present else None
+    if kind is not None and info.name == "message":
+        kind = _error_message_type(kind)
+    return _Field(info.name, kind, default, tag)
+
+
+def _error_message_type(string: _Type) -> _Type:
+    def write(out: bytearray, message: str | None) -> None:
+        string.write(out, message and shorten_arguments(message))
+
+    return _Type(string.read, write, string.bytes_min)
 
 
 def _type_of(hint: Any, version: int, flexible: bool, *, may_be_null: bool = True) -> _Type:

@@ -230,7 +230,7 @@ def list_value(config: Mapping[str, str], declaration: Declaration, key: str) ->
     """Return the elements of a list-valued key. Raises CorgiError "invalid-argument" for any other key."""
     applied = APPLIED.get(key)
     if applied is None or applied.kind != Kind.LIST:
-        raise CorgiError("invalid-argument", f"{key} is not a list, so it does not support append or subtract")
+        raise CorgiError("invalid-argument", f"{key!r} is not a list, so it does not support append or subtract")
     text = declaration.texts.get(key, config.get(applied.setting, applied.default))
     return [word.strip() for word in text.split(",") if word.strip()]
 

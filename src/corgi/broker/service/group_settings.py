@@ -110,7 +110,7 @@ def check_setting(key: str, value: str) -> str:
     """Return the value in the form in which it is stored. Raises CorgiError "invalid-argument"."""
     setting = SETTINGS.get(key)
     if setting is None:
-        raise CorgiError("invalid-argument", f"unknown group setting {key}; the settings are {', '.join(SETTINGS)}")
+        raise CorgiError("invalid-argument", f"unknown group setting {key!r}; the settings are {', '.join(SETTINGS)}")
     value = value.strip()
     if key == START and value.lower().startswith(BY_DURATION):
         duration = value[len(BY_DURATION) :]

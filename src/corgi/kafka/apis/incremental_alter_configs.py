@@ -52,7 +52,7 @@ async def handle(call: Call[Request]) -> Response:
     def values(i: int, _keys: Iterable[str]) -> Settings:
         for config in resources[i].configs:
             if config.operation not in (SET, DELETE):
-                raise CorgiError("invalid-argument", f"{config.name} is not a list")
+                raise CorgiError("invalid-argument", f"{config.name!r} is not a list")
         return {config.name: None if config.operation == DELETE else config.value for config in resources[i].configs}
 
     named = [(resource.kind, resource.name) for resource in resources]
