@@ -43,7 +43,10 @@ class InitTransactions(WireRequest, frozen=True, array_like=True, gc=False):
 
 
 class InitTransactionsReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``number`` is that of the last transaction. The next one uses ``number + 1``."""
+    """``number`` is that of the last transaction. The next one uses ``number + 1``.
+
+    The name is forgotten after ``expiry_ms`` without use. Nodes before release 0.9.0 omit that.
+    """
 
     TYPE: ClassVar[int] = 151
     error: int
@@ -51,6 +54,7 @@ class InitTransactionsReply(WireMessage, frozen=True, array_like=True, gc=False)
     producer_id: int = -1
     producer_epoch: int = -1
     number: int = 0
+    expiry_ms: int = 0
 
 
 class Checkpoint(WireMessage, frozen=True, array_like=True, gc=False):

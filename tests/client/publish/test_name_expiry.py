@@ -75,3 +75,22 @@ async def test_renewal_in_an_outage_is_a_refusal(virtual_cluster, mq):
     await asyncio.sleep(130)
     await commit(mq, "billing")
     assert len([message async for message in mq.replay("orders")]) == 2
+
+
+async def test_name_in_use_outlasts_a_short_expiry(virtual_cluster, mq):
+    await mq.nodes.configure(transactional_id_expiry_ms=60_000)
+    for _ in range(8):
+        await commit(mq, "billing")
+        await asyncio.sleep(10)
+    successor = await corgi.connect(virtual_cluster.servers)
+    await commit(successor, "billing")
+    with pytest.raises(corgi.CorgiError, match="transaction-fenced"):
+        await commit(mq, "billing")
+
+
+async def test_client_continues_after_a_short_expiry(virtual_cluster, mq):
+    await mq.nodes.configure(transactional_id_expiry_ms=60_000)
+    await commit(mq, "billing", (0, 1))
+    await asyncio.sleep(70)
+    assert stored_names(virtual_cluster) == []
+    await commit(mq, "billing", (0, 1))

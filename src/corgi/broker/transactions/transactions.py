@@ -43,6 +43,7 @@ from corgi.broker.transactions.queries import Unfinished
 from corgi.broker.transactions.record_checks import Request, check_outcome, mismatch_of, number_of, still_owns_name
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import unless_overtaken
+from corgi.state.cluster_settings import transactional_id_expiry_ms
 from corgi.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
@@ -80,7 +81,8 @@ class Transactions:
     @handles(t.InitTransactions, permission=rules.may_use_name)
     async def init(self, client: ClientSession, message: t.InitTransactions) -> t.InitTransactionsReply:
         record = await self.init_producer(message.name, message.client, message.timeout_ms)
-        return t.InitTransactionsReply(OK, "", record.producer_id, record.epoch, record.number)
+        expiry_ms = transactional_id_expiry_ms(self._host.meta.nodes.view.settings)
+        return t.InitTransactionsReply(OK, "", record.producer_id, record.epoch, record.number, expiry_ms)
 
     async def init_producer(
         self, name: str, client: str, timeout_ms: int, *, life_ms: int = 0, mine: tuple[int, int] | None = None

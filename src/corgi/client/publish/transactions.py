@@ -34,7 +34,7 @@ from corgi.wire.transaction_bounds import BATCHES_MAX
 ACKS_QUORUM = 2
 NAMES_TRIED = 10_000  # with 1,024 Paxos groups, about one name in a thousand hashes to a given group
 _ENDED_CODES = ("transaction-aborted", "transaction-ended")
-RENEW_NAME_S = 3600.0  # a producer's name is renewed before its next transaction once this has passed
+RENEW_NAME_S = 3600.0  # a producer's name is renewed before its next transaction once this has passed, or sooner
 RECHECK_SUPPORT_S = 5.0  # how often to check whether the cluster accepts single-request transactions yet
 PartitionKey = tuple[TopicId, int]
 Stored = tuple[int, int]  # offset, time in ms
@@ -67,6 +67,7 @@ class Identity:
         self.maybe_fenced: _TransactionId | None = None  # a refused transaction that may have been fenced
         self.history = ""  # in which it was initialised; another one may give its id and epoch to someone else
         self.renewed_at = 0.0  # when its name was last taken or renewed
+        self.renew_after_s = RENEW_NAME_S  # at most half of the name's expiry
         self.id = -1
         self.epoch = -1
         self.number = 0
@@ -237,7 +238,8 @@ class TwoPhases:
         if identity.id >= 0 and any(map(identity.may_have_forgotten, places)):
             identity.maybe_fenced = self._next(identity) if identity.name else None
             identity.id = -1
-        if identity.id >= 0 and identity.name and self._shell.loop.time() > identity.renewed_at + RENEW_NAME_S:
+        renew_at = identity.renewed_at + identity.renew_after_s
+        if identity.id >= 0 and identity.name and self._shell.loop.time() > renew_at:
             await self._renew_name(identity)
         if identity.id < 0:
             await self._initialise(identity, groups)
@@ -282,6 +284,8 @@ class TwoPhases:
                 beside=groups,
             )
             identity.begin(initialised.producer_id, initialised.producer_epoch, initialised.number)
+            if initialised.expiry_ms:
+                identity.renew_after_s = min(RENEW_NAME_S, initialised.expiry_ms / 1000 / 2)
         else:
             given = await ask_for(self._shell, m.InitProducer(self._shell.core.name), m.InitProducerReply)
             identity.begin(given.producer_id, given.producer_epoch)
