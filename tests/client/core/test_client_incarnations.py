@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.client.model import NOTHING, ModelCluster
+from tests.client.model_cluster import NOTHING, ModelCluster
 
 from corgi.base.incarnation import history_id
 from corgi.wire import messages as m

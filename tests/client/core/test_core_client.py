@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.client.model import NOTHING, ModelCluster, ModelLink
+from tests.client.model_cluster import NOTHING, ModelCluster, ModelLink
 
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import NodeId, Offset

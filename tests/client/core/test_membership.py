@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.client.model import TOPIC, ModelCluster, Request
+from tests.client.model_cluster import TOPIC, ModelCluster, Request
 
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import pytest
-from tests.client.model import ModelCluster
+from tests.client.model_cluster import ModelCluster
 
 from corgi.client.core.batch import GroupQueue
 from corgi.client.core.options import BATCH_BYTES, ClientOptions

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tests.client.model import ModelCluster
+from tests.client.model_cluster import ModelCluster
 
 from corgi.base.batch import parse_header
 from corgi.base.errors import BY_CODE, CorgiError

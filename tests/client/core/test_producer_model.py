@@ -13,7 +13,7 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
-from tests.client.model import ModelCluster, Request
+from tests.client.model_cluster import ModelCluster, Request
 
 from corgi.base.errors import BY_CODE
 from corgi.client.core.options import ClientOptions

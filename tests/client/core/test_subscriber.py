@@ -9,7 +9,7 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
-from tests.client.model import NOTHING, TOPIC, ModelCluster, Request
+from tests.client.model_cluster import NOTHING, TOPIC, ModelCluster, Request
 
 from corgi.base.batch import patched_prefix
 from corgi.base.errors import BY_CODE, CorgiError
