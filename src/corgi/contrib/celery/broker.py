@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -28,7 +29,16 @@ from corgi.base.job_headers import FOLLOW_UP
 from corgi.base.origin_headers import TIMER
 from corgi.contrib import jobs
 from corgi.contrib.celery import bodies, records
-from corgi.contrib.celery.outages import History, history_of, patience_s, reachable, request_limit
+from corgi.contrib.celery.outages import (
+    History,
+    attempt_s,
+    history_of,
+    is_in_task,
+    patience_s,
+    reachable,
+    repeated,
+    request_limit,
+)
 from corgi.contrib.celery.publications import SENDING_S, Publication, Publications
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.revocations import Revocations, revoked_by
@@ -101,6 +111,18 @@ class Broker:
             return await function(await self.connected(wait_s))
 
         return self.client.wait_for(call, limit=request_limit(wait_s, limits.REQUESTS))
+
+    def declare(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+        """Like `call`, for a declaration that a publish makes. In a task, it waits as long as the publish would."""
+        if not is_in_task():
+            return self.call(function)
+        wait_s = attempt_s(self.cluster.publish_timeout_s)
+        deadline = time.monotonic() + wait_s
+
+        async def call() -> T:
+            return await function(await self.connected(deadline - time.monotonic()))
+
+        return self.client.wait_for(lambda: repeated(call, wait_s), limit=request_limit(wait_s, limits.REQUESTS))
 
     async def connected(self, wait_s: float) -> Corgi:
         """Return the client once a node is connected, and forget the routes of a cluster that has been replaced."""
@@ -181,47 +203,39 @@ class Broker:
 
         Args:
             message: The message. If it retries one that was sent, that one is awaited instead.
-            history: The history of the cluster in which the caller has made its declarations.
+            history: The history of the cluster in which the caller has made its declarations, if it has any.
             timeout_s: The limit of this attempt. By default, the option `publish_timeout`.
         """
         if not is_ended_task(message.headers.get("id")):  # otherwise its failure handler asks for a retry
             self._publish(message, history, timeout_s)
 
     def _publish(self, message: Envelope, history: History | None, timeout_s: float | None) -> None:
-        exchange, routing_key = message.route
+        exchange = message.route[0]
         headers = records.encode(message)
         if exchange and _is_transient(message) and self.routes.kind(exchange) == "topic":
             self.client.post(self._queue_event, message, headers)
             return
-        timeout_s = timeout_s or self.cluster.publish_timeout_s
+        timeout_s = timeout_s or attempt_s(self.cluster.publish_timeout_s)
         options = _options(message)
         if "deliver_at" in options:
             headers.append((TIMER, b"true"))
-        revoked = revoked_by(message) if exchange.endswith(".pidbox") and not routing_key else []
         job = _running_job()
         if is_retry := job and _is_retry(message):
             headers += lifecycle.retry_headers(job).items()
         publication = self.publications.resume(message)
+        publication.is_retry = bool(is_retry)
         is_plain = not (exchange or is_retry) and "task" in message.headers and options.keys() <= _DIRECT_OPTIONS
         if is_plain and self.history == history and self._publish_directly(publication, headers, options, job):
             return
         publication.wait_s = patience_s(timeout_s)
+        repeat_s = timeout_s if is_in_task() else 0
+        send = partial(self._route_and_send, publication, history, headers, options, job)
 
         async def attempt() -> None:
             self.publications.continue_direct(publication)
             try:
                 async with asyncio.timeout(timeout_s):
-                    mq = await self.connected(publication.wait_s)
-                    if self.history != history:
-                        raise CorgiError("cluster-replaced", hint="publish again, which repeats the declarations")
-                    if is_retry and await _is_cancelled(mq, job):
-                        return
-                    if exchange and (not _is_transient(message) or self.routes.age_s >= ROUTES_AGE_S):
-                        await self.routes.refresh(mq)
-                    if revoked:
-                        await self.revocations.add(mq, revoked)
-                    for topic, send in self._destinations(mq, message, headers, options, job):
-                        await self.publications.send_once(publication, topic, send)
+                    await repeated(send, repeat_s)
             except TimeoutError:
                 fate = "may still be stored" if publication.sends else "was not sent"
                 text = f"no answer within {timeout_s:g} s; the message {fate}"
@@ -236,6 +250,28 @@ class Broker:
             self.publications.interrupt(publication, may_be_running=isinstance(error, CallAbandonedError))
             in_doubt = error.in_doubt or bool(publication.sends or publication.direct)  # a send continues, or is stored
             raise write_error(error, in_doubt=in_doubt) from error.__cause__
+
+    async def _route_and_send(
+        self,
+        publication: Publication,
+        history: History | None,
+        headers: list[Header],
+        options: dict[str, Any],
+        job: str,
+    ) -> None:
+        message = publication.message
+        exchange, routing_key = message.route
+        mq = await self.connected(publication.wait_s)
+        if history not in (None, self.history):
+            raise CorgiError("cluster-replaced", hint="publish again, which repeats the declarations")
+        if publication.is_retry and await _is_cancelled(mq, job):
+            return
+        if exchange and (not _is_transient(message) or self.routes.age_s >= ROUTES_AGE_S):
+            await self.routes.refresh(mq)
+        if exchange.endswith(".pidbox") and not routing_key and (revoked := revoked_by(message)):
+            await self.revocations.add(mq, revoked)
+        for topic, send in self._destinations(mq, message, headers, options, job):
+            await self.publications.send_once(publication, topic, send)
 
     def _publish_directly(
         self, publication: Publication, headers: list[Header], options: dict[str, Any], job: str

@@ -588,11 +588,12 @@ class Channel(StdChannel):  # type: ignore[misc]
         return None if broadcast else reply_key(exchange, routing_key)
 
     def _call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+        broker = self._owner.broker
         try:
-            return self._owner.broker.call(function)
+            return broker.declare(function) if private.is_publishing() else broker.call(function)
         except CorgiError as error:
             message = private.message_being_published()  # a retry repeats its declarations, and reports their error
-            if isinstance(message, Envelope) and self._owner.broker.publications.is_interrupted(message):
+            if isinstance(message, Envelope) and broker.publications.is_interrupted(message):
                 raise translated(write_error(error, in_doubt=True)) from None
             raise translated(error) from None
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from celery import current_task
 
@@ -11,8 +13,11 @@ from corgi import Corgi, CorgiError
 from corgi._internal import limits
 from corgi.contrib import jobs
 
+T = TypeVar("T")
 RECONNECT_S = 0.5  # how long a call outside a task waits for a node; Celery's default policy makes five such calls
 POLL_S = 0.02
+REPEAT_PAUSE_S = 0.2
+ATTEMPT_FACTOR = 1.25  # the default policy makes four attempts, and a task waits for five times `publish_timeout`
 
 History = tuple[str, str]
 
@@ -24,7 +29,31 @@ def history_of(mq: Corgi) -> History:
 
 def patience_s(in_task_s: float) -> float:
     """Return how long the calling thread waits for a node. A web request must fail soon, but a task can wait."""
-    return in_task_s if current_task and not current_task.request.is_eager else RECONNECT_S
+    return in_task_s if is_in_task() else RECONNECT_S
+
+
+def attempt_s(publish_timeout_s: float) -> float:
+    """Return how long one attempt of the calling thread to publish may last."""
+    return ATTEMPT_FACTOR * publish_timeout_s if is_in_task() else publish_timeout_s
+
+
+def is_in_task() -> bool:
+    return bool(current_task) and not current_task.request.is_eager
+
+
+async def repeated(function: Callable[[], Awaitable[T]], for_s: float) -> T:
+    """Repeat a call while it fails with a retryable error, for up to `for_s`.
+
+    A node without a majority stays connected, so waiting for a node does not outlast that outage.
+    """
+    deadline = time.monotonic() + for_s
+    while True:
+        try:
+            return await function()
+        except CorgiError as error:
+            if not error.retryable or error.code == "cluster-replaced" or time.monotonic() >= deadline:
+                raise
+        await asyncio.sleep(REPEAT_PAUSE_S)
 
 
 def connecting_limit(client: jobs.ProcessClient, wait_s: float) -> limits.Limit:

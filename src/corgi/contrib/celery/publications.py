@@ -28,16 +28,18 @@ class Publication:
     """One call of `Producer.publish`, with its retries.
 
     Attributes:
+        is_retry: Whether the message is the retry of the task that sends it.
         wait_s: How long the current attempt waits for a node, or for overdue messages.
         direct: A direct publish that a background task must continue, with its topic.
         sends: The background task for each destination topic.
         changed_at: When an attempt or a background task last ended.
     """
 
-    __slots__ = ("changed_at", "direct", "message", "sends", "wait_s")
+    __slots__ = ("changed_at", "direct", "is_retry", "message", "sends", "wait_s")
 
     def __init__(self, message: Envelope) -> None:
         self.message = message
+        self.is_retry = False
         self.wait_s = self.changed_at = 0.0
         self.direct: tuple[str, Callable[[float], Awaitable[object]]] | None = None
         self.sends: dict[str, asyncio.Task[CorgiError | None]] = {}

@@ -17,10 +17,11 @@ from corgi import CorgiError, __version__
 from corgi.contrib.celery.broker import Broker, broker_of
 from corgi.contrib.celery.channel import EXCHANGE_TYPES, Channel
 from corgi.contrib.celery.errors import ClusterUnavailable, translated
-from corgi.contrib.celery.outages import History, connecting_limit, patience_s
+from corgi.contrib.celery.outages import History, connecting_limit, is_in_task, patience_s
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.settings import Cluster, masked, without_secrets
 from corgi.contrib.celery.sources import Waker
+from corgi.contrib.private import celery as private
 
 DRIVER = "corgi"
 DELIVERING_S = 0.005  # how long deliveries may keep the worker's event loop from its other work
@@ -91,18 +92,23 @@ class Transport(base.Transport):  # type: ignore[misc]
         return url if include_password else masked(url, mask)
 
     def establish_connection(self) -> Transport:
+        """Wait for a node, except in a task's publish, whose attempts wait themselves.
+
+        Kombu would end that publish after `broker_connection_timeout`, whatever its retry policy.
+        """
         broker = self.broker
-        wait_s = patience_s(broker.cluster.publish_timeout_s)
-        try:
-            broker.client.wait_for(lambda: broker.connected(wait_s), limit=connecting_limit(broker.client, wait_s))
-        except CorgiError as error:
-            raise translated(error) from None
+        if not (is_in_task() and private.is_publishing()):
+            _await_node(broker, patience_s(broker.cluster.publish_timeout_s))
+        elif broker.client.connection.current is not None:
+            with suppress(ClusterUnavailable):
+                _await_node(broker, 0)  # notices a replaced cluster
         self._history = broker.history
         self.client.declared_entities.update(broker.declared)
         return self
 
     def publish(self, message: Envelope, timeout_s: float | None) -> None:
         broker = self.broker
+        self._history = self._history or broker.history  # a task's publish may have made the first connection
         if new := self.client.declared_entities - self._declared:
             self._declared |= new
             if not message.route[0] and self._history == broker.history and not self.temporary:
@@ -164,6 +170,13 @@ class Transport(base.Transport):  # type: ignore[misc]
         if any(channel.has_messages for channel in self._channels):
             waker.wake()
         return False
+
+
+def _await_node(broker: Broker, wait_s: float) -> None:
+    try:
+        broker.client.wait_for(lambda: broker.connected(wait_s), limit=connecting_limit(broker.client, wait_s))
+    except CorgiError as error:
+        raise translated(error) from None
 
 
 def _cluster_of(connection: Any) -> Cluster:

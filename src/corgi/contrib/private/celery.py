@@ -6,6 +6,7 @@ import inspect
 import traceback
 from collections.abc import Callable
 from functools import partial
+from types import FrameType
 from typing import Any, NamedTuple
 
 import celery
@@ -75,12 +76,20 @@ def retrying() -> Retrying | None:
 
 def message_being_published() -> Any:
     """Return the message for which Kombu makes the caller's declaration, or None. Only the call stack has it."""
+    frame = _publishing_frame()
+    return None if frame is None else frame.f_locals.get("message")
+
+
+def is_publishing() -> bool:
+    """Return whether Kombu connects or declares for a publish, within one of its attempts."""
+    return _publishing_frame() is not None
+
+
+def _publishing_frame() -> FrameType | None:
     frame = inspect.currentframe()
-    while frame is not None:
-        if (frame.f_globals.get("__name__"), frame.f_code.co_name) == PUBLISH:
-            return frame.f_locals.get("message")
+    while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) != PUBLISH:
         frame = frame.f_back
-    return None
+    return frame
 
 
 def warn_if_eager(backend: Backend) -> None:
