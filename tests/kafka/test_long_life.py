@@ -155,7 +155,12 @@ class Life:
                     tx.publish(self.topic, str(number), partition=partition)
 
     def tables(self):
-        return Census([self.process.node, self.mq, self.returning_mq]).entries
+        """The slot table moves entries from its blocks to its pages, so those count as one."""
+        entries = Census([self.process.node, self.mq, self.returning_mq]).entries
+        for column in ("positions", "lengths", "counts", "checksums"):
+            entries[f"_Block.{column}"] += entries.pop(f"_Page.{column}", 0)
+        entries.pop("_Page.numbers", None)  # as long as the other columns
+        return entries
 
     def snapshot_bytes(self):
         sizes = Counter()
