@@ -36,6 +36,7 @@ from corgi.contrib.jobs import (
 from corgi.contrib.jobs.endings import Ending, EndingsThread
 from corgi.contrib.jobs.lifecycle import TaskEndedError
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
+from corgi.contrib.jobs.oversized import is_too_large, short_error
 from corgi.contrib.jobs.workers import (
     TIMEOUTS,
     BlockingSource,
@@ -328,6 +329,15 @@ class CorgiBackend(private.Backend):
             raise ResultTimeout(message)
         unwrap: Any = self.unwrap_result  # untyped in Dramatiq
         return unwrap(result)
+
+    def store_exception(self, message: Any, exception: Any, ttl: int) -> None:
+        """Store a failure. One that is too large loses most of its text."""
+        try:
+            super().store_exception(message, exception, ttl)
+        except RequestRefused as error:
+            if not is_too_large(error):
+                raise
+            super().store_exception(message, cast("Exception", short_error(exception)), ttl)
 
     def _read_result(self, key: str, wait_s: float = 0, limit: limits.Limit = limits.REQUESTS) -> Any:
         value = _call(self._client, lambda mq: self._results.get(mq, key, wait_s=wait_s), limit)

@@ -34,6 +34,7 @@ from corgi.contrib.jobs import Connection, ResultStore, check_prefix, queue_topi
 from corgi.contrib.jobs.endings import Ending, Endings
 from corgi.contrib.jobs.lifecycle import finish_running, keep_running, start
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
+from corgi.contrib.jobs.oversized import OutcomeTooLargeError, is_too_large, short_error
 from corgi.contrib.jobs.workers import (
     HEADER_CHARACTERS_MAX,
     TIMEOUTS,
@@ -342,8 +343,15 @@ class CorgiResultBackend(AsyncResultBackend[T]):
         await self._connection.close()
 
     async def set_result(self, task_id: str, result: TaskiqResult[T]) -> None:
-        if result is not _stored_result.get():
+        """Store a result. For one that is too large, store a failure before raising, since Taskiq only logs that."""
+        if result is _stored_result.get():
+            return
+        try:
             await self._put(f"result/{task_id}", result)
+        except CorgiResultSetError as refusal:
+            if is_too_large(refusal):
+                await self._put(f"result/{task_id}", _too_large(result, refusal))
+            raise
 
     async def is_result_ready(self, task_id: str) -> bool:
         return await self._get(f"result/{task_id}") is not None
@@ -403,6 +411,15 @@ class CorgiScheduleSource(ScheduleSource):
         """Delete a schedule for a single time once it has been sent."""
         if task.time is not None and not task.cron:
             await self.delete_schedule(task.schedule_id)
+
+
+def _too_large(result: TaskiqResult[Any], refusal: CorgiError) -> TaskiqResult[Any]:
+    """Return the failure that replaces a result."""
+    text = str(refusal)
+    if result.error is not None:
+        text += f"; the task has raised {type(result.error).__name__}: {short_error(result.error)}"
+    error = OutcomeTooLargeError(text)
+    return TaskiqResult(is_err=True, return_value=None, execution_time=result.execution_time, error=error)
 
 
 async def _request(connection: Connection, action: Callable[[Corgi], Awaitable[T]], kind: type[FrameworkError]) -> T:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, ClassVar, TypeVar
 
 from celery import maybe_signature, signals, states
+from celery.app.task import Context
 from celery.exceptions import BackendError, ChordError, SoftTimeLimitExceeded
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.time import get_exponential_backoff_interval
@@ -26,6 +27,7 @@ from corgi.contrib.celery.errors import ResultNotRead, ResultNotStored, is_trans
 from corgi.contrib.celery.outages import patience_s, reachable, request_limit
 from corgi.contrib.celery.settings import Cluster, masked
 from corgi.contrib.celery.watch import Watch
+from corgi.contrib.jobs.oversized import is_too_large, short_error, short_text
 from corgi.contrib.private import celery as private
 
 logger = logging.getLogger("corgi.celery")
@@ -78,9 +80,26 @@ class CorgiBackend(private.Backend):
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return is_transient(exc)
 
-    def store_result(self, task_id: str, result: Any, state: str, *arguments: Any, **options: Any) -> Any:
+    def store_result(
+        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
+    ) -> Any:
+        """Store a state. One that is too large loses the task's arguments, and an error also most of its text."""
+        try:
+            return self._store_state(task_id, result, state, traceback, request, **options)
+        except BackendError as error:
+            if not is_too_large(error):
+                raise
+        has_error = state in states.EXCEPTION_STATES
+        if request is not None:
+            request = _without_arguments(request, keeps_children=not has_error)
+        if has_error:
+            result = short_error(result) if isinstance(result, BaseException) else short_text(str(result))
+            traceback = traceback and short_text(traceback)
+        return self._store_state(task_id, result, state, traceback, request, **options)
+
+    def _store_state(self, task_id: str, result: Any, state: str, traceback: Any, request: Any, **options: Any) -> Any:
         """Store a state, unless the task has succeeded. `_put_result` checks that, so Celery's own read is skipped."""
-        store = partial(super().store_result, task_id, result, state, *arguments, **options)
+        store = partial(super().store_result, task_id, result, state, traceback, request, **options)
         token = _key_being_stored.set(self.get_key_for_task(task_id))
         try:
             return self._persist(store, retried=True, finished=state in states.READY_STATES or state == states.RETRY)
@@ -406,6 +425,15 @@ class CorgiBackend(private.Backend):
 
 def _worker_store(topic: str, expires_s: float | None) -> jobs.ResultStore:
     return jobs.ResultStore(topic, expires_s, follows=True)
+
+
+def _without_arguments(request: Any, *, keeps_children: bool) -> Any:
+    """Return the parts of a request that are stored with a state, except for those of unbounded size."""
+    names = ("task", "group", "parent_id", "hostname", "retries", "delivery_info")
+    short = Context({name: getattr(request, name, None) for name in names})
+    if keeps_children:
+        short.children.extend(getattr(request, "children", ()))
+    return short
 
 
 def _store_retry(headers: Any, body: Any, **_: Any) -> None:
