@@ -4,7 +4,8 @@ A publish that times out may still be stored, so a retry must not send the messa
 continues in the background, where the SDK resends it idempotently, and the retry waits for that attempt.
 
 Such a message is stored when the cluster returns, even if its caller has given up. To keep those cases rare, nothing
-new is sent to a topic while an earlier message to it is overdue.
+new is sent to a topic while an earlier message to it is overdue. A task's retry is, because a full disk or queue may
+accept it while it refuses that message.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ class Publications:
             OperationalError: It will never be known whether it was stored. Kombu does not retry this.
         """
         task = publication.sends.get(topic)
-        if task is None or not task.done():
+        if not publication.is_retry and (task is None or not task.done()):
             await self._wait_for_overdue(topic, publication.wait_s)
         if task is None:
             task = self._start(publication, topic, send, SENDING_S)

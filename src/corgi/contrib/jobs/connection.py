@@ -49,6 +49,8 @@ class Connection:
         self.options = options
         self._connect = connect(url, **options)
         self.client_options = options_of(self._connect)
+        self._url = url
+        self._for_retries: Connection | None = None
         self._dialing: asyncio.Task[Corgi] | None = None
         self._aborting: asyncio.Task[None] | None = None
 
@@ -57,6 +59,17 @@ class Connection:
         """The client, if it is connected. Any thread may read this."""
         task = self._dialing
         return _open_client(task) if task is not None and task.done() else None
+
+    @property
+    def for_retries(self) -> Connection:
+        """A second client, for the retries of tasks that have no delay.
+
+        A client stores a partition's messages in order, and a full disk accepts retries for longer than next steps.
+        In one client, a retry would wait behind a refused step, and keep its worker from draining the backlog.
+        """
+        if self._for_retries is None:
+            self._for_retries = Connection(self._url, self.options)
+        return self._for_retries
 
     async def client(self) -> Corgi:
         """Return the connected client. Concurrent calls share one attempt; a call after a failure tries again."""
@@ -97,6 +110,8 @@ class Connection:
             await asyncio.wait((dialing,))
             if (mq := _open_client(dialing)) is not None:
                 await mq.close()
+        if self._for_retries is not None:
+            await self._for_retries.close()
 
     async def _dial(self) -> Corgi:
         mq = await connect_with_memory(self._connect)

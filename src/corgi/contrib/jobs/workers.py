@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, Receipt, Received, Receiver
-from corgi._internal import Handover, continuing, limits, seconds
+from corgi._internal import RETRY_OF, Handover, continuing, limits, seconds
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import UNLIMITED_S, Connection, is_transient
 from corgi.contrib.jobs.delays import is_delayed, publish_delayed
@@ -130,6 +130,8 @@ def _complete_options(connection: Connection, topic: str, options: dict[str, Any
 
 
 async def _store_task(connection: Connection, topic: str, body: bytes, options: dict[str, Any]) -> None:
+    if RETRY_OF in options.get("headers", ()) and not is_delayed(options):
+        connection = connection.for_retries
     await request(
         connection,
         lambda mq: creating(lambda: _publish(mq, topic, body, **options), lambda: ensure_task_queue(mq, topic)),
