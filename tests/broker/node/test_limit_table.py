@@ -244,6 +244,7 @@ CASES = {
     ),
 }
 WITHOUT_THE_SDK = {"share-groups", "share-members", "share-sessions", "copied-rules", "lost-objects"}
+WITH_LOGINS = {"letter-topics"}  # in tests/broker/users/test_owners.py
 
 
 def use_of(node, name):
@@ -296,7 +297,7 @@ async def test_limit_warns_before_it_refuses(virtual_cluster, monkeypatch, caplo
 
 
 def test_every_limit_has_a_case():
-    assert CASES.keys() | WITHOUT_THE_SDK == BY_NAME.keys()
+    assert CASES.keys() | WITHOUT_THE_SDK | WITH_LOGINS == BY_NAME.keys()
 
 
 def warnings_of(node):

@@ -23,6 +23,7 @@ from corgi.base.records import decode_batch, encode_batch, restamped
 from corgi.base.settlements import Cause
 from corgi.broker.access import letters
 from corgi.broker.queues.rules import may_work
+from corgi.client.admin.limit_findings import limit_warnings
 from corgi.kafka.errors import Code
 from corgi.kafka.share import AcknowledgedPartition, AcknowledgedTopic, requested_partitions
 from corgi.state.machine import Machine
@@ -118,6 +119,26 @@ def test_a_consumer_causes_a_limited_number_of_letter_topics(monkeypatch: pytest
     assert not reader.code(beside(DEAD))
     assert not world.admin.change(Edit("grant", rules=tuple(map(record_of, expand("reader", groups=["reader.7"])))))
     assert not reader.code(beside(f"{DEAD}.7"))
+
+
+def test_limit_of_letter_topics_warns_before_it_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(letters, "LETTER_TOPICS_MAX", 5)
+    world = OwnershipFixture()
+
+    def warnings() -> list[str]:
+        found = limit_warnings([world.reader.node.status()])
+        return [code for code, text in found if "the user reader in the topic news" in text.lower()]
+
+    seen = [(world.reader.code(beside(f"{DEAD}.{number}")) or "", warnings()) for number in range(6)]
+    assert seen == [
+        *[("", [])] * 3,
+        ("", ["limit-nearly-reached"]),
+        ("", ["limit-reached"]),
+        (DENIED, ["limit-reached"]),
+    ]
+    exact = expand("reader", groups=["reader.0", "reader.1"])
+    assert not world.admin.change(Edit("grant", rules=tuple(map(record_of, exact))))
+    assert warnings() == []
 
 
 def test_a_topic_that_only_looks_like_a_dead_letter_topic_stays_closed() -> None:

@@ -10,7 +10,10 @@ read that group.
 
 from __future__ import annotations
 
-from corgi.auth.access import Access, Consumer
+from collections.abc import Collection, Iterable, Iterator
+from heapq import nlargest
+
+from corgi.auth.access import Access, Consumer, Kind, Operation
 from corgi.base import dead_letters as d
 from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
 from corgi.base.command import Buffer
@@ -22,6 +25,7 @@ from corgi.state.topics import Topic
 from corgi.wire.messages import AlterTopic, CreateTopic
 
 LETTER_TOPICS_MAX = 32  # per source and user, for the consumer groups that the user has only by a pattern
+MEASURED_SOURCES = 8  # for the warning of that limit
 MARKED_RECORDS_MAX = 65_536  # in one batch
 CONSUMERS_MAX = 10_000  # that are cached
 RESERVED_S = 30.0  # how long a topic that may be under way counts against the limit
@@ -93,20 +97,36 @@ class LetterTopics:
         now, prefix = self._host.clock.now(), d.name_prefix(consumer.topic)
         self._reserved = {one: until for one, until in self._reserved.items() if until > now}
         others = {one for one in (*self._existing(), *self._reserved) if one != name and one.startswith(prefix)}
-        if len(others) >= LETTER_TOPICS_MAX:
-            own = filter(None, [access.consumer_of(users, one) for one in others])
-            counted = [one for one in own if one.topic == consumer.topic and not access.names_group(users, one.group)]
-            if len(counted) >= LETTER_TOPICS_MAX:
-                return False
+        if len(others) >= LETTER_TOPICS_MAX and _counted(access, users, consumer.topic, others) >= LETTER_TOPICS_MAX:
+            return False
         if reserve:
             self._reserved[name] = now + RESERVED_S
         return True
+
+    def uses(self, access: Access, users: Collection[str]) -> Iterator[tuple[int, tuple[str, str]]]:
+        """Yield how many topics count against the limit, with the user and the source.
+
+        Each source takes a pass over all users, so this covers only those that have the most such topics.
+        """
+        by_source: dict[str, list[str]] = {}
+        for name in self._existing():
+            if source := self.source_of(name):
+                by_source.setdefault(source, []).append(name)
+        for source, names in nlargest(MEASURED_SOURCES, by_source.items(), key=lambda item: len(item[1])):
+            for user in users if 2 * len(names) >= LETTER_TOPICS_MAX else ():
+                if user not in access.superusers and access.may(user, Operation.READ, Kind.TOPIC, source):
+                    yield _counted(access, (user,), source, names), (user, source)
 
     def _existing(self) -> list[str]:
         topics = self._host.meta.topics
         if self._names[0] != topics.end:
             self._names = topics.end, list(filter(d.holds_letters, topics.by_name))
         return self._names[1]
+
+
+def _counted(access: Access, users: tuple[str, ...], source: str, names: Iterable[str]) -> int:
+    own = filter(None, [access.consumer_of(users, name) for name in names])
+    return sum(one.topic == source and not access.names_group(users, one.group) for one in own)
 
 
 def marked(batch: Buffer, topic: Topic) -> bytes:

@@ -250,6 +250,12 @@ def user_tokens(led: LedGroup) -> Reading:
     return _fullest([(count, user) for user, count in counts.items()], "the user {}".format)
 
 
+def letter_topics(led: LedGroup) -> Reading:
+    authority = led.services.users.authority
+    uses = authority.letters.uses(authority.policy.access, led.state.directory.users)
+    return _fullest(uses, lambda pair: "the user {} in the topic {}".format(*pair))
+
+
 def labels(led: LedGroup) -> Reading:
     configs = led.labelled_topics.items()
     return _fullest([(sum(key.startswith(LABEL) for key in config), name) for name, config in configs], _topic)

@@ -13,6 +13,7 @@ from corgi.base import directory, filters, letter_topics, queue_controls
 from corgi.base import limits as shared
 from corgi.base.errors import Code
 from corgi.base.levels import Level
+from corgi.broker.access import letters
 from corgi.broker.consumers import coordinator, record_sizes, share_groups
 from corgi.broker.node import limit_readings as read
 from corgi.broker.node.limit_readings import LedGroup, Reading
@@ -136,6 +137,10 @@ IN_CLUSTER = (
           "directory-full", "no token can be created", _REVOKE),
     Limit("user-tokens", "unexpired tokens", "user", lambda _: directory.USER_TOKENS_MAX, read.user_tokens,
           "directory-full", "the user cannot create a token", _REVOKE),
+    Limit("letter-topics", "retry and dead-letter topics of consumer groups that are granted by a pattern",
+          "user and topic", lambda _: letters.LETTER_TOPICS_MAX, read.letter_topics, "permission-denied",
+          "the user's new consumer groups can store no retries and dead letters",
+          "delete those of unused consumer groups, or grant a consumer group by its exact name"),
     Limit("labels", "labels", "topic", lambda _: settings.LABELS_MAX, read.labels,
           "invalid-argument", "no label can be added", "remove unused labels"),
     Limit("filters", "filters", "topic", lambda _: filters.FILTERS_MAX, read.filters,
