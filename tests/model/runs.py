@@ -295,6 +295,7 @@ class Run(ABC):
         if not any(map(near_deadlines, self.states)):
             self._stopped_s = 0.0
         await step.execute(self, next(iter(self.states)))
+        self._needs_thorough_check |= self.delay_after(step) > 0  # or a later step would meet the late effect
         await self.agree(step, thorough=self._needs_thorough_check)
 
     def _random_steps(self, chance, length, avoids):

@@ -34,4 +34,10 @@ def test_program_follows_the_manual(seed):
 def test_known_failures_still_occur():
     for known in KNOWN.values():  # without parameters, because an empty list would count as a skip
         with pytest.raises(Mismatch, match=re.escape(known.rule)):
-            JobRun.check(*known.steps, features=known.features, partitions=known.partitions)
+            check_with_several_seeds(known)
+
+
+def check_with_several_seeds(known):
+    """A race occurs only with some seeds."""
+    for seed in range(1, 21):
+        JobRun.check(*known.steps, seed=seed, features=known.features, partitions=known.partitions)

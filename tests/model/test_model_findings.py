@@ -739,3 +739,8 @@ def test_filtered_copy_does_not_leave_its_job_dead_in_a_recreated_topic():
         seed=5021,
         features=["cleanup", "priorities", "results"],
     )
+
+
+def test_lease_of_a_purged_job_ends_late_after_restarts():
+    restart = Fault("snapshot")
+    JobRun.check(Publish(1), Poll(lease_s=SHORT_S), Purge(), restart, restart, Wait(), Fault("disconnect"), seed=7023)
