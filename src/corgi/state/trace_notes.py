@@ -46,7 +46,10 @@ class DetailedCheckpoint(CheckpointRecord, frozen=True, array_like=True, gc=Fals
 
 
 class HistoryRecord(NamedTuple):
-    """A record of `__checkpoints`. ``body`` is None if it deletes the consumer group's state in the partition."""
+    """A record of `__checkpoints`. ``body`` is None if it deletes the consumer group's state in the partition.
+
+    A Kafka client's negative offset counts as a deletion, because it does not say where the consumer group continues.
+    """
 
     timestamp: int
     key: CheckpointKey
@@ -80,7 +83,8 @@ def read_history(timestamp: int, key: bytes | None, value: bytes | None) -> Hist
             return HistoryRecord(timestamp, decoded, legacy_settlements.decode_record(_decode_settlement(value)))
         if decoded.kind == TRACE_NOTE:
             return HistoryRecord(timestamp, decoded, _decode_note(value))
-        return HistoryRecord(timestamp, decoded, _decode_checkpoint(value))
+        checkpoint = _decode_checkpoint(value)
+        return HistoryRecord(timestamp, decoded, checkpoint if checkpoint.offset >= 0 else None)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
 

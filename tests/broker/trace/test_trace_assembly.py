@@ -89,6 +89,14 @@ def test_a_commit_without_detail_acknowledges_only_from_a_known_commit(world: Tr
     assert [world.kinds(offset) for offset in (2, 3, 5, 6)] == [["passed"], ["done"], ["done", "reopened"], []]
 
 
+@pytest.mark.parametrize("negative", [-1, -2, -(2**63)])
+def test_negative_commit_is_traced_like_a_deleted_offset(world: TracedPartition, negative: int) -> None:
+    world.own()
+    for offset in (0, 3, negative, 6):  # KafkaJS commits -1 to skip to the end
+        world.commit(offset, reset=True, beyond=True)
+    assert [world.kinds(offset) for offset in (2, 5)] == [["done", "passed"], ["passed"]]
+
+
 def test_a_later_commit_gets_no_credit_after_history_is_deleted(world: TracedPartition) -> None:
     world.own(member="early")
     world.commit(5)
