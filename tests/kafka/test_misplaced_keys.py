@@ -71,6 +71,13 @@ def test_unknown_partitioner_gets_no_suggestion() -> None:
     assert "created with" not in text
 
 
+def test_remedy_covers_the_empty_keys_that_librdkafka_scatters() -> None:
+    world = world_with(partitioner="crc32")
+    send(world, 1, [b""])
+    (text,) = warnings(world)
+    assert "or consistent if keys may be empty" in text
+
+
 def test_other_refusals_give_no_warning() -> None:
     world = world_with()
     send(world, partition_of(b"k", PARTITIONS, "murmur2"), [b"k", None])

@@ -25,7 +25,7 @@ class Partitioner(NamedTuple):
     Attributes:
         hash_of: Returns a number from 0, whose remainder is the partition.
         clients: The Kafka clients that use it by default.
-        in_librdkafka: Its name in librdkafka's setting ``partitioner``.
+        in_librdkafka: The value of librdkafka's setting ``partitioner`` that error messages recommend.
     """
 
     hash_of: Callable[[bytes], int]
@@ -47,7 +47,7 @@ def _sarama_hash(key: bytes) -> int:
 
 PARTITIONERS = {
     DEFAULT: Partitioner(_java_hash, "Kafka's Java client", "murmur2_random"),
-    "crc32": Partitioner(crc32, "librdkafka", "consistent_random"),
+    "crc32": Partitioner(crc32, "librdkafka", "consistent_random, or consistent if keys may be empty"),
     "fnv1a": Partitioner(_sarama_hash, "sarama", "fnv1a_random"),
 }
 
