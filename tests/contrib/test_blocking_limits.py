@@ -191,6 +191,7 @@ TABLE = [
     *rows(REQUEST_S, "DramatiqBackend.get_result", message=MESSAGE),
     *rows(GIVEN_S, "DramatiqBackend.get_result", message=MESSAGE, block=True, timeout=GIVEN_S * 1000),
     *rows(PUBLISH_S, "DramatiqBackend.store_result", message=MESSAGE, ttl=1000),
+    *rows(PUBLISH_S, "DramatiqBackend.store_exception", message=MESSAGE, exception=ValueError(), ttl=1000),
     *rows(PUBLISH_S, "DjangoBackend.enqueue", task=DJANGO_TASK, args=[], kwargs={}),
     *rows(PUBLISH_S, "DjangoBackend.save", record={"id": "a"}),
     *rows(REQUEST_S, "DjangoBackend.get_result load"),
