@@ -16,6 +16,7 @@ from corgi.client.core.tickets import Ticket
 from corgi.client.publish import direct as direct_module
 from corgi.client.transport import direct_lines
 from corgi.client.transport.direct_line import DirectLine
+from corgi.wire.client_session import CallerSession
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually_sync
 
@@ -318,3 +319,30 @@ def test_direct_submit_refuses_what_an_awaited_one_refuses(scene, jobs):
         with pytest.raises(corgi.CorgiError) as awaited:
             scene.mq.submit(topic, b"a", partition=0, **options)
         assert str(direct.value) == str(awaited.value)
+
+
+@pytest.mark.parametrize("kind", [TimeoutError, OSError, RuntimeError])
+@pytest.mark.parametrize(
+    ("owner", "method"), [(socket.socket, "sendall"), (socket.socket, "recv_into"), (CallerSession, "received")]
+)
+def test_exception_of_a_signal_handler_reaches_the_caller(scene, monkeypatch, owner, method, kind):
+    original = getattr(owner, method)
+
+    def time_limit(*_):
+        raise kind("time limit")
+
+    def with_signal(*arguments):
+        if threading.current_thread() is threading.main_thread():
+            signal.raise_signal(signal.SIGUSR1)
+        return original(*arguments)
+
+    previous = signal.signal(signal.SIGUSR1, time_limit)
+    try:
+        monkeypatch.setattr(owner, method, with_signal)
+        with pytest.raises(kind, match="time limit"):
+            scene.publish(b"interrupted")
+    finally:
+        monkeypatch.setattr(owner, method, original)
+        signal.signal(signal.SIGUSR1, previous)
+    scene.publish(b"next")
+    assert scene.stored() == [b"interrupted", b"next"]

@@ -58,6 +58,7 @@ class DirectLine(asyncio.Transport):
         if isinstance(self._protocol, TlsLayer):
             self._protocol.use_own_buffer(READ_BYTES)
         self._is_lost = False
+        self._fault: Exception | None = None
 
     async def greet(self, wait_s: float) -> HelloReply | None:
         """Complete the handshake and the login, or return None. ``wait_s`` limits each later ``exchange``."""
@@ -72,6 +73,8 @@ class DirectLine(asyncio.Transport):
         self._request(message, payload)
         while self.answer is None and self._read():
             pass
+        if self._fault is not None:
+            raise self._fault
         return self.answer
 
     def _request(self, message: WireMessage, payload: bytes) -> None:
@@ -112,9 +115,11 @@ class DirectLine(asyncio.Transport):
             return False
         try:
             count = self._socket.recv_into(self._protocol.get_buffer(-1))
-        except TimeoutError:
-            return False
-        except OSError:
+        except OSError as error:
+            if _is_from_signal_handler(error):
+                raise
+            if isinstance(error, TimeoutError):
+                return False
             count = 0
         if count:
             self._protocol.buffer_updated(count)
@@ -130,7 +135,9 @@ class DirectLine(asyncio.Transport):
     def write(self, data: Buffer) -> None:
         try:
             self._socket.sendall(data)
-        except OSError:
+        except OSError as error:
+            if _is_from_signal_handler(error):
+                raise
             self.abort()
 
     def writelines(self, list_of_data: Iterable[Buffer]) -> None:
@@ -171,7 +178,8 @@ class DirectLine(asyncio.Transport):
         self._hello = hello
 
     def fail(self, fault: Exception) -> None:
-        """Drop the line after an internal error. The client's own link then serves its request."""
+        """Drop the line after an exception. ``exchange`` raises that, since it may be a caller's time limit."""
+        self._fault = fault
         self.abort()
 
     def opened(self, connection: Connection) -> None: ...
@@ -189,3 +197,8 @@ class DirectLine(asyncio.Transport):
     def dial_failed(self, address: Address, error: CorgiError) -> None: ...
 
     def pushed(self, link: Link, message: WireMessage, payload: memoryview) -> None: ...
+
+
+def _is_from_signal_handler(error: OSError) -> bool:
+    """Return whether a socket call was ended by Python code, such as an alarm's. Its own errors have no inner frame."""
+    return error.__traceback__ is not None and error.__traceback__.tb_next is not None
