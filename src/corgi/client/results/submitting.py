@@ -108,7 +108,8 @@ class Submitter:
         headers = with_token(job_headers(options.get("headers"), priority, expires, self._shell.wall), token)
         if request:
             headers.append((job_results.REQUEST, b"true"))
-        check_job_options(topic, route.settings, priority, expires=expires is not None)
+        if options:
+            check_job_options(topic, route.settings, priority, expires=expires is not None)
         once = Once(*map(options.get, Once._fields)) if options else _NOT_ONCE  # type: ignore[arg-type]
         if options.get("replace", False) is not False:
             return await self._replace(topic, value, decode, options, headers, once)
