@@ -188,6 +188,8 @@ TABLE = [
     *rows(REQUEST_S, "DramatiqBroker.flush flush_all join", queue_name="default"),
     *rows(GIVEN_S, "DramatiqBroker.join", queue_name="default", timeout=GIVEN_S * 1000),
     *rows(0, "DramatiqBroker.declare_queue", queue_name="default"),
+    *rows(0, "DramatiqBroker.get_declared_queues"),
+    *rows(0, "DramatiqBroker.add_middleware", middleware=dramatiq.Middleware()),
     *rows(REQUEST_S, "DramatiqBackend.get_result", message=MESSAGE),
     *rows(GIVEN_S, "DramatiqBackend.get_result", message=MESSAGE, block=True, timeout=GIVEN_S * 1000),
     *rows(PUBLISH_S, "DramatiqBackend.store_result", message=MESSAGE, ttl=1000),
