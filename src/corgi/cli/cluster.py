@@ -23,7 +23,6 @@ from corgi.cli.feature_level import describe_level
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import format_bytes, format_duration, plural, say
 from corgi.client.admin.health import linked_nodes, survey_level
-from corgi.client.transport.write_calls import write_call
 from corgi.server import systemd
 from corgi.server.layout import CONFIG_FOLDER, METRICS_PORT
 
@@ -238,6 +237,7 @@ def replicas(count: int | None = None, /, *, cluster: ClusterOption = None, outp
     count
         1 to 8. Three replicas tolerate one failed node, five tolerate two.
     """
+    from corgi.client.transport.write_calls import write_call
 
     @write_call
     async def work() -> Plan:
@@ -349,6 +349,8 @@ def level(
     gone
         With --raise: do not wait for this permanently lost node. Repeatable.
     """
+    from corgi.client.transport.write_calls import write_call
+
     if gone and not raise_:
         raise CorgiError("invalid-argument", "--gone requires --raise", hint="add --raise")
 
