@@ -93,6 +93,7 @@ async def test_job_that_is_abandoned_while_it_waits_never_starts(monkeypatch):
         monkeypatch.undo()
         threads._pool.submit(*reliefs.pop())
         await kept
+        await threads.wait_until_idle(PATIENCE_S)
     assert (started, threads._busy) == (["kept"], 0)
 
 
