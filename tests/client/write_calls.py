@@ -49,6 +49,11 @@ async def messages(mq, name):
     return [message.value async for message in mq.replay(name)]
 
 
+async def copies(mq, name):
+    topics = [one.name for one in await mq.topics.list() if one.name.startswith(f"{name}.")]
+    return [value for one in topics for value in await messages(mq, one)]
+
+
 async def timers(mq, name):
     return [(one.id, one.due) for one in (await mq.timers.page(name)).items]
 
@@ -169,6 +174,12 @@ async def a_received(mq, name):
     return await anext(aiter(await mq.receiver(name, **G).__aenter__()))
 
 
+async def a_recorded_failure(mq, name):
+    message = await a_received(mq, name)
+    await message.record_failure("creates the dead-letter topic", dead_letter=True)
+    return message
+
+
 async def a_user(mq, name):
     await mq.users.add(name, monitor=True)
 
@@ -202,8 +213,19 @@ async def settle(mq, name, leased, action, **options):
 
 
 async def acknowledge(mq, _name, message):
+    await settled(mq, message.ack())
+
+
+async def reject(mq, _name, message):
+    await settled(mq, message.reject("bad"))
+
+
+async def record_failure(mq, _name, message):
+    await settled(mq, message.record_failure("bad", dead_letter=True))
+
+
+async def settled(mq, settlement):
     """A receiver repeats a settlement for as long as it has the lease, so only its end reports an error."""
-    settlement = message.ack()
     await asyncio.wait([asyncio.ensure_future(settlement)], timeout=TIMEOUT_S)
     if not settlement.done:
         await mq.__aexit__(Exception, Exception(), None)
@@ -307,6 +329,14 @@ WRITES = {
         lambda mq, n, one: mq.leases.extend(n, one.receipt, 1), lease_ends, a_lease, QUEUES, excuses=("overloaded",)
     ),
     "Received.ack": Write(acknowledge, lambda mq, n: mq.queues.peek(n, "a", **G), a_received, QUEUES),
+    "Received.reject": Write(  # a closing receiver does not wait for its request, which may still be sent
+        reject,
+        lambda mq, n: mq.queues.peek(n, "a", **G),
+        a_received,
+        QUEUES,
+        excuses=("never connected", "cut before sending", "overloaded"),
+    ),
+    "Received.record_failure": Write(record_failure, copies, a_recorded_failure, QUEUES),
     "DeadLetters.drop": letters("drop"),
     "DeadLetters.replay": letters("replay"),
     "DeadLetters.retry": letters("retry"),
@@ -339,7 +369,7 @@ WRITES = {
 FORMS = {
     "Corgi.publish": "Timers.start Topic.publish_nowait Topic.publish_many",
     "Corgi.submit": "JobTopic.submit JobTopic.request JobTopic.submit_batch",
-    "Received.ack": "Received.retry Received.postpone Received.reject Received.release",
+    "Received.ack": "Received.retry Received.postpone Received.release",
     "SubmittedJob.cancel": "JobBatch.cancel",
     "Nodes.invite": "Nodes.join",
 }
@@ -353,7 +383,7 @@ Corgi.run_batches Corgi.run_in Corgi.search Corgi.status Corgi.subscribe Corgi.t
 Corgi.trace_page Corgi.transactions Corgi.whoami
 DeadLetters.backlog DeadLetters.page GroupSubscription.close GroupSubscription.ready GroupSubscription.seek
 JobBatch.result JobBatch.results JobBatch.status JobTopic.run Outcomes.settle QueueReader.close QueueReader.ready
-Received.header Received.record_failure Received.start Receiver.close Receiver.ready Receiver.receive
+Received.header Received.start Receiver.close Receiver.ready Receiver.receive
 Receiver.set_topics SubmittedJob.result SubmittedJob.status Subscription.next_batch Subscription.ready
 Topic.decoded Topic.get Topic.queue Topic.receiver Topic.replay Topic.result Topic.returning Topic.run
 Topic.run_batches Topic.subscribe

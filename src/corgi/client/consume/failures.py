@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from corgi.base import levels
 from corgi.base.dead_letters import fits
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, write_error
 from corgi.base.formatting import plural
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.records import RecordFields
@@ -157,14 +157,16 @@ class FailureHandler:
             except CorgiError as error:
                 self._writer.invalidate()
                 logger.warning("%s could not be copied to %s: %s", location(message), topic, error)
-                then(error)
+                then(write_error(error, in_doubt=error.in_doubt))
             else:
                 self._reporter.failed(message, message.attempt, reason, None, dead=True)
                 then(None)
 
         if dead_letter:
             task = self._track(write())
-            task.add_done_callback(lambda _: then(CorgiError("closed", "the consumer closed during the write")))
+            task.add_done_callback(
+                lambda _: then(CorgiError("outcome-unknown", "the consumer closed during the write"))
+            )
         else:
             self._reporter.failed(message, message.attempt, reason, None)
             then(None)

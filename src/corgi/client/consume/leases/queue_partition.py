@@ -365,6 +365,17 @@ class QueuePartition(HeldMessages):
         self._drop([message for head in heads for message in head.with_followers()])
         self.set_credit(self.credit)
 
+    def begin_rejection(self, offset: int) -> bool:
+        """Put a watched message in doubt before its dead letter is written. Return False if it already was."""
+        is_new = offset in self.watchers and offset not in self._watched_in_doubt
+        if is_new:
+            self._watched_in_doubt.add(offset)
+        return is_new
+
+    def rejection_refused(self, offset: int) -> None:
+        """End the doubt that ``begin_rejection`` has started."""
+        self._watched_in_doubt.discard(offset)
+
     def abandon(self, error: CorgiError) -> None:
         """Fail all watchers, because the attachment has ended."""
         if self._shell.core.closed and self.watchers:  # its requests end next, and know whether they were sent

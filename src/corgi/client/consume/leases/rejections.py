@@ -29,6 +29,7 @@ class Rejections:
         """
         partition: QueuePartition = message.held
         work = partition.work
+        is_first_doubt = partition.begin_rejection(message.offset)  # also for a letter that the caller writes instead
         if work.has_outdated_leader:
             return False
         number, term = work.number, work.term
@@ -41,11 +42,16 @@ class Rejections:
         if (error := await outcome) is None:
             if partition.committed(message, number, term):
                 partition.advance((message,))
-        elif is_passing(error) or error.code == "closed":
+            return True
+        may_pass = is_passing(error) or error.code == "closed"
+        is_taken = error.code == "not-delivered" and message.lapsed and partition.has(message)
+        if (may_pass or is_taken) and is_first_doubt and not error.in_doubt:
+            partition.rejection_refused(message.offset)
+        if may_pass:
             raise error.copy()
-        elif error.code == "not-delivered" and message.lapsed and partition.has(message):
+        if is_taken:
             partition.release(message, lambda _: None)  # another worker has it, so the caller must not write the letter
-        return error is None
+        return False
 
     def close(self) -> None:
         for sender in self._senders.values():
