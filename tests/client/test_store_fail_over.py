@@ -25,6 +25,7 @@ from object_support import (  # noqa: F401 - two are fixtures
 )
 
 import corgi
+from corgi.base.errors import IN_DOUBT_CODES
 from corgi.broker.objects.custody import ROUND_S
 from corgi.broker.objects.evidence import Record
 from corgi.client.admin.object_store import describe_store, fail_over_store, misplaced
@@ -151,9 +152,12 @@ async def test_fail_over_waits_for_a_node_that_lacks_the_replica(mq, virtual_clu
     bucket.failing = 1.0
     other = next(node for node in virtual_cluster.nodes.members if node != place(virtual_cluster)[0].options.node)
     replica.mounted[other] = Contents(replica.now_ms)
-    with pytest.raises(corgi.CorgiError):
+    with pytest.raises(corgi.CorgiError) as raised:
         await fail_over_store(mq._shell, REPLICA)
     assert (await report(mq, virtual_cluster)).location == LOCATION
+    assert (await report(mq, virtual_cluster)).target == REPLICA
+    assert raised.value.in_doubt
+    assert raised.value.code in IN_DOUBT_CODES
     replica.heal()
     await restart_all(virtual_cluster)
     assert (await fail_over_store(mq._shell, REPLICA)).absent == 0

@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, write_error
 from corgi.base.ids import GroupId
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
@@ -76,7 +76,8 @@ async def fail_over_store(shell: Shell, location: str, *, force: bool = False) -
     """Switch all Paxos groups to a replica of the store. Only with ``force`` may it have none of the objects.
 
     Raises:
-        CorgiError: "store-unusable" or "invalid-argument". The call can be repeated.
+        CorgiError: "store-unusable" or "invalid-argument", or an error in doubt once the replica is the target.
+            The call can be repeated.
     """
     groups = list(await describe_store(shell))
     counts = await _use_replica(shell, groups, StoreAction.CHECK_REPLICA, location)
@@ -84,7 +85,10 @@ async def fail_over_store(shell: Shell, location: str, *, force: bool = False) -
         what = f"{location} has none of this cluster's {counts.absent} objects, so it is no replica of its store"
         raise CorgiError("store-unusable", what, hint="check its name and mount; to continue without them, add --force")
     await change_store(shell, ChangeStore(GroupId(0), StoreAction.MOVE, force=True, location=location))
-    return await _use_replica(shell, groups, StoreAction.FAIL_OVER, location, patience_s=MARKERS_S)
+    try:
+        return await _use_replica(shell, groups, StoreAction.FAIL_OVER, location, patience_s=MARKERS_S)
+    except CorgiError as error:
+        raise write_error(error, in_doubt=True) from error.__cause__
 
 
 async def _use_replica(
