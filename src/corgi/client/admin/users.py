@@ -27,6 +27,7 @@ from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, between, seconds
 from corgi.client.consume.replay import replay
 from corgi.client.pages import Page, cursor_of, numbers_in
+from corgi.client.transport.direct_lines import may_have_connection_quota
 from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
@@ -487,6 +488,11 @@ async def whoami(shell: Shell) -> Identity:
         reply.person,
         tuple(claims),
     )
+
+
+async def may_connect_again(users: Users) -> bool:
+    """Return whether a further client of the same user would use up no quota of connections."""
+    return not await may_have_connection_quota(users._shell)
 
 
 async def renew_login(users: Users, token: str) -> None:

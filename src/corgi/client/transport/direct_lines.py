@@ -26,6 +26,15 @@ REDIAL_S = 60.0  # after a line could not be opened
 WAIT_SHARE = 0.5  # of the hedging timeout, for which a caller waits before the event loop takes over
 
 
+async def may_have_connection_quota(shell: Shell) -> bool:
+    """Return whether the client's user has a quota of connections, or the node is too old to say."""
+    credentials = shell.core.credentials
+    if not (credentials.user or credentials.certificate):
+        return False
+    identity = await ask_for(shell, WhoAmI(), WhoAmIReply)
+    return identity.connections_max != 0
+
+
 class DirectLines:
     """``wait_s`` is the longest time for which a line blocks a caller."""
 
@@ -100,11 +109,7 @@ class DirectLines:
         """A further connection must not use up a user's quota, and a green socket cannot change threads."""
         if socket.socket.__module__ != "socket":
             return False
-        credentials = self._shell.core.credentials
-        if not (credentials.user or credentials.certificate):
-            return True
-        identity = await ask_for(self._shell, WhoAmI(), WhoAmIReply)
-        return identity.connections_max == 0
+        return not await may_have_connection_quota(self._shell)
 
     async def _connect(self, node: NodeId, link: Link) -> DirectLine | None:
         routing = self._shell.core.routing

@@ -271,7 +271,8 @@ class Broker:
         if exchange.endswith(".pidbox") and not routing_key and (revoked := revoked_by(message)):
             await self.revocations.add(mq, revoked)
         if publication.is_retry and not is_delayed(options):
-            mq = await self.client.connection.for_retries.client()
+            connection = await self.client.connection.for_retries()
+            mq = await connection.client()
         for topic, send in self._destinations(mq, message, headers, options, job):
             await self.publications.send_once(publication, topic, send)
 

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, connect
-from corgi._internal import connect_with_memory, options_of
+from corgi._internal import connect_with_memory, may_connect_again, options_of
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
@@ -51,6 +51,7 @@ class Connection:
         self.client_options = options_of(self._connect)
         self._url = url
         self._for_retries: Connection | None = None
+        self._sole_client: Corgi | None = None  # a client that must also send the retries
         self._dialing: asyncio.Task[Corgi] | None = None
         self._aborting: asyncio.Task[None] | None = None
 
@@ -60,16 +61,30 @@ class Connection:
         task = self._dialing
         return _open_client(task) if task is not None and task.done() else None
 
-    @property
-    def for_retries(self) -> Connection:
-        """A second client, for the retries of tasks that have no delay.
+    async def for_retries(self) -> Connection:
+        """Return the connection for the retries of tasks that have no delay: a second one, if possible.
 
         A client stores a partition's messages in order, and a full disk accepts retries for longer than next steps.
         In one client, a retry would wait behind a refused step, and keep its worker from draining the backlog.
+
+        A retry must not depend on a second login. The user may have a quota of connections, or a new password.
         """
-        if self._for_retries is None:
-            self._for_retries = Connection(self._url, self.options)
-        return self._for_retries
+        mq = self.current
+        if mq is None or mq is self._sole_client:
+            return self
+        if self._for_retries is not None and self._for_retries.current is not None:
+            return self._for_retries
+        try:
+            if await may_connect_again(mq.users):
+                self._for_retries = self._for_retries or Connection(self._url, self.options)
+                await self._for_retries.client()
+                return self._for_retries
+        except CorgiError as error:
+            logger.debug("a retry is sent without a second client: %s", error)
+            if is_transient(error):
+                return self
+        self._sole_client = mq
+        return self
 
     async def client(self) -> Corgi:
         """Return the connected client. Concurrent calls share one attempt; a call after a failure tries again."""

@@ -131,7 +131,7 @@ def _complete_options(connection: Connection, topic: str, options: dict[str, Any
 
 async def _store_task(connection: Connection, topic: str, body: bytes, options: dict[str, Any]) -> None:
     if RETRY_OF in options.get("headers", ()) and not is_delayed(options):
-        connection = connection.for_retries
+        connection = await connection.for_retries()
     await request(
         connection,
         lambda mq: creating(lambda: _publish(mq, topic, body, **options), lambda: ensure_task_queue(mq, topic)),
