@@ -35,7 +35,7 @@ from corgi.contrib.jobs import (
 )
 from corgi.contrib.jobs.endings import Ending, EndingsThread
 from corgi.contrib.jobs.lifecycle import TaskEndedError
-from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
+from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions, chosen_attempts
 from corgi.contrib.jobs.oversized import is_too_large, short_error
 from corgi.contrib.jobs.workers import (
     TIMEOUTS,
@@ -103,7 +103,7 @@ class CorgiBroker(Broker):
         self._client = partial(client_for, url, **TIMEOUTS | connect_options)
         with _translated():
             self._prefix = check_prefix(prefix)
-            self._options = WorkerOptions(crashes if attempts is None else attempts, session_timeout)
+            self._options = WorkerOptions(chosen_attempts(attempts, crashes), session_timeout)
         self._consumers: dict[tuple[threading.Thread, str], _Consumer] = {}
 
     def declare_queue(self, queue_name: str) -> None:

@@ -33,7 +33,7 @@ from corgi._internal import allows_attempt
 from corgi.contrib.jobs import Connection, ResultStore, check_prefix, queue_topic
 from corgi.contrib.jobs.endings import Ending, Endings
 from corgi.contrib.jobs.lifecycle import finish_running, keep_running, start
-from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions
+from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions, chosen_attempts
 from corgi.contrib.jobs.oversized import OutcomeTooLargeError, is_too_large, short_error
 from corgi.contrib.jobs.workers import (
     HEADER_CHARACTERS_MAX,
@@ -105,7 +105,7 @@ class CorgiBroker(AsyncBroker):
         self._prefix = check_prefix(prefix)
         self._topics = [queue_topic(prefix, name) for name in ([queues] if isinstance(queues, str) else queues or [""])]
         self._prefetch = prefetch
-        self._options = WorkerOptions(crashes if attempts is None else attempts, session_timeout)
+        self._options = WorkerOptions(chosen_attempts(attempts, crashes), session_timeout)
         self._source: TaskSource | None = None
         self._endings: asyncio.Task[None] | None = None
         self._deliveries = _Deliveries(self._finished)

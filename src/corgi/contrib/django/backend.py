@@ -34,7 +34,7 @@ from corgi.contrib.jobs import (
     ensure_task_queue,
     queue_topic,
 )
-from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, SESSION_DEFAULT, WorkerOptions
+from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, SESSION_DEFAULT, WorkerOptions, chosen_attempts
 from corgi.contrib.jobs.results import expiry_headers
 from corgi.contrib.jobs.workers import (
     TIMEOUTS,
@@ -88,7 +88,7 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         self.settings = _DEFAULTS | self.options
         database = self.settings["DATABASE"] or DEFAULT_DB_ALIAS
         suffix = f"-{database}" if self.settings["STORED_OUTBOX"] and database != DEFAULT_DB_ALIAS else ""
-        attempts = self.settings["CRASHES" if self.settings["ATTEMPTS"] is None else "ATTEMPTS"]
+        attempts = chosen_attempts(self.settings["ATTEMPTS"], self.settings["CRASHES"])
         try:
             self.worker_options = WorkerOptions(attempts, self.settings["SESSION_TIMEOUT"])
             self.prefix = check_prefix(self.settings["PREFIX"])
