@@ -11,7 +11,7 @@ from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.queues import checked_stats, count_messages
 from corgi.client.admin.topics import feature_level, history_of
 from corgi.client.admin.unknown_groups import group_warnings_to
-from corgi.client.admin.users import may_connect_again, renew_login
+from corgi.client.admin.users import has_login, may_connect_again, renew_login
 from corgi.client.arguments import (
     Headers,
     as_bytes,
@@ -100,6 +100,7 @@ __all__ = [
     "finish_with_result",
     "group_warnings_to",
     "handler_pool",
+    "has_login",
     "history_of",
     "is_replaced",
     "job_by_id",

@@ -10,7 +10,8 @@ import corgi
 from corgi.base.limits import REMEMBERED_MS, REPEAT_S
 from corgi.client.core.requests import RequestTracker
 from corgi.contrib import jobs
-from corgi.contrib.jobs import workers
+from corgi.contrib.jobs import delays, workers
+from corgi.wire.dedup_messages import PublishOnceReply
 from corgi.wire.delay_messages import PublishLaterReply
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(groups=2)]
@@ -43,7 +44,7 @@ def first_reply_lost(then):
     answered, lost = RequestTracker._answered, asyncio.Event()
 
     def lose(tracker, asked, sent_at, answer, payload):
-        if isinstance(answer, PublishLaterReply) and not lost.is_set():
+        if isinstance(answer, PublishLaterReply | PublishOnceReply) and not lost.is_set():
             lost.set()
             then()
             answer = corgi.CorgiError("outcome-unknown")
@@ -78,6 +79,24 @@ async def test_running_task_without_the_right_to_search_repeats_the_same_timer(c
     denied = mock.AsyncMock(side_effect=corgi.CorgiError("permission-denied"))
     with first_reply_lost(lambda: virtual_cluster.outage(REPEAT_S + 10)), mock.patch("corgi.Corgi.trace", denied):
         await send(connection, in_task=True)
+    assert await stored(connection) == [b"task"]
+
+
+@pytest.fixture
+def may_only_publish(monkeypatch):
+    """The running task belongs to another queue, and its user may not consume this one."""
+    monkeypatch.setattr(delays, "has_login", lambda _: True)
+    monkeypatch.setattr(RUNNING, "topic", "other.default")
+    monkeypatch.setattr(corgi.Corgi, "trace", mock.AsyncMock(side_effect=corgi.CorgiError("permission-denied")))
+
+
+async def test_task_for_another_service_is_stored_once_without_a_search(connection, virtual_cluster, may_only_publish):
+    await test_task_that_was_published_during_a_partition_is_not_sent_again(connection, virtual_cluster, in_task=True)
+
+
+async def test_full_table_of_deduplication_ids_refuses_no_task(connection, monkeypatch, may_only_publish):
+    monkeypatch.setattr("corgi.state.dedup.IDS_MAX", 0)
+    await send(connection, in_task=True)
     assert await stored(connection) == [b"task"]
 
 

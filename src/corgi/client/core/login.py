@@ -26,6 +26,10 @@ class Credentials:
         self.certificate = False
         self._derived: tuple[Derivation, bytes] | None = None
 
+    @property
+    def are_used(self) -> bool:
+        return bool(self.user or self.certificate)
+
     def begin(self, nonce: Callable[[], str]) -> ClientLogin | None:
         """Return the login of a new connection, or None if there are no credentials."""
         options = self.options

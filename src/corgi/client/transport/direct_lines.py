@@ -28,8 +28,7 @@ WAIT_SHARE = 0.5  # of the hedging timeout, for which a caller waits before the 
 
 async def may_have_connection_quota(shell: Shell) -> bool:
     """Return whether the client's user has a quota of connections, or the node is too old to say."""
-    credentials = shell.core.credentials
-    if not (credentials.user or credentials.certificate):
+    if not shell.core.credentials.are_used:
         return False
     identity = await ask_for(shell, WhoAmI(), WhoAmIReply)
     return identity.connections_max != 0

@@ -6,6 +6,9 @@ because the cluster forgets a timer soon after it has fired. A task must wait lo
 1. It searches the queue and its timers for the task, by a header that only this send has.
 2. If the task is not there, it sends the same timer again. The cluster recognises an attempt that is newer than the
    search, so a new search precedes each further minute of attempts.
+
+A search needs the right to consume the queue. A task may lack that for another queue than its own, so what it sends
+there also has a deduplication ID.
 """
 
 from __future__ import annotations
@@ -18,13 +21,15 @@ from contextlib import suppress
 from typing import Any
 
 from corgi import Corgi, CorgiError
-from corgi._internal import milliseconds, same_timer
+from corgi._internal import has_login, milliseconds, same_timer
 from corgi.base.errors import write_error
+from corgi.base.job_headers import FOLLOWS, FOLLOWS_ELSEWHERE
 from corgi.base.limits import CLOCK_STEP_MS, REPEAT_S
 from corgi.base.origin_headers import SEND_ID
 
 SEND_ID_BYTES = 8
 SEARCHED_S_MAX = 365 * 86_400
+DEDUP_FOR_S = 3600
 PAUSE_S = 0.2  # between rounds
 
 
@@ -74,12 +79,21 @@ class _DelayedSend:
         given = options.get("headers") or ()
         headers = given.items() if isinstance(given, Mapping) else given
         self._options = options | {"headers": [*headers, self._marker]}
+        self._dedup: dict[str, Any] = {}
+        if (FOLLOWS, FOLLOWS_ELSEWHERE) in headers and has_login(mq.users):
+            self._dedup = {"dedup_id": self._marker[1].decode(), "dedup_for": DEDUP_FOR_S}
         self._now = asyncio.get_running_loop().time
         self._started_at = self._now()
         self._deadline = self._started_at + timeout_s
 
     async def attempt(self, timeout_s: float) -> None:
-        await self._mq.publish(self._topic, self._body, timeout=timeout_s, **self._options)
+        try:
+            await self._mq.publish(self._topic, self._body, timeout=timeout_s, **self._options | self._dedup)
+        except CorgiError as error:
+            if error.code != "too-many-dedup-ids" or not self._dedup:
+                raise
+            self._dedup = {}  # other applications have filled the table, which must not fail the task
+            await self.attempt(timeout_s)
 
     async def resolve(self, doubt: CorgiError) -> None:
         """Return once the task is stored. At the timeout, raise `doubt`, the error of the first attempt."""
