@@ -52,6 +52,7 @@ class VirtualSite(Site):
         with limits.shrunk(invisible), pytest.MonkeyPatch.context() as patch:
             patch.setattr(threads, "ThreadPoolExecutor", _VirtualThreads)
             patch.setattr(threads.HandlerThreads, "_run_next", _start_next_job)
+            patch.setattr(threads.HandlerThreads, "_rest", lambda _: False)
             self.cluster = VirtualCluster(self.program.seed, **options)
             self.nodes = self.cluster.nodes
             self.nodes.log_starts._asked = _EveryTrim()

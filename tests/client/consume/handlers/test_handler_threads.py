@@ -8,8 +8,9 @@ from contextlib import closing
 
 import pytest
 
+from corgi.client.consume.handlers import threads as threads_module
 from corgi.client.consume.handlers.threads import HandlerThreads
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually
 
 
 async def call_on_blocked_loop(handler):
@@ -109,3 +110,22 @@ async def test_jobs_continue_after_a_thread_could_not_be_started(monkeypatch):
         monkeypatch.undo()
         await threads.call(None, "next")
     assert started == ["next"]
+
+
+async def test_resting_thread_takes_the_next_job_without_its_pool(monkeypatch):
+    monkeypatch.setattr(threads_module, "REST_S", PATIENCE_S)
+    with closing(HandlerThreads(asyncio.get_running_loop(), str, 1, daemon=True)) as threads:
+        await threads.call(None, 0)
+        monkeypatch.setattr(threads._pool, "submit", None)
+        for number in range(3):
+            await eventually(lambda: threads._resting)
+            monkeypatch.setattr(threads_module, "REST_S", PATIENCE_S if number < 2 else 0)
+            assert await threads.call(None, number) == str(number)
+
+
+async def test_no_job_is_missed_when_a_rest_ends(monkeypatch):
+    monkeypatch.setattr(threads_module, "REST_S", 1e-5)
+    with closing(HandlerThreads(asyncio.get_running_loop(), str, 2, daemon=False)) as threads:
+        async with asyncio.timeout(PATIENCE_S):
+            for number in range(1000):
+                assert await asyncio.gather(threads.call(None, number), threads.call(None, "")) == [str(number), ""]

@@ -23,6 +23,7 @@ from typing import Any, ParamSpec, TypeVar
 logger = logging.getLogger("corgi.client")
 THREADS_MAX = 512  # handlers that run at once
 SPARE_THREADS = 256  # abandoned threads that do not reduce the concurrency
+REST_S = 0.01  # how long a thread waits for further jobs before it returns to its pool
 T = TypeVar("T")
 P = ParamSpec("P")
 
@@ -168,6 +169,7 @@ class HandlerThreads:
         self._waiting: deque[_Job] = deque()
         self._finished: deque[_Job] = deque()
         self._relief = threading.Lock()  # held from the call for a relief until it arrives
+        self._resting: list[threading.Lock] = []  # each is released to call its thread
         self._is_reported = False  # the event loop is about to collect the finished jobs
 
     async def wait_for_thread(self) -> None:
@@ -212,6 +214,9 @@ class HandlerThreads:
     def _call_relief(self) -> None:
         """Wake a thread unless one is on its way. Raises RuntimeError if none can be started."""
         if self._relief.acquire(blocking=False):
+            with suppress(IndexError):
+                self._resting.pop().release()
+                return
             call = [self._relief]  # released once, also if a pool that has raised still makes the call
             try:
                 self._pool.submit(self._serve, call)
@@ -221,10 +226,25 @@ class HandlerThreads:
 
     def _serve(self, call: list[threading.Lock]) -> None:
         _answer(call)
-        self._report()
-        while self._run_next():
-            pass
-        self._report()
+        while True:
+            self._report()
+            while self._run_next():
+                pass
+            self._report()
+            if not self._rest():
+                return
+
+    def _rest(self) -> bool:
+        """Wait briefly for a call, which is cheaper than one through the pool. Return whether one has come."""
+        bell = threading.Lock()
+        bell.acquire()
+        self._resting.append(bell)
+        if not bell.acquire(timeout=REST_S):
+            with suppress(ValueError):  # otherwise a caller has just taken it
+                self._resting.remove(bell)
+                return False
+        self._relief.release()
+        return True
 
     def _run_next(self) -> bool:
         try:
