@@ -30,3 +30,19 @@ async def test_previous_release_takes_a_backup_after_a_topic_with_results_is_del
         await mq.topics.delete("jobs")
         await backup(tmp_path / "store", "--cluster", broker.servers, PYTHONPATH=str(previous))
     await backup("verify", tmp_path / "store")
+
+
+@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
+async def test_earlier_release_takes_a_backup_of_feature_level_9(tmp_path, release):
+    earlier = source_of(RELEASES[release][0], tmp_path)
+    async with Broker() as broker, corgi.connect(broker.servers) as mq:
+        await mq.nodes.configure(offset_expiry_ms=86_400_000, transactional_id_expiry_ms=86_400_000)
+        await mq.topics.create("jobs", kind="jobs", partitioner="crc32")
+        await mq.topics.create("events", partitions=1)
+        async with mq.atomic("name") as tx:
+            tx.publish("jobs", b"job", key="key")
+            tx.publish("events", b"event")
+        async with mq.subscribe("events", group="readers", start="earliest") as messages:
+            (await anext(messages)).ack()
+        await backup(tmp_path / "store", "--cluster", broker.servers, PYTHONPATH=str(earlier))
+    await backup("verify", tmp_path / "store")

@@ -52,6 +52,7 @@ from corgi.state.snapshot_sections import (
     StoredProducer,
     StoredProducerWithHoles,
     TransactionsSection,
+    TransactionsSectionOfLevel9,
     WindowSection,
     little_endian,
 )
@@ -259,7 +260,7 @@ def _group_use_sections(use: GroupUseSection) -> Iterator[Section]:
     committed, written = iter(use.committed_ms.items()), iter(use.written_ms.items())
     for _ in range(0, max(len(use.committed_ms), len(use.written_ms), bool(use.idle_from_ms)), PIECE):
         part = GroupUseSection(use.idle_from_ms, dict(islice(committed, PIECE)), dict(islice(written, PIECE)))
-        yield SectionKind.GROUP_USE, [_encode(part)]
+        yield SectionKind.TRANSACTIONS, [_encode(TransactionsSectionOfLevel9(group_use=part))]
 
 
 def _record_sections(scalars: Scalars) -> Iterator[Section]:

@@ -42,7 +42,7 @@ from corgi.state.snapshot_sections import (
     SettledSectionOfLevel8,
     StateSection,
     StoredProducerWithHoles,
-    TransactionsSection,
+    TransactionsSectionOfLevel9,
     WindowSection,
     from_little_endian,
 )
@@ -209,12 +209,14 @@ class Restorer:
             results = tuple(AppendResult(code, Offset(offset)) for code, offset in appends)
             window.outcomes[counter] = Outcome(origin, counter, error, results, timestamp_ms, detail)
 
-    def _take_transactions(self, section: TransactionsSection) -> None:
+    def _take_transactions(self, section: TransactionsSectionOfLevel9) -> None:
         for fence in section.fences:
             self.state.transactions.restore(fence)
         self.state.transaction_records.commit(dict(section.records))
         for topic, partition, aborted in section.aborted:
             self._aborted.setdefault((topic, partition), []).extend(aborted)
+        if section.group_use is not None:
+            self._take_group_use(section.group_use)
 
     def _take_queue_transactions(self, section: QueueTransactionSection) -> None:
         section.restore(self.state.queue_transactions)
@@ -272,9 +274,8 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.SCHEDULES: (list[Schedule], Restorer._take_schedules),
     SectionKind.SETTLED: (SettledSectionOfLevel8, Restorer._take_settled),
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
-    SectionKind.GROUP_USE: (GroupUseSection, Restorer._take_group_use),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
-    SectionKind.TRANSACTIONS: (TransactionsSection, Restorer._take_transactions),
+    SectionKind.TRANSACTIONS: (TransactionsSectionOfLevel9, Restorer._take_transactions),
     SectionKind.QUEUE_TRANSACTIONS: (QueueTransactionSection, Restorer._take_queue_transactions),
     SectionKind.PARTITION: (PromotedPartitionSection, Restorer._take_partition),
     SectionKind.PRODUCERS: (list[StoredProducerWithHoles], Restorer._take_producers),

@@ -49,7 +49,6 @@ class SectionKind(IntEnum):
     OBJECTS = 30  # msgpack: the numbers and folders of objects; since levels.OBJECT_STORAGE, omitted if empty
     STORE = 31  # msgpack: the object store's owner, and lost objects; since levels.OWNED_STORE, omitted if empty
     QUEUE_TRANSACTIONS = 32  # msgpack: void offsets and open transactions of queues; since levels.QUEUE_TRANSACTIONS
-    GROUP_USE = 35  # msgpack: when consumer groups were last used; since levels.IDLE_GROUPS, omitted if empty
     DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian
 
@@ -174,6 +173,12 @@ class TransactionsSection(msgspec.Struct, frozen=True, array_like=True):
     fences: Sequence[StoredFence] = ()
     records: Sequence[tuple[bytes, StoredRecord]] = ()
     aborted: Sequence[tuple[TopicId, int, Sequence[Aborted]]] = ()
+
+
+class TransactionsSectionOfLevel9(TransactionsSection, frozen=True, array_like=True):
+    """Every part decodes as this type. The backup commands of earlier releases skip a new field, but not a new kind."""
+
+    group_use: GroupUseSection | None = None  # since levels.IDLE_GROUPS
 
 
 def little_endian(column: array[int]) -> Buffer:
