@@ -165,8 +165,23 @@ async def test_progress_is_followed_to_the_end(virtual_cluster):
     async with working(mq, steps):
         seen = [status async for status in statuses]
     assert [status.progress["percent"] for status in seen] == [10, 60, 60]
-    assert [status.state for status in seen[1:]] == ["running", "succeeded"]
+    assert [status.state for status in seen] == ["running", "running", "succeeded"]
     assert await mq.job(job.id).status() == corgi.JobStatus("succeeded", progress={"percent": 60})
+
+
+@pytest.mark.parametrize("attempt", [1, 2])
+async def test_job_is_running_with_its_first_progress(virtual_cluster, attempt):
+    async def report(message):
+        if message.attempt < attempt:
+            raise ValueError
+        message.progress("begun")
+        await asyncio.sleep(1)
+
+    mq = await connected(virtual_cluster)
+    async with working(mq, report):
+        for _ in range(3):
+            statuses = (await mq.submit(TOPIC, b"")).follow()
+            assert [status.state async for status in statuses if status.progress] == ["running", "succeeded"]
 
 
 async def test_frequent_progress_is_coalesced(virtual_cluster):

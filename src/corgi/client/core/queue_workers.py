@@ -321,6 +321,11 @@ class QueueWorkers:
                 link.request(StillWorking((), (), (), started, ages=ages, continuing=continuing), (), _nothing)
                 self._wake()
 
+    def check(self, work: Attachment) -> None:
+        """Expire the lease if it has lapsed, and otherwise report the messages that have started."""
+        if work in self._all and self.holds(work) and work.state is not State.ASLEEP:
+            self.report_starts(work)
+
     def holds(self, work: Attachment) -> bool:
         """Return whether the lease is still valid.
 
@@ -408,8 +413,7 @@ class QueueWorkers:
             for work in [
                 one for one in self._all if one.has_started or one.continuations.active or not one.trusted_at(now)
             ]:
-                if self.holds(work) and work.state is not State.ASLEEP:
-                    self.report_starts(work)
+                self.check(work)
             self._check_at = max(now + LEASE_CHECK_S, min(map(_needs_check_at, self._all), default=now))
         for node, at in list(self._heartbeat_at.items()):
             if now >= at:

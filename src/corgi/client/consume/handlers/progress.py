@@ -14,6 +14,7 @@ from corgi.base import job_results
 from corgi.base.errors import CorgiError
 from corgi.base.job_results import PROGRESS_BYTES_MAX
 from corgi.client.consume.delivered import Delivered
+from corgi.client.core.queue_workers import Attachment
 from corgi.client.publish.publishing import Publisher
 from corgi.client.transport.shell import Shell
 
@@ -28,7 +29,9 @@ class ProgressWriter:
     def __init__(self, shell: Shell, topics: dict[str, str]) -> None:
         self._loop = shell.loop
         self._publisher = Publisher(shell)
+        self._queue_workers = shell.core.queue_workers
         self._topics = topics
+        self._reporting: dict[Attachment, None] = {}  # their jobs have progress that is not written yet
         self._latest: dict[tuple[str, int, bytes], bytes] = {}
         self._is_due = False
         self._closing = asyncio.Event()
@@ -43,6 +46,8 @@ class ProgressWriter:
         if len(encoded) > PROGRESS_BYTES_MAX:
             text = f"the progress has {len(encoded)} bytes as JSON; the limit is {PROGRESS_BYTES_MAX}"
             raise CorgiError("record-too-large", text, hint="report a number or a short text")
+        if job_results.token_of(message.headers) is not None:
+            self._reporting[message.held.work] = None
         self._put(message, job_results.progress_key, encoded)
 
     def report_error(self, message: Delivered[Any], text: str) -> None:
@@ -73,9 +78,17 @@ class ProgressWriter:
     async def _write(self) -> None:
         while self._is_due:
             self._is_due = False
-            await asyncio.gather(*[self._publish(*place, self._latest.pop(place)) for place in list(self._latest)])
+            places = list(self._latest)
+            self._report_starts()
+            await asyncio.gather(*[self._publish(*place, self._latest.pop(place)) for place in places])
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._closing.wait(), INTERVAL_S)
+
+    def _report_starts(self) -> None:
+        """Report the starts of jobs before their progress. A caller that follows a job would see it as ready."""
+        for work in list(self._reporting):
+            del self._reporting[work]
+            self._queue_workers.check(work)
 
     async def _publish(self, topic: str, partition: int, key: bytes, value: bytes) -> None:
         try:
