@@ -38,18 +38,17 @@ import asyncio, os, signal, sys
 import corgi, sqlalchemy
 from corgi.contrib.sqlalchemy import Database
 
-async def main(servers, name, url, set_timeout):
+async def main(servers, name, url):
     def book_and_freeze(connection, messages):
         for message in messages:
             connection.exec_driver_sql(f"INSERT INTO booked VALUES ({int(message.value)})")
         if not frozen:
             frozen.append(True)
-            connection.exec_driver_sql(set_timeout)
             os.kill(os.getpid(), signal.SIGSTOP)
             loop.call_soon_threadsafe(stop.set)
 
     frozen, stop, loop = [], asyncio.Event(), asyncio.get_running_loop()
-    database = Database(sqlalchemy.create_engine(url), concurrency=1)
+    database = Database(sqlalchemy.create_engine(url), concurrency=1, idle_timeout="3s")
     database.create_table()
     async with corgi.connect(servers) as mq:
         await database.run(mq, book_and_freeze, name, group=name, start="earliest", session_timeout="2s", stop=stop)
@@ -594,10 +593,8 @@ async def test_frozen_owner_blocks_only_its_partition(shop, driver, caplog):
 
 @pytest.mark.parametrize("driver", [case(PSYCOPG), case(MYSQL)])
 async def test_idle_timeout_frees_the_partition_of_a_frozen_worker(shop, servers, driver):
-    """The worker sets the timeout only when it freezes, so that a slow machine cannot exceed it earlier."""
-    timeout = "idle_transaction_timeout = 3" if driver == MYSQL else "idle_in_transaction_session_timeout = '3s'"
     await shop.publish(range(COUNT))
-    arguments = (servers, shop.name, str(shop.url), f"SET {timeout}")
+    arguments = (servers, shop.name, str(shop.url))
     worker = await asyncio.create_subprocess_exec(sys.executable, "-c", FREEZING_WORKER, *arguments)
     try:
         await eventually(lambda: os.waitid(os.P_PID, worker.pid, os.WSTOPPED | os.WNOHANG))
@@ -610,6 +607,31 @@ async def test_idle_timeout_frees_the_partition_of_a_frozen_worker(shop, servers
             worker.kill()
         await worker.wait()
     await shop.check()
+
+
+@pytest.mark.parametrize("driver", [case(PSYCOPG), case(MYSQL)])
+async def test_idle_timeout_applies_only_to_the_transactions_of_a_run(shop, driver):
+    query = "SELECT @@idle_transaction_timeout" if driver == MYSQL else "SHOW idle_in_transaction_session_timeout"
+    engine = sa.create_engine(shop.url, poolclass=sa.StaticPool)
+    stop, loop, seen = asyncio.Event(), asyncio.get_running_loop(), []
+
+    def read_setting(connection, messages):
+        seen.append(str(connection.exec_driver_sql(query).scalar_one()))
+        loop.call_soon_threadsafe(stop.set)
+
+    await shop.publish([0])
+    database = Database(engine, idle_timeout="1h")
+    await database.run(shop.mq, read_setting, shop.name, group=shop.name, start="earliest", stop=stop)
+    with engine.connect() as connection:
+        seen.append(str(connection.exec_driver_sql(query).scalar_one()))
+    engine.dispose()
+    assert seen == ["3600" if driver == MYSQL else "1h", "0"]
+
+
+@pytest.mark.parametrize(("timeout", "text"), [("1m", "not sqlite"), (0, "more than 0"), ("30d", "at most 24 days")])
+def test_unusable_idle_timeout_is_refused(timeout, text):
+    with pytest.raises(corgi.CorgiError, match=text):
+        Database(sa.create_engine("sqlite://"), idle_timeout=timeout)
 
 
 # Lost commits

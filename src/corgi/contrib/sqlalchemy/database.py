@@ -32,6 +32,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 from corgi import Corgi, CorgiError, Delivered, Topic
 from corgi._internal import between, handler_pool, retrieve_exception
 from corgi.contrib.sqlalchemy.handler_transaction import lent, own_transaction, transaction, watch
+from corgi.contrib.sqlalchemy.idle_timeout import idle_seconds
 from corgi.contrib.sqlalchemy.lock_waits import LockWaits, ProbeSchedule, observe
 from corgi.contrib.sqlalchemy.offset_histories import OffsetHistories
 from corgi.contrib.sqlalchemy.sql_errors import blames_message, exceeds_packet_limit, is_statement_timeout, is_transient
@@ -83,12 +84,21 @@ class Database:
         table: The name of the checkpoint table.
         concurrency: The number of transactions that run at once, each for a different partition. 0 means 4, or 1
             for SQLite, which has a single writer.
+        idle_timeout: After how long without a statement the database ends a transaction of `run`, so that a frozen
+            consumer cannot block its partition. It must exceed the handler's longest pause. Not for SQLite.
 
     Raises:
         CorgiError: `invalid-argument`.
     """
 
-    def __init__(self, engine: sa.Engine, *, table: str = "corgi_checkpoints", concurrency: int = 0) -> None:
+    def __init__(
+        self,
+        engine: sa.Engine,
+        *,
+        table: str = "corgi_checkpoints",
+        concurrency: int = 0,
+        idle_timeout: Duration | None = None,
+    ) -> None:
         if not isinstance(engine, sa.Engine):
             raise CorgiError(
                 "invalid-argument",
@@ -96,6 +106,7 @@ class Database:
                 hint="handlers run in threads, so use a synchronous engine",
             )
         self.engine = engine
+        self._idle_timeout_s = idle_seconds(idle_timeout, engine.dialect)
         between(concurrency, "concurrency", 0, CONCURRENCY_MAX)
         self.concurrency = concurrency or (1 if engine.dialect.name == "sqlite" else CONCURRENCY)
         if isinstance(engine.pool, sa.StaticPool):  # all threads would share one transaction
@@ -115,7 +126,7 @@ class Database:
             mysql_engine="InnoDB",
             mariadb_engine="InnoDB",
         )
-        self._histories = OffsetHistories(engine, self.table)
+        self._histories = OffsetHistories(engine, self.table, self._idle_timeout_s)
 
     def create_table(self) -> None:
         """Create the checkpoint table and its history table if they do not exist. `run` calls this."""
@@ -276,6 +287,7 @@ class _Store:
     ) -> None:
         self.concurrency = database.concurrency
         self._engine = database.engine
+        self._idle_timeout_s = database._idle_timeout_s
         self._table = database.table
         self._histories = database._histories
         self._handler = future_safe(handler)
@@ -341,7 +353,7 @@ class _Store:
 
     def _forget_owner(self, unit: LocalUnit) -> None:
         lowest = sa.case((self._table.c.owner_epoch < 0, ~0), else_=0)
-        with own_transaction(self._engine) as connection:
+        with own_transaction(self._engine, self._idle_timeout_s) as connection:
             connection.execute(sa.update(self._table).where(self._row(unit)).values(owner_epoch=lowest))
 
     async def _bookkeeping(self, work: Callable[[], T]) -> T:
@@ -388,7 +400,7 @@ class _Store:
         claim = (
             sa.update(self._table).where(mine, t.owner_epoch.between(0, owner_epoch)).values(owner_epoch=owner_epoch)
         )
-        with own_transaction(self._engine) as connection:
+        with own_transaction(self._engine, self._idle_timeout_s) as connection:
             connection.execute(claim)
             offset = self._stored_offset(connection, unit, owner_epoch)
             if offset is not None:
@@ -411,7 +423,7 @@ class _Store:
             if messages:
                 self._transact(move, messages, cancelled)
             else:
-                with own_transaction(self._engine) as connection:
+                with own_transaction(self._engine, self._idle_timeout_s) as connection:
                     self._update_expected(connection, move, next_offset=move.next_offset)
         except Exception as error:
             if is_transient(error):
@@ -423,7 +435,7 @@ class _Store:
         probes = self._probes[move.unit]
         waits = LockWaits(is_probe=probes.is_probe(move.expected_offset))
         try:
-            with transaction(self._engine, waits) as connection:
+            with transaction(self._engine, waits, idle_timeout_s=self._idle_timeout_s) as connection:
                 self._update_expected(connection, move, owner_epoch=~move.owner_epoch)
                 if cancelled.is_set():
                     raise StoreTroubleError("the transaction was cancelled while it waited for a connection or a lock")

@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
+from corgi.contrib.sqlalchemy.idle_timeout import limit_idle_time
 from corgi.contrib.sqlalchemy.lock_waits import LockWaits
 from corgi.contrib.sqlalchemy.sql_errors import is_consequence, is_lock_timeout, is_read_only
 from corgi.integration import StoreTroubleError
@@ -18,7 +19,7 @@ from corgi.integration import StoreTroubleError
 LOCK_WAIT_S = 1
 _LOCKED = (
     "another database session has locked this partition's checkpoint; if this lasts, its previous consumer is frozen: "
-    "end that session, or set idle_in_transaction_session_timeout (on MariaDB, idle_transaction_timeout)"
+    "end that session, and pass idle_timeout to Database, so that the database ends such sessions"
 )
 _SQLITE_LEGACY_CONTROL = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL, from Python 3.12
 _PSYCOPG2_IDLE = 0  # TRANSACTION_STATUS_IDLE
@@ -28,7 +29,9 @@ _last_errors: WeakKeyDictionary[sa.Connection, Exception | None] = WeakKeyDictio
 
 
 @contextmanager
-def transaction(engine: sa.Engine, waits: LockWaits | None = None) -> Iterator[sa.Connection]:
+def transaction(
+    engine: sa.Engine, waits: LockWaits | None = None, *, idle_timeout_s: float | None = None
+) -> Iterator[sa.Connection]:
     """Like `engine.begin()`, but with autocommit off until the connection returns to its pool."""
     with engine.connect() as connection:
         driver: Any = connection.connection.dbapi_connection
@@ -36,6 +39,8 @@ def transaction(engine: sa.Engine, waits: LockWaits | None = None) -> Iterator[s
         try:
             _suspend_autocommit(connection, restore)
             with connection.begin():
+                if idle_timeout_s is not None:
+                    limit_idle_time(connection, idle_timeout_s, restore)
                 if waits is not None:
                     waits.begin(connection, restore)
                 yield connection
@@ -53,9 +58,9 @@ def transaction(engine: sa.Engine, waits: LockWaits | None = None) -> Iterator[s
 
 
 @contextmanager
-def own_transaction(engine: sa.Engine) -> Iterator[sa.Connection]:
+def own_transaction(engine: sa.Engine, idle_timeout_s: float | None) -> Iterator[sa.Connection]:
     """Like ``transaction``, for one without a handler. It frees its thread if a frozen consumer holds a lock."""
-    with transaction(engine) as connection:
+    with transaction(engine, idle_timeout_s=idle_timeout_s) as connection:
         execute, session_wait_s = connection.exec_driver_sql, None
         if engine.dialect.name == "postgresql":
             execute(f"SET LOCAL lock_timeout = '{LOCK_WAIT_S}s'")

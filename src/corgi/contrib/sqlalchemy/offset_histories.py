@@ -24,7 +24,8 @@ _COPIED_COLUMNS = ("cluster", "consumer_group", "topic_id", "partition_number", 
 class OffsetHistories:
     """One row for each row of a checkpoint table. An offset without a row is trusted."""
 
-    def __init__(self, engine: sa.Engine, checkpoints: sa.Table) -> None:
+    def __init__(self, engine: sa.Engine, checkpoints: sa.Table, idle_timeout_s: float | None) -> None:
+        self._idle_timeout_s = idle_timeout_s
         self._engine = engine
         self._is_usable = True
         columns = [
@@ -53,7 +54,7 @@ class OffsetHistories:
 
     def write(self, unit: LocalUnit, history: str) -> None:
         if self._is_usable:
-            with self._unless_unusable(), own_transaction(self._engine) as connection:
+            with self._unless_unusable(), own_transaction(self._engine, self._idle_timeout_s) as connection:
                 connection.execute(sa.delete(self._table).filter_by(**_key(unit)))
                 connection.execute(sa.insert(self._table).values(**_key(unit), topic=unit.topic, history=history))
 
