@@ -107,21 +107,21 @@ async def test_retry_leaves_only_the_letters_of_offset_readers(mq, name):
     assert await letters.retry() == (2, 1)
 
 
-async def test_only_replay_redelivers_a_letter_from_before_level_8(mq, name, monkeypatch):
+@pytest.mark.parametrize("settled_by", ["nothing", "filter", "pause", "deletion"])
+async def test_retry_leaves_a_letter_from_before_level_8(mq, name, monkeypatch, settled_by):
     await create(mq, name)
-    await mq.publish(name, b"shipped", key="a")
+    if settled_by == "filter":
+        await mq.groups.set_filter("mail", name, {"type": "paid"})
     with monkeypatch.context() as patch:
         patch.setattr(levels, "CONTINUED_JOBS", levels.NEWEST + 1)
         await by_offset(mq, name, "mail", rejects=True)
-    letters = mq.dead_letters(name, **MAIL)
-    assert await letters.retry(lambda letter: letter.value == b"paid") == (1, 0)
-    assert await by_offset(mq, name, "mail") == []
-    assert await letters.replay() == (1, 0)  # the retry has resolved the other letter
-    assert [one.value for one in await by_offset(mq, name, "mail")] == [b"shipped"]
-    assert await letters.replay() == (0, 0)
-    await mq.groups.reset("mail.replay", f"{name}.dead.mail", "earliest")
-    assert await letters.replay(lambda letter: letter.value == b"paid") == (1, 0)
-    assert [one.value for one in await by_offset(mq, name, "mail")] == [b"paid"]
+    if settled_by == "pause":
+        await mq.queues.pause(name, **MAIL)
+    if settled_by == "deletion":
+        await mq.groups.delete("mail")
+    await assert_retry_is_refused(mq, name)
+    assert await mq.dead_letters(name, **MAIL).replay() == (1, 0)
+    assert (await by_offset(mq, name, "mail"))[-1].offset == 1
 
 
 async def test_full_dedup_table_sends_no_copy_to_other_groups(mq, name, monkeypatch):

@@ -47,6 +47,7 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.queues.settlement.purged_leases import purge_leased
 from corgi.broker.queues.settlement.receipts import Receipts, lacks_history
+from corgi.broker.queues.settlement.redrives import check_redrive
 from corgi.broker.queues.settlement.settlements import settlement_batch
 from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Worker
@@ -310,6 +311,7 @@ class Settling(Service):
         if dedup_entry is not None and self._host.groups[part.group].machine.dedup_ids.find(dedup_entry.id) is not None:
             reply(OK)
             return
+        check_redrive(self._host.groups[part.group].machine, message)
         freeing = self._letters.free_ids(part, message.group, message.reopened)
         self._host.driver.start(error_number_of(freeing)).when_done(freed)
 
