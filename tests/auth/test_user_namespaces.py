@@ -8,10 +8,10 @@ from corgi.auth.roles import expand, own_names
 from corgi.auth.security import Security, User
 from corgi.base import directory as limits
 from corgi.base import levels
-from corgi.base.dead_letters import dead_topic, name_prefix, retry_topic, source_of
 from corgi.base.directory import EMPTY, Directory, Edit, Owner, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
+from corgi.base.part_names import dead_topic, name_prefix, retry_topic, source_of_letters
 from corgi.broker.users.copy import difference, updated
 from corgi.state.directory import Change, changed
 
@@ -124,7 +124,7 @@ def test_an_ended_session_creates_no_more_tokens() -> None:
     ],
 )
 def test_a_name_has_at_most_one_source(name: str, source: str | None) -> None:
-    assert source_of(name, {"a", "a.retry.b"}) == source
+    assert source_of_letters(name, {"a", "a.retry.b"}) == source
 
 
 @pytest.mark.parametrize(("source", "allowed"), [("a", True), (None, True), ("a.retry.b", False), ("", False)])

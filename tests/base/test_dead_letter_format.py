@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base import dead_letters as d
-from corgi.base import records
+from corgi.base import part_names, records
 from corgi.base.batch import parse_header
 from corgi.base.compression import CODECS
 from corgi.base.errors import CorgiError
@@ -40,26 +40,28 @@ def decoded(batch: bytes) -> RecordFields:
 
 
 def test_legal_names_keep_their_form() -> None:
-    assert d.dead_topic("orders", "billing.v2") == "orders.dead.billing.v2"
-    assert d.retry_topic("orders", "billing") == "orders.retry.billing"
-    assert d.dead_topic("t", "g" * 242) == "t.dead." + "g" * 242
+    assert part_names.dead_topic("orders", "billing.v2") == "orders.dead.billing.v2"
+    assert part_names.retry_topic("orders", "billing") == "orders.retry.billing"
+    assert part_names.dead_topic("t", "g" * 242) == "t.dead." + "g" * 242
 
 
 def test_the_hashed_form_never_changes() -> None:
-    assert d.dead_topic("orders", "billing: eu") == "orders.dead-billing__eu-d5bf3a5820f77562d6bde399038b0d8a"
+    assert part_names.dead_topic("orders", "billing: eu") == "orders.dead-billing__eu-d5bf3a5820f77562d6bde399038b0d8a"
 
 
 @given(TOPICS, st.text(max_size=20) | st.text(min_size=240, max_size=300))
 def test_every_group_has_legal_names_that_no_plain_name_shares(topic: str, group: str) -> None:
-    for kind, name in (("dead", d.dead_topic(topic, group)), ("retry", d.retry_topic(topic, group))):
+    for kind, name in (("dead", part_names.dead_topic(topic, group)), ("retry", part_names.retry_topic(topic, group))):
         check_topic_name(name)
-        assert d.holds_letters(name)
+        assert part_names.holds_letters(name)
         assert name == f"{topic}.{kind}.{group}" or not (".dead." in name or ".retry." in name)
 
 
 def test_groups_with_similar_illegal_names_get_different_topics() -> None:
     groups = ["a b", "a:b", "a_b", "a b\n", "\udc80", "\udc81", "g" * 300, "g" * 301]
-    assert len({d.dead_topic(topic, group) for topic in ("t" * 248, "t" * 249) for group in groups}) == 2 * len(groups)
+    assert len(
+        {part_names.dead_topic(topic, group) for topic in ("t" * 248, "t" * 249) for group in groups}
+    ) == 2 * len(groups)
 
 
 def test_a_letter_replaces_the_headers_of_an_earlier_failure() -> None:

@@ -13,7 +13,7 @@ from contract_controls import EFFECTS, FRAMEWORKS, LISTED_AS, REASONS, Control, 
 from contract_fleet import Fleet, Team, pause
 
 import corgi
-from corgi.base.end_notices import default_topic
+from corgi.base.part_names import default_ended_topic
 from corgi.contrib.jobs import GROUP
 
 BLOCKERS = ("first-held", "second-held")
@@ -148,7 +148,7 @@ class Cell:
 
     def _has_end_notices(self) -> bool:
         async def check(mq: corgi.Corgi) -> bool:
-            return default_topic(self._team.topic) in [topic.name for topic in await mq.topics.list()]
+            return default_ended_topic(self._team.topic) in [topic.name for topic in await mq.topics.list()]
 
         return self._ask(check)
 

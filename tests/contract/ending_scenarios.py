@@ -10,7 +10,7 @@ from contract_fleet import Fleet, Team
 
 import corgi
 from corgi._internal import group_warnings_to
-from corgi.base.end_notices import default_topic
+from corgi.base.part_names import default_ended_topic
 from corgi.contrib.jobs import GROUP
 from corgi.contrib.jobs.endings import PREFETCH
 
@@ -21,7 +21,7 @@ def scenario(play: Callable[[Fleet, Team], None]) -> Callable[[Fleet], None]:
     """Register a scenario that each framework plays by itself, once its worker has asked for end notices."""
 
     def prepared(fleet: Fleet, team: Team) -> None:
-        name = default_topic(team.topic)
+        name = default_ended_topic(team.topic)
         team.until("it had notices", lambda: name in [topic.name for topic in fleet.ask(lambda mq: mq.topics.list())])
         play(fleet, team)
 
@@ -37,7 +37,7 @@ def scenario(play: Callable[[Fleet, Team], None]) -> Callable[[Fleet], None]:
 def queue_without_notices(fleet: Fleet, team: Team) -> None:
     """The suite creates its queues without ``ended_topic``, as a publisher with few rights does."""
     _stop_workers(team)
-    fleet.ask(lambda mq: mq.topics.delete(default_topic(team.topic)))
+    fleet.ask(lambda mq: mq.topics.delete(default_ended_topic(team.topic)))
     team.send("early", "late", delay_s=HOUR_S)
     [warning] = _cancel(fleet, team, "early")
     assert "start a worker" in warning

@@ -18,7 +18,7 @@ from dramatiq.results import ResultFailure, Results
 from taskiq import SimpleRetryMiddleware, TaskiqMiddleware
 
 import corgi
-from corgi.base.end_notices import default_topic
+from corgi.base.part_names import default_ended_topic
 from corgi.contrib import dramatiq as corgi_dramatiq
 from corgi.contrib import jobs
 from corgi.contrib import taskiq as corgi_taskiq
@@ -41,7 +41,7 @@ def cancelled(servers: str, topic: str, task_id: str, *, running: bool = False) 
     """Cancel a task, and return its ending."""
     with corgi.connect_sync(servers) as mq:
         mq.jobs.cancel(task_id, topic=topic, group=jobs.GROUP)
-        *_, stored = mq.replay(default_topic(topic))
+        *_, stored = mq.replay(default_ended_topic(topic))
     headers = dict(stored.headers) | ({"corgi-running": b"true"} if running else {})
     notice = SimpleNamespace(
         topic="notices", partition=0, offset=0,

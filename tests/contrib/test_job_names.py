@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base.dead_letters import holds_letters
 from corgi.base.errors import CorgiError
+from corgi.base.part_names import holds_letters
 from corgi.contrib import jobs
 
 NAMES = st.lists(

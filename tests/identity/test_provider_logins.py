@@ -17,9 +17,9 @@ from oauth_clients import librdkafka_producer
 import corgi
 from corgi.auth.access import Kind, Operation, Rule
 from corgi.auth.policy import record_of
-from corgi.base.dead_letters import GROUP_LABEL, dead_topic
 from corgi.base.directory import Edit
 from corgi.base.errors import CorgiError
+from corgi.base.part_names import GROUP_LABEL, dead_topic
 from corgi.client.admin.users import _change
 from corgi.client.transport import token_cache
 from corgi.server.ports import reserve_free

@@ -12,9 +12,9 @@ from corgi.auth.credentials import new_credentials
 from corgi.auth.policy import Policy, record_of
 from corgi.auth.providers import OutsideIdentity, Provider, lockout_of
 from corgi.auth.security import Security
-from corgi.base.dead_letters import dead_topic
 from corgi.base.directory import Directory, Owner, UserRecord
 from corgi.base.errors import CorgiError
+from corgi.base.part_names import dead_topic
 from corgi.broker.access.authority import Principal
 from corgi.state.fingerprint import _plain
 from corgi.state.schedules import Schedule

@@ -11,9 +11,9 @@ from corgi.auth.policy import record_of
 from corgi.auth.providers import OutsideIdentity, Provider
 from corgi.auth.security import Security
 from corgi.auth.tokens import generated_name_prefix
-from corgi.base.dead_letters import retry_topic
 from corgi.base.directory import Directory, UserRecord
 from corgi.base.errors import CorgiError
+from corgi.base.part_names import retry_topic
 from corgi.broker.access.authority import Principal
 from corgi.broker.access.check import Check
 from corgi.broker.service.futures import Future

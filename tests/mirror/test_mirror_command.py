@@ -57,7 +57,7 @@ async def test_from_a_dry_run_to_the_promotion() -> None:
             assert status.stdout.splitlines()[1].split()[:3] == ["orders", world.address, "following"]
             promoted = await corgi("promote", "--quiet-for", "1ms", "--output", "json")
             nothing = {"missing": [], "frozen": [], "problems": []}
-            assert json.loads(promoted.stdout) == {"topics": ["orders"], **nothing, "warnings": [KAFKA]}
+            assert json.loads(promoted.stdout) == {"topics": ["orders"], **nothing, "warnings": [KAFKA], "notes": []}
             assert (await corgi("compare")).returncode == 0
             await world.fill("orders", 1)
             assert (await corgi("compare")).returncode == 3

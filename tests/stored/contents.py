@@ -557,7 +557,7 @@ async def _write_outside_state(mq, prefix):
 
 
 async def _check_outside_state(mq, prefix):
-    from corgi.base.dead_letters import dead_topic
+    from corgi.base.part_names import dead_topic
 
     topic, subject = f"{prefix}-outside", f"oidc:corp:user:{_long_subject(prefix)}"
     dead = dead_topic(topic, f"{subject}.mail")

@@ -17,8 +17,15 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from corgi.auth.sasl import NAME_BYTES_MAX
-from corgi.base.dead_letters import holds_letters, likely_groups, owners_of
-from corgi.base.job_results import BATCHES_SUFFIX, RESULTS_SUFFIX
+from corgi.base.part_names import (
+    holds_letters,
+    is_batches_name,
+    is_bookkeeper,
+    is_results_name,
+    likely_groups,
+    owners_of,
+    tracked_group,
+)
 
 ANYBODY = "*"
 ANONYMOUS = "ANONYMOUS"  # the user on a listener without authentication
@@ -70,7 +77,6 @@ _DENIED = len(Operation) + min(Operation)  # the deny bits start here, above the
 _READS = 1 << Operation.READ | 1 << Operation.DESCRIBE
 _OF_LETTERS = _READS | 1 << Operation.WRITE
 _OF_COMPANIONS = 1 << Operation.CREATE | 1 << Operation.DELETE | 1 << Operation.DESCRIBE  # as on their source
-_REDRIVES = ".replay"  # the suffix of the consumer group that tracks which dead letters were redriven
 _IMPOSSIBLE = "\0"  # a character that no name contains
 
 NAMESPACES = {Kind.GROUP: Operation.READ, Kind.TRANSACTIONAL_ID: Operation.WRITE}  # with the operation that they allow
@@ -206,10 +212,10 @@ class Access:
         found = self._bits(users, kind, name)
         if kind == Kind.TOPIC and self.consumer_of(users, name):
             found |= _OF_LETTERS
-        elif kind == Kind.TOPIC and name.endswith((RESULTS_SUFFIX, BATCHES_SUFFIX)):
+        elif kind == Kind.TOPIC and (is_results_name(name) or is_batches_name(name)):
             found |= self._of_companion(users, name)
-        elif kind == Kind.GROUP and name.endswith(_REDRIVES) and not self._derived_for.isdisjoint(users):
-            tracked = name.removesuffix(_REDRIVES)
+        elif kind == Kind.GROUP and is_bookkeeper(name) and not self._derived_for.isdisjoint(users):
+            tracked = tracked_group(name)
             found |= _READS if (kind, name) not in self._namespaces and self._reads(users, kind, tracked) else 0
         return found & ~(found >> _DENIED) & EVERYTHING
 
@@ -266,10 +272,10 @@ class Access:
             return 0
         on_source = self.joint_operations(users, Kind.TOPIC, consumer.topic)
         found = on_source & _OF_COMPANIONS
-        if name.endswith(BATCHES_SUFFIX):
+        if is_batches_name(name):
             found |= on_source & 1 << Operation.WRITE or 1 << Operation.WRITE + _DENIED
         if on_source >> Operation.READ & 1 and self._reads(users, Kind.GROUP, consumer.group):
-            found |= _READS if name.endswith(BATCHES_SUFFIX) else _READS | 1 << Operation.WRITE
+            found |= _READS if is_batches_name(name) else _READS | 1 << Operation.WRITE
         return found
 
     def _possible_consumers(self, users: tuple[str, ...], name: str) -> Iterator[tuple[str, str]]:
@@ -287,7 +293,7 @@ class Access:
 
     def _reads(self, users: tuple[str, ...], kind: Kind, name: str) -> bool:
         found = self._bits(users, kind, name)
-        if kind == Kind.TOPIC and name.endswith(BATCHES_SUFFIX):  # a batch can become a dead letter
+        if kind == Kind.TOPIC and is_batches_name(name):  # a batch can become a dead letter
             found |= self._of_companion(users, name)
         return bool((found & ~(found >> _DENIED)) >> Operation.READ & 1)
 

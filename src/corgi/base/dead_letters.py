@@ -1,18 +1,16 @@
-"""The format of dead letters: topic names, headers and encoding, shared by the broker and the SDK.
+"""The format of dead letters: headers, size limits and encoding, shared by the broker and the SDK.
 
 A dead letter is the original key, value, headers and timestamp, plus headers that say where the message came from and
 why it failed. Records in retry topics have the same format.
 
-Invariant: every message that a topic has accepted has a dead letter of at most ``letter_bytes_max`` bytes, and every
-pair of topic and consumer group has a legal dead-letter topic name.
+Invariant: every message that a topic has accepted has a dead letter of at most ``letter_bytes_max`` bytes.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
-from itertools import islice, product
+from itertools import islice
 from typing import NamedTuple
 
 from corgi.base.batch import ATTRIBUTE_CODEC, HEADER_BYTES, parse_header
@@ -20,6 +18,7 @@ from corgi.base.command import Buffer
 from corgi.base.compression import CODEC_NAMES, PORTABLE_CODEC
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, KIB, LARGE_BATCH_BYTES_MAX, TOPIC_NAME_MAX
+from corgi.base.part_names import holds_letters
 from corgi.base.records import DECODED_BYTES_MAX, RECORD_OVERHEAD_MAX, Header, RecordFields, encode_batch, iter_batch
 
 ATTEMPT = "corgi-attempt"
@@ -41,9 +40,6 @@ OMITTED = "corgi-omitted"  # the value was left out; the header is its length in
 # The broker adds this to the records of a writer who may not publish to their source topic. It is never replaced.
 UNVERIFIED = "corgi-unverified"
 
-# The topic setting with the consumer group of a hashed name. It is trusted only if it reproduces the hash.
-GROUP_LABEL = "label.letters_group"
-
 LETTER_BYTES_MAX = BATCH_BYTES_MAX + 64 * KIB  # the largest batch, plus space for the headers and a copy of the key
 LARGE_LETTER_BYTES_MAX = LARGE_BATCH_BYTES_MAX + 64 * KIB  # the same for a topic that accepts larger batches
 ERROR_CHARACTERS_MAX = 1_000
@@ -54,18 +50,7 @@ _OMISSION = "\n  […]\n".encode()
 _KEY_COPY_BYTES_MAX = 32 * KIB  # the longest key that a wrapped or omitted letter repeats
 _HEADER_OVERHEAD_MAX = 10  # two varint lengths
 _ORIGIN_BYTES_MAX = TOPIC_NAME_MAX + 42  # with two numbers and their separators
-_TOPIC_PREFIX_CHARACTERS = 160
-_GROUP_SLUG_CHARACTERS = 48
-_DIGEST_CHARACTERS = 32
-_GUESSED_DOTS_MAX = 5
-_GROUP_NAME_MAX = 249
-_LEGAL_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{TOPIC_NAME_MAX}}}")
-_NOT_IN_SLUG = re.compile(r"[^A-Za-z0-9_-]")
-_PLAIN_INFIX = re.compile(r"\.(dead|retry)(?=\.)")
-_HASHED = re.compile(rf"(.+)\.(dead|retry)-([^.]*)-[0-9a-f]{{{_DIGEST_CHARACTERS}}}")
-_ANY_INFIX = re.compile(r"\.(dead|retry)[.-]")
 
-assert _TOPIC_PREFIX_CHARACTERS + len(".retry--") + _GROUP_SLUG_CHARACTERS + _DIGEST_CHARACTERS <= TOPIC_NAME_MAX
 assert (
     _KEY_COPY_BYTES_MAX + 4 * ERROR_CHARACTERS_MAX + TRACEBACK_BYTES_MAX + 4 * KIB < LETTER_BYTES_MAX - BATCH_BYTES_MAX
 )
@@ -86,110 +71,7 @@ class StoredRecord(NamedTuple):
     position: int
 
 
-# -- topics -----------------------------------------------------------------------------------------------------------
-
-
-def dead_topic(topic: str, group: str) -> str:
-    """Return the name of a consumer group's dead-letter topic.
-
-    The name is ``TOPIC.dead.GROUP`` if that is a legal topic name, and ``TOPIC.dead-GROUP-HASH`` otherwise, with both
-    parts shortened and illegal characters replaced.
-    """
-    return _derived_name(topic, "dead", group)
-
-
-def bookkeeper(group: str) -> str:
-    """Return the consumer group whose committed offsets record which of a group's dead letters are resolved."""
-    name = f"{group}.replay"
-    if len(name) <= _GROUP_NAME_MAX:
-        return name
-    return f"{group[:200]}-{sha256(group.encode()).hexdigest()[:32]}.replay"
-
-
-def continues_bookkeeping(group: str, topic: str, slice_: int) -> bool:
-    """Return whether a cursor only has further ranges of a bookkeeper's first one, and so is no position of its own."""
-    return slice_ > 0 and group.endswith(".replay") and holds_letters(topic)
-
-
-def retry_topic(topic: str, group: str) -> str:
-    """Return the name of a consumer group's retry topic, built in the same way as ``dead_topic``."""
-    return _derived_name(topic, "retry", group)
-
-
-def name_prefix(topic: str) -> str:
-    """Return the text with which the names of all dead-letter and retry topics of a topic start."""
-    return _ANY_INFIX.split(f"{topic[:_TOPIC_PREFIX_CHARACTERS]}.", 1)[0].removesuffix(".")
-
-
-def holds_letters(name: str) -> bool:
-    """Return whether ``name`` has the form of a dead-letter or retry topic."""
-    return _ANY_INFIX.search(name) is not None
-
-
-def owners_of(name: str, topics: Iterable[str], groups: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Yield the pairs of topic and consumer group whose dead-letter or retry topic has this name.
-
-    A hashed name does not always spell them out, so the given ``topics`` and ``groups`` are tried too.
-    """
-    for infix in _PLAIN_INFIX.finditer(name):
-        yield name[: infix.start()], name[infix.end() + 1 :]
-    hashed = _HASHED.fullmatch(name)
-    if hashed is not None:
-        prefix, kind, slug = hashed.groups()
-        alike = [group for group in groups if _NOT_IN_SLUG.sub("_", group[:_GROUP_SLUG_CHARACTERS]) == slug]
-        for topic in {prefix, *[topic for topic in topics if topic.startswith(prefix)]}:
-            yield from [(topic, group) for group in {slug, *alike} if _derived_name(topic, kind, group) == name]
-
-
-def hashed_source(name: str) -> str:
-    """Return the start of a hashed name, which is its source unless that was shortened, or "" for another name."""
-    hashed = _HASHED.fullmatch(name)
-    return "" if hashed is None else hashed[1]
-
-
-def group_label(name: str, group: str) -> dict[str, str]:
-    """Return the setting that names the consumer group of its retry or dead-letter topic, unless the name does."""
-    hashed = _HASHED.fullmatch(name)
-    return {} if hashed is None or hashed[3] == group or _PLAIN_INFIX.search(name) else {GROUP_LABEL: group}
-
-
-def source_for_group(name: str, group: str, topics: Iterable[str]) -> str:
-    """Return the topic for which a hashed name belongs to this consumer group, or "" if it does not belong to it.
-
-    ``topics`` are searched only if the name may have shortened the topic.
-    """
-    hashed = _HASHED.fullmatch(name)
-    if hashed is None:
-        return ""
-    prefix, kind, _ = hashed.groups()
-    longer = [one for one in topics if one.startswith(prefix)] if len(prefix) == _TOPIC_PREFIX_CHARACTERS else []
-    return next((topic for topic in (prefix, *longer) if _derived_name(topic, kind, group) == name), "")
-
-
-def likely_groups(name: str, prefixes: Iterable[str]) -> Iterator[str]:
-    """Yield consumer groups that start with one of the prefixes, and that a hashed name may stand for.
-
-    The name has "_" for each dot of the group, so both are tried. A group that the name has shortened is not found.
-    """
-    hashed = _HASHED.fullmatch(name)
-    if hashed is None:
-        return
-    slug = hashed[3]
-    for prefix in prefixes:
-        if slug.startswith(_NOT_IN_SLUG.sub("_", prefix)):
-            first, *others = slug[len(prefix) :].split("_", _GUESSED_DOTS_MAX)
-            for separators in product("._", repeat=len(others)):
-                yield prefix + first + "".join(map(str.__add__, separators, others))
-
-
-def source_of(name: str, topics: Container[str]) -> str | None:
-    """Return the topic whose letters a new topic ``name`` would hold: the longest of ``topics`` that fits the name.
-
-    The result is "" if none fits. It is None for a name that is not of the form ``TOPIC.dead.GROUP`` or
-    ``TOPIC.retry.GROUP``; a hashed name can belong to only one topic anyway.
-    """
-    sources = [name[: infix.start()] for infix in _PLAIN_INFIX.finditer(name)]
-    return next((one for one in reversed(sources) if one in topics), "") if sources else None
+# -- limits -----------------------------------------------------------------------------------------------------------
 
 
 def limit_for(batch_bytes: int) -> int:
@@ -206,16 +88,6 @@ def letter_bytes_max(source: str, batch_bytes: int) -> int:
     """
     usual_max = LETTER_BYTES_MAX if holds_letters(source) else BATCH_BYTES_MAX
     return LETTER_BYTES_MAX if batch_bytes <= usual_max else LARGE_LETTER_BYTES_MAX
-
-
-def _derived_name(topic: str, kind: str, group: str) -> str:
-    plain = f"{topic}.{kind}.{group}"
-    if _LEGAL_NAME.fullmatch(plain):
-        return plain
-    digest = sha256(f"{topic}/{group}".encode(errors="surrogatepass")).hexdigest()[:_DIGEST_CHARACTERS]
-    slug = _NOT_IN_SLUG.sub("_", group[:_GROUP_SLUG_CHARACTERS])
-    # Every plain name contains ".dead." or ".retry.". Hashed names never do, so the two forms cannot collide.
-    return _PLAIN_INFIX.sub(r"_\1", f"{topic[:_TOPIC_PREFIX_CHARACTERS]}.{kind}-{slug}-{digest}")
 
 
 # -- records ----------------------------------------------------------------------------------------------------------

@@ -6,12 +6,9 @@ the job's ID as its key. It is thus a queue of its own, which takes turns with t
 
 from __future__ import annotations
 
-from hashlib import sha256
-
 from corgi.base import dead_letters
 from corgi.base.job_headers import EXPIRES_AT, PRIORITY
 from corgi.base.job_results import IDENTITY
-from corgi.base.limits import TOPIC_NAME_MAX
 from corgi.base.origin_headers import DEDUP_ID
 from corgi.base.records import RecordFields
 
@@ -22,7 +19,7 @@ RUNNING = "corgi-running"  # present if a worker had the job, and may still run 
 DUE = "corgi-due"  # of a delayed job: milliseconds since 1970, as decimal text
 BULK = "corgi-bulk"  # present if the job was cancelled together with all others of its name
 
-# A topic with the `default_topic` name gets the notices of the queue in this label, unless that has an ended_topic.
+# A queue's `default_ended_topic` gets its notices if this label names the queue, and that has no ended_topic.
 SOURCE_LABEL = "label.notices_of"
 
 CANCELLED = "cancelled"
@@ -31,16 +28,6 @@ EXPIRED = "expired"
 
 # In a copy, these headers would apply to the notice.
 _DROPPED = frozenset((REASON, JOB, TOPIC_ID, RUNNING, DUE, BULK, PRIORITY, EXPIRES_AT, DEDUP_ID, *IDENTITY))
-_DIGEST_CHARACTERS = 32
-
-
-def default_topic(topic: str) -> str:
-    """Return the usual topic for the end notices of ``PREFIX.QUEUE``: ``PREFIX-ended.QUEUE``."""
-    name = topic.replace(".", "-ended.", 1) if "." in topic else f"{topic}-ended"
-    if len(name) <= TOPIC_NAME_MAX:
-        return name
-    digest = sha256(topic.encode()).hexdigest()[:_DIGEST_CHARACTERS]
-    return name[: TOPIC_NAME_MAX - _DIGEST_CHARACTERS] + digest
 
 
 def notice_of(

@@ -13,10 +13,9 @@ from typing import Literal, NamedTuple
 
 from corgi.base.job_headers import EXPIRES_AT, RETRY_CHECK, RETRY_FOR
 from corgi.base.limits import KIB
+from corgi.base.part_names import batches_name, is_batches_name, results_name
 from corgi.base.records import Header
 
-RESULTS_SUFFIX = ".results"
-BATCHES_SUFFIX = ".batches"
 SOURCE_LABEL = "label.corgi.results_of"  # on a companion topic: the name of the topic with the jobs
 GROUP_DEFAULT = "workers"
 
@@ -66,18 +65,18 @@ class Ending(NamedTuple):
 
 def results_topic(name: str, config: Mapping[str, str]) -> str:
     """Return the name of the topic that stores the results of this topic's jobs."""
-    return (source_of(name, config) or name) + RESULTS_SUFFIX
+    return results_name(source_of(name, config) or name)
 
 
 def source_of(name: str, config: Mapping[str, str]) -> str:
     """Return the topic whose companion this topic is, or ""."""
     source = config.get(SOURCE_LABEL, "")
-    return source if name in (source + RESULTS_SUFFIX, source + BATCHES_SUFFIX) else ""
+    return source if name in (results_name(source), batches_name(source)) else ""
 
 
 def holds_batches(name: str, results_group: str) -> bool:
     """Return whether workers take batches from a topic. Unlike its label, these two cannot be changed."""
-    return bool(results_group) and name.endswith(BATCHES_SUFFIX)
+    return bool(results_group) and is_batches_name(name)
 
 
 def token_of(headers: Iterable[Header]) -> bytes | None:

@@ -15,8 +15,8 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from corgi.base.dead_letters import dead_topic, holds_letters, owners_of
 from corgi.base.offset_ranges import Range, Ranges, committed, difference
+from corgi.base.part_names import dead_topic, holds_letters, owners_of
 from corgi.base.partitioners import partition_of
 from corgi.base.records import RecordFields
 from corgi.base.topic_settings import ParsedSettings

@@ -235,10 +235,13 @@ def status(*, lenient: Switch = False, cluster: ClusterOption = None, output: Ou
 
     from corgi.cli.mirror_status import print_frozen, print_status
     from corgi.client.admin.mirrors import frozen_topics
+    from corgi.mirror.omitted_parts import with_part_notes
+    from corgi.mirror.target import Target
 
     async def work() -> tuple[list[MirroredTopic], dict[str, str]]:
         async with connected(cluster) as mq:
-            return await mq.mirrors(), {info.name: info.settings.freeze for info in await frozen_topics(mq._shell)}
+            topics = with_part_notes(await mq.mirrors(), await Target(mq._shell).topics())
+            return topics, {info.name: info.settings.freeze for info in await frozen_topics(mq._shell)}
 
     topics, frozen = run(work())
     if output == "json":
@@ -274,7 +277,7 @@ def promote(
 
     Example: corgi mirror promote --topics 'orders.*'
 
-    JSON: {"topics", "missing": [{"topic", "partition", "first", "end"}], "frozen", "problems", "warnings"}
+    JSON: {"topics", "missing": [{"topic", "partition", "first", "end"}], "frozen", "problems", "warnings", "notes"}
 
     Parameters
     ----------
@@ -332,11 +335,13 @@ def promote(
     done = run(work(), until_terminated=True)  # so that SIGTERM undoes the freeze too
     if output == "json":
         missing = [one._asdict() for one in done.missing]
-        findings = {"problems": done.problems, "warnings": done.warnings}
+        findings = {"problems": done.problems, "warnings": done.warnings, "notes": done.notes}
         print_json({"topics": done.topics, "missing": missing, "frozen": done.frozen, **findings})
     else:
         for text in (*done.problems, *done.warnings):
             say(one_line(f"warning: {text}"))
+        for text in done.notes:
+            say(one_line(f"note: {text}"))
         if done.missing:
             rows = [(one.topic, one.partition, one.first, one.end - 1) for one in done.missing]
             print_table(("topic", ">partition", ">first", ">last"), rows, title="Offsets that were not copied")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.dead_letters import dead_topic
 from corgi.base.ids import GroupId, NodeId, TopicId
+from corgi.base.part_names import dead_topic
 from corgi.broker.queues.shares.sessions import Acknowledgements, RequestedPartition, SharePart
 from corgi.kafka.api import AnyCall
 from corgi.kafka.codec import Body, Int8, Int32, Int64, Uuid

@@ -59,10 +59,11 @@ class TopicPass(NamedTuple):
 
 
 class ObservedSource:
-    """A source that remembers which consumer groups it has returned offsets for, by topic."""
+    """A source that remembers which consumer groups it has returned selected offsets for, by topic."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Source, selection: Selection) -> None:
         self._source = source
+        self._selection = selection
         self.readers: dict[str, set[str]] = {}
 
     def __getattr__(self, name: str) -> object:
@@ -73,8 +74,9 @@ class ObservedSource:
 
     async def cursors(self, group: str, *, stable: bool) -> list[tuple[Place, CopiedCursor]]:
         found = await self._source.cursors(group, stable=stable)
-        for (topic, _), _ in found:
-            self.readers.setdefault(topic, set()).add(group)
+        for topic in {topic for (topic, _), _ in found}:
+            if self._selection.has_offsets(group, topic):
+                self.readers.setdefault(topic, set()).add(group)
         return found
 
 

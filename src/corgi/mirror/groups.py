@@ -71,9 +71,10 @@ async def copy_offsets(
     offsets of partitions in which a consumer group has none. Raises CorgiError if a cluster cannot be read.
     """
     listed = await source.groups()
-    names = [name for name in listed.with_offsets if selection.has_group(name)]
+    topic_names = [info.name for info in topics]
+    names = selection.groups_with_offsets(listed.with_offsets, topic_names)
     result = GroupPass(set(), set(), [name for name in listed.others if selection.has_group(name)], {})
-    unlisted = sorted(set(filter(selection.has_group, await target.groups())).difference(names))
+    unlisted = sorted(set(selection.groups_with_offsets(await target.groups(), topic_names)).difference(names))
     if not (names or unlisted or final):
         return result
     partitions = [(info, p) for info in topics for p in range(len(info.groups))]
@@ -87,7 +88,7 @@ async def copy_offsets(
         if (failure := await _delete(target, topics, present, deleted)) is not None:
             return result._replace(failure=failure)
     pending = [
-        (topic, copy, wanted.get((topic.name, p), ()))
+        (topic, copy, [one for one in wanted.get((topic.name, p), ()) if selection.has_offsets(one.group, topic.name)])
         for topic, p in partitions
         if (copy := present.get((topic.topic, p))) is not None and not copy.stopped
     ]
@@ -122,7 +123,7 @@ async def removed_offsets(
     source: Source, target: Target, topics: Sequence[TopicInfo], selection: Selection, groups: Iterable[str]
 ) -> dict[str, list[Place]]:
     """Return where each of the target's ``groups`` has a copied offset that the source no longer has."""
-    names = [name for name in groups if selection.has_group(name)]
+    names = selection.groups_with_offsets(groups, [info.name for info in topics])
     if not names:
         return {}
     present = await target.describe([(info, p) for info in topics for p in range(len(info.groups))], names)

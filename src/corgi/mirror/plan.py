@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
 from corgi.base import mirrors
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import BATCHES_SUFFIX, RESULTS_SUFFIX, source_of
 from corgi.base.mirrors import EVERYTHING
+from corgi.base.part_names import holds_letters, is_bookkeeper, tracked_group
+from corgi.base.queue_parts import TREATMENTS, parts_of_topic
 from corgi.base.topic_names import check_topic_name
 from corgi.mirror.source import Settings, SourceTopic
 from corgi.state.settings import check_compatible, check_partition_count
@@ -32,6 +33,25 @@ class Selection:
 
     def has_group(self, name: str) -> bool:
         return re.fullmatch(self.groups, name, re.DOTALL) is not None
+
+    def has_offsets(self, group: str, topic: str) -> bool:
+        """Return whether a consumer group's committed offsets in a topic are selected.
+
+        Those of a selected group's bookkeeper are, or its resolved dead letters would return. In other topics, a
+        consumer group with such a name is an application's own.
+        """
+        return self.has_group(group) or (holds_letters(topic) and self._has_bookkeeper(group))
+
+    def groups_with_offsets(self, groups: Iterable[str], topics: Iterable[str]) -> list[str]:
+        """Return the consumer groups for which ``has_offsets`` holds in any of the topics."""
+        letters = next(filter(holds_letters, topics), "")
+        return [group for group in groups if self.has_offsets(group, letters)]
+
+    def _has_bookkeeper(self, name: str) -> bool:
+        if not is_bookkeeper(name) or not self.has_group(tracked_group(name)):
+            return False
+        _, exclude = mirrors.split_selection(self.groups)
+        return Selection(groups=mirrors.join_selection(EVERYTHING, exclude)).has_group(name)
 
     @classmethod
     def of(cls, settings: Mapping[str, str]) -> Selection:
@@ -98,10 +118,9 @@ def plan_topic(source: SourceTopic, target: TopicInfo | None, settings: Settings
 
 
 def companions(info: TopicInfo) -> list[str]:
-    """Return the topics that store the results and batches of a topic's jobs."""
-    if not info.settings.results_group or source_of(info.name, info.config):
-        return []
-    return [info.name + RESULTS_SUFFIX, info.name + BATCHES_SUFFIX]
+    """Return the parts without which a topic's jobs cannot run: their results and batches."""
+    parts = parts_of_topic(info.name, info.config)
+    return [part.name for part in parts if TREATMENTS[part.role].promotion == "refuses"]
 
 
 def relation(source: SourceTopic, target: TopicInfo) -> tuple[Action, str]:

@@ -43,6 +43,7 @@ from corgi.mirror.freezing import TO_BE_FROZEN, Freezing, await_promises, freeze
 from corgi.mirror.groups import read_offsets
 from corgi.mirror.job_promotion import JobPromotion, unverified_jobs
 from corgi.mirror.matching import DELETED, Matcher, Matching
+from corgi.mirror.omitted_parts import promotion_notes
 from corgi.mirror.plan import Selection, companions
 from corgi.mirror.remedies import NOT_READY, is_refused_login, remedy
 from corgi.mirror.source import Bounds, Place, Position, Settings, Source
@@ -84,7 +85,7 @@ class Missing(NamedTuple):
 class Promotion:
     """The result of a promotion. Only a forced one has ``problems``, and ``missing`` unless the source grew late.
 
-    ``frozen`` has the topics that are frozen in the source.
+    ``frozen`` has the topics that are frozen in the source. ``notes`` names the parts of queues that are left behind.
     """
 
     topics: list[str]
@@ -92,6 +93,7 @@ class Promotion:
     frozen: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
 
 
 class Waits(NamedTuple):
@@ -210,6 +212,7 @@ class _Promoter:
         self._only_if_lost = only_if_lost  # a source that is running is not frozen
         self.messages = FinalMessages(target, topics, waits.catch_up_s, result.problems)
         self._matching = Matching()
+        self._listed: Collection[str] | None = None  # the source's topics, if it was reached
         self._begun: set[str] = set()  # the topics that may have been promoted
         self._confirmed_before: set[str] = set()  # the topics without early progress before a planned promotion
         self._target = target
@@ -242,6 +245,7 @@ class _Promoter:
         early = early_topics(copies)
         left = [present[name] for name in sorted(self._matching.left) if name in present]
         about_others = await others_warning(self._target, left) if result.problems else []
+        result.notes += await promotion_notes(self._target, self._topics, result.topics, self._listed)
         for info in in_opening_order(self._topics, copies):
             changes = self._last_changes(present.get(info.name, info))
             if is_recorded and handover.source_history(info.config):
@@ -305,6 +309,7 @@ class _Promoter:
         problems = self._result.problems
         matcher = Matcher(self._target, self._is_selected, self._is_wanted, problems)
         self._matching = await matcher.match(source, self._topics, self._result.topics)
+        self._listed = list(self._matching.partition_counts)
         self.source_is_running()
         await self._check_companions()
         if self._force:
@@ -393,6 +398,7 @@ class _Promoter:
         result.warnings += findings.warnings
         if frozen := self._freezing.frozen:
             after = await source.topics()
+            self._listed = list(after)  # a job can have become the first dead letter meanwhile
             counts = self._matching.partition_counts
             changed = [name for name, one in after.items() if len(one.leaders) != counts.get(name)]
             late = [name for name in sorted(changed) if self._is_wanted(name)]
@@ -476,9 +482,15 @@ class _Promoter:
 
     async def _committed(self, source: Source) -> set[tuple[Place, CopiedCursor]]:
         listed = (await source.groups()).with_offsets
-        names = [name for name in listed if any(one.has_group(name) for one in self._selections)]
-        found, topics = (await read_offsets(source, names))[0], set(self._result.topics)
-        return {(place, cursor) for place, cursors in found.items() if place[0] in topics for cursor in cursors}
+        topics = set(self._result.topics)
+        names = {name for one in self._selections for name in one.groups_with_offsets(listed, topics)}
+        found, _ = await read_offsets(source, sorted(names))
+        return {
+            (place, cursor)
+            for place, cursors in found.items()
+            for cursor in cursors
+            if place[0] in topics and any(one.has_offsets(cursor.group, place[0]) for one in self._selections)
+        }
 
     async def _copy_last_changes(self, source: Source, jobs: JobPromotion | None, frozen: Collection[str]) -> None:
         """Copy the log starts, settings, job state and committed offsets, which a mirror follows with a delay."""

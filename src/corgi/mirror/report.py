@@ -63,9 +63,10 @@ async def survey(source: Source, plans: list[TopicPlan], selection: Selection) -
     try:
         listed = await source.groups()
         report.groups_not_copied.extend(filter(selection.has_group, listed.others))
-        cursors, unreadable = await read_offsets(source, list(filter(selection.has_group, listed.with_offsets)))
+        cursors, unreadable = await read_offsets(source, selection.groups_with_offsets(listed.with_offsets, copied))
         report.warnings.extend(unreadable.values())
-        report.groups.extend(sorted({one.group for place, its in cursors.items() if place[0] in copied for one in its}))
+        readers = {(one.group, topic) for (topic, _), its in cursors.items() if topic in copied for one in its}
+        report.groups.extend(sorted({group for group, topic in readers if selection.has_offsets(group, topic)}))
     except CorgiError as error:
         report.warnings.append(f"the consumer groups cannot be read: {error.message}")
     try:

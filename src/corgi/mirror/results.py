@@ -18,8 +18,8 @@ import asyncio
 from collections.abc import Callable, Container, Mapping, Sequence
 from math import inf
 
-from corgi.base.dead_letters import holds_letters
 from corgi.base.levels import EARLY_PROGRESS
+from corgi.base.part_names import holds_letters
 from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.denied_topics import read_apart_if_denied
 from corgi.mirror.pace import monotonic

@@ -24,6 +24,7 @@ from corgi.mirror.freezing import REFUSALS, complete_handovers
 from corgi.mirror.group_labels import GroupLabels
 from corgi.mirror.groups import copy_offsets
 from corgi.mirror.jobs import JobCopier, Selected
+from corgi.mirror.omitted_parts import unselected_parts
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import Partition
 from corgi.mirror.plan import Selection, TopicPlan, companions, plan_topic
@@ -208,6 +209,7 @@ class Mirror:
         if any([await self._carry_out(plan) for plan in plans]):
             plans = await self.plan()
         self._warn_of_dropped(plans)
+        self._warn_of_omitted_parts(plans)
         hidden = await hidden_topics(
             self._source, self._listed, self._present, self._selection.has_topic, self._target.level
         )
@@ -241,6 +243,13 @@ class Mirror:
             if plan.action in ("create", "follow"):
                 for setting in plan.settings.dropped:
                     self._warn(f"a setting is not copied: {setting}", inf)
+
+    def _warn_of_omitted_parts(self, plans: list[TopicPlan]) -> None:
+        if self._jobs is None or self._selection.topics == mirrors.EVERYTHING:
+            return
+        copies = [plan.target for plan in plans if plan.action == "follow" and plan.target is not None]
+        for note in unselected_parts(copies, self._listed, self._present, self._selection):
+            self._warn(note, inf)
 
     def _uncopied(self, plans: list[TopicPlan], following: Collection[str]) -> list[str]:
         """Return the selected topics that may have results, and lack a copy or partitions, or are stopped."""
@@ -366,7 +375,7 @@ class Mirror:
     async def _follow_groups(self) -> None:
         while True:
             began = monotonic()
-            source = ObservedSource(self._source)
+            source = ObservedSource(self._source, self._selection)
             topics = [info for _, info in self._selected.following]
             try:
                 result = await copy_offsets(

@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from corgi.base import levels
-from corgi.base.dead_letters import holds_letters
 from corgi.base.errors import CorgiError
 from corgi.base.limits import TRANSACTION_IDLE_S
+from corgi.base.part_names import holds_letters
 from corgi.base.setting_values import UNLIMITED
 from corgi.base.topic_settings import ParsedSettings
 from corgi.state.settings import check_settings

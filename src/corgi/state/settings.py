@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from corgi.base import levels, mirrors
-from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX, LETTER_BYTES_MAX, holds_letters
+from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX, LETTER_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.filters import FILTERS_MAX, filter_labels, parse_filter
 from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX, PARTITIONS_MAX
+from corgi.base.part_names import holds_letters
 from corgi.base.setting_values import UNLIMITED, integer
 from corgi.base.topic_settings import LABEL, NO_LIMITS, PUBLIC, TABLE, ParsedSettings
 

@@ -9,6 +9,7 @@ import pytest
 from tests.broker.queues.share_cluster import Member, ShareCluster
 
 from corgi.base import dead_letters as d
+from corgi.base import part_names
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, MIB
@@ -36,7 +37,7 @@ def reject_all(world: ShareCluster, group: str = "app") -> list[Record]:
     assert member.taken() == ""
     assert world.left(group) == []
     member.ask(fetch=False, epoch=-1)
-    return world.stored_records(d.dead_topic("inbox", group))
+    return world.stored_records(part_names.dead_topic("inbox", group))
 
 
 def publish(world: ShareCluster, value: bytes, codec: str = "none") -> None:

@@ -15,10 +15,10 @@ from corgi.auth.roles import expand
 from corgi.auth.security import Security, User
 from corgi.base import directory as limits
 from corgi.base.certificate_times import CertificateTimes
-from corgi.base.dead_letters import dead_topic
 from corgi.base.directory import EMPTY, Edit
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
+from corgi.base.part_names import dead_topic
 from corgi.base.trace_records import FailedAttempt
 from corgi.broker.access.attempts import FAILURE_S, FAILURES_FREE, Attempts
 from corgi.server.config import check

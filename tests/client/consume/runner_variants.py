@@ -12,7 +12,7 @@ from typing import Any
 import sqlalchemy as sa
 
 import corgi
-from corgi.base.dead_letters import dead_topic
+from corgi.base.part_names import dead_topic
 from corgi.base.partitioners import partition_of
 from corgi.client.consume.store import HandlerFailedError, LocalUnit
 from corgi.contrib.sqlalchemy import Database

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import corgi
-from corgi.base import dead_letters
+from corgi.base import dead_letters, part_names
 from corgi.base.dead_letters import TRACEBACK_BYTES_MAX, Origin, bounded_traceback
 from corgi.client.consume.leases.receipts import parse_receipt
 from corgi.client.consume.retry_policy import reason_text
@@ -39,7 +39,7 @@ def raised(function: Any, *arguments: object) -> BaseException:
 
 async def letters_of(mq: corgi.Corgi, topic: str, count: int = 1) -> list[corgi.DeadLetter]:
     async def enough() -> list[corgi.DeadLetter]:
-        if dead_letters.dead_topic(topic, "g") not in {one.name for one in await mq.topics.list()}:
+        if part_names.dead_topic(topic, "g") not in {one.name for one in await mq.topics.list()}:
             return []
         found = [letter async for letter in mq.dead_letters(topic, group="g").unresolved()]
         return found if len(found) == count else []

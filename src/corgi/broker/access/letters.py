@@ -15,6 +15,7 @@ from heapq import nlargest
 
 from corgi.auth.access import Access, Consumer, Kind, Operation
 from corgi.base import dead_letters as d
+from corgi.base import part_names
 from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
@@ -44,13 +45,13 @@ class LetterTopics:
     def source_of(self, name: str) -> str | None:
         """Return the recorded source of a topic or, if it does not exist, the one that its creation would record."""
         topics = self._host.meta.topics.by_name
-        return topics[name].source if name in topics else d.source_of(name, topics) or None
+        return topics[name].source if name in topics else part_names.source_of_letters(name, topics) or None
 
     def learn(self, name: str, group: str | None) -> None:
         """Remember the consumer group of a hashed name, if the hash confirms it. This grants nothing."""
         if not group or name in self._consumers:
             return
-        if source := d.source_for_group(name, group, self._host.meta.topics.by_name):
+        if source := part_names.source_for_group(name, group, self._host.meta.topics.by_name):
             if len(self._consumers) >= CONSUMERS_MAX:
                 self._consumers.clear()
             self._consumers[name] = Consumer(source, group)
@@ -58,9 +59,9 @@ class LetterTopics:
     def stored_consumer(self, name: str) -> Consumer | None:
         """Return the consumer of a topic with a hashed name, if this node can find it."""
         if (topic := self._host.meta.topics.get(name)) is not None:
-            self.learn(name, topic.config.get(d.GROUP_LABEL))
+            self.learn(name, topic.config.get(part_names.GROUP_LABEL))
         if name not in self._consumers:
-            for _, group in d.owners_of(name, (), self._groups_with_cursors(d.hashed_source(name))):
+            for _, group in part_names.owners_of(name, (), self._groups_with_cursors(part_names.hashed_source(name))):
                 self.learn(name, group)
         return self._consumers.get(name)
 
@@ -78,9 +79,9 @@ class LetterTopics:
 
     def is_usual(self, message: CreateTopic | AlterTopic, consumer: Consumer) -> bool:
         """Return whether the request is one that the SDK makes in order to store a letter."""
-        beside = (consumer.topic, d.retry_topic(*consumer))  # a letter may come from either
+        beside = (consumer.topic, part_names.retry_topic(*consumer))  # a letter may come from either
         config = dict(message.config)
-        if config.pop(d.GROUP_LABEL, consumer.group) != consumer.group:
+        if config.pop(part_names.GROUP_LABEL, consumer.group) != consumer.group:
             return False
         if config.pop("max_batch_bytes", str(BATCH_BYTES_MAX)) not in _SIZES:
             return False
@@ -94,7 +95,7 @@ class LetterTopics:
         consumer = None if name in self._host.meta.topics.by_name else access.consumer_of(users, name)
         if consumer is None or access.names_group(users, consumer.group):
             return True
-        now, prefix = self._host.clock.now(), d.name_prefix(consumer.topic)
+        now, prefix = self._host.clock.now(), part_names.name_prefix(consumer.topic)
         self._reserved = {one: until for one, until in self._reserved.items() if until > now}
         others = {one for one in (*self._existing(), *self._reserved) if one != name and one.startswith(prefix)}
         if len(others) >= LETTER_TOPICS_MAX and _counted(access, users, consumer.topic, others) >= LETTER_TOPICS_MAX:
@@ -120,7 +121,7 @@ class LetterTopics:
     def _existing(self) -> list[str]:
         topics = self._host.meta.topics
         if self._names[0] != topics.end:
-            self._names = topics.end, list(filter(d.holds_letters, topics.by_name))
+            self._names = topics.end, list(filter(part_names.holds_letters, topics.by_name))
         return self._names[1]
 
 

@@ -18,8 +18,8 @@ from collections.abc import Iterator
 import msgspec
 
 from corgi.base import levels
-from corgi.base.dead_letters import holds_letters
 from corgi.base.ids import GroupId, TopicId
+from corgi.base.part_names import holds_letters
 from corgi.broker.consumers.records import (
     StoredClassic,
     StoredGroup,

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from corgi.base.dead_letters import continues_bookkeeping
 from corgi.base.ids import Offset, TopicId
 from corgi.base.offset_ranges import count_from
+from corgi.base.part_names import continues_bookkeeping
 from corgi.broker.service.host import PaxosGroup
 from corgi.state.index import PartitionLog
 from corgi.state.transaction_rules import control_batch

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable
 from functools import cached_property
 from typing import NamedTuple, TypeVar
 
-from corgi.base.dead_letters import holds_letters
 from corgi.base.directory import TokenRecord
 from corgi.base.filters import filter_labels
 from corgi.base.ids import FIRST_USER_TOPIC, TopicId
 from corgi.base.letter_topics import slices_in_use
+from corgi.base.part_names import holds_letters
 from corgi.base.topic_settings import LABEL
 from corgi.broker.consumers.classic.group import JOINED_PERCENT, ClassicGroup
 from corgi.broker.consumers.group import ConsumerGroup

@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from corgi.base.dead_letters import bookkeeper
 from corgi.base.ids import FIRST_USER_TOPIC, Offset, TopicId
 from corgi.base.letter_topics import LetterTopic, letter_topics, slices_in_use, unresolved
+from corgi.base.part_names import bookkeeper
 from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers

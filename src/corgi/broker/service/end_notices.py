@@ -15,10 +15,11 @@ from itertools import chain, islice, starmap
 from corgi.base import dead_letters, job_results, levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.compression import PORTABLE_CODEC
-from corgi.base.end_notices import CANCELLED, SOURCE_LABEL, default_topic, notice_of
+from corgi.base.end_notices import CANCELLED, SOURCE_LABEL, notice_of
 from corgi.base.errors import BY_NUMBER, DISK_FULL, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
+from corgi.base.part_names import default_ended_topic
 from corgi.base.records import RecordFields
 from corgi.broker.service.batch_cache import FEW_RECORDS, BatchCache
 from corgi.broker.service.fence import Unfenced
@@ -51,7 +52,7 @@ def notice_topic_of(meta: Catalog, topic: TopicId) -> Topic | None:
     if source.settings.ended_topic:
         target = meta.topics.get(source.settings.ended_topic)
         return None if target is source else target
-    target = meta.topics.get(default_topic(source.name))
+    target = meta.topics.get(default_ended_topic(source.name))
     if target is None or meta.level < levels.NOTICE_LABELS or target.config.get(SOURCE_LABEL) != source.name:
         return None
     return target

@@ -12,9 +12,9 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from corgi.base import levels, partitioners
-from corgi.base.dead_letters import holds_letters, source_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, TopicId
+from corgi.base.part_names import holds_letters, source_of_letters
 from corgi.base.partitioners import KeyedPartitions
 from corgi.base.ports import ClientSession, Message
 from corgi.base.setting_values import UNLIMITED
@@ -161,7 +161,7 @@ class PartitionRouter(Service):
 
     def _holds_letters(self, topic: TopicId) -> bool:
         found = self.topics.by_id.get(topic)
-        return found is not None and bool(source_of(found.name, self.topics.by_name))
+        return found is not None and bool(source_of_letters(found.name, self.topics.by_name))
 
     def _find(self, topic: TopicId, partition: int) -> PartitionRoute:
         if topic < FIRST_USER_TOPIC:

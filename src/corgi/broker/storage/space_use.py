@@ -18,7 +18,8 @@ from corgi.base.command import Buffer, CommandKind, decode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, DELAY, FIRST_USER_TOPIC, TRANSACTIONS, TopicId
 from corgi.base.job_headers import FOLLOWS, RETRY_OF
-from corgi.base.job_results import RESULTS_SUFFIX, source_of
+from corgi.base.job_results import source_of
+from corgi.base.part_names import is_results_name
 from corgi.base.records import iter_batch
 from corgi.state.catalog import Catalog
 from corgi.state.mirrored import holds_batches
@@ -91,4 +92,4 @@ def _may_hold_results(topic: TopicId, meta: Catalog) -> bool:
     found = meta.topics.by_id.get(topic)
     if found is None:
         return True
-    return bool(source_of(found.name, found.config)) and found.name.endswith(RESULTS_SUFFIX)
+    return bool(source_of(found.name, found.config)) and is_results_name(found.name)

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 
 from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.dead_letters import source_of
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, Offset, TopicId
-from corgi.base.job_results import RESULTS_SUFFIX, SOURCE_LABEL
+from corgi.base.job_results import SOURCE_LABEL
 from corgi.base.levels import Level
+from corgi.base.part_names import source_of_letters, source_of_results
 from corgi.base.topic_names import check_topic_name
 from corgi.base.topic_settings import ParsedSettings
 from corgi.base.wake import Wake
@@ -287,7 +287,7 @@ class Administration(Service):
         check_letter_limit(message.name, message.config)
         self._check_level(message.config)
         check_filters(message.config, message.config, self._host.meta.level)
-        if self._topics.get(message.name) is None and not source_of(message.name, self._topics.by_name):
+        if self._topics.get(message.name) is None and not source_of_letters(message.name, self._topics.by_name):
             self.check_memory()  # dead-letter and retry topics are exempt, because settling needs them
         if not -1 <= message.anchor <= ANCHOR_MAX:
             raise CorgiError(
@@ -350,7 +350,7 @@ class Administration(Service):
             groups = beside.groups
             first = beside.first
             guards.append(guard_topic_at(beside.name, beside.topic, beside.version))
-        source = source_of(name, self._topics.by_name) if self._host.meta.level >= levels.OWNERS else None
+        source = source_of_letters(name, self._topics.by_name) if self._host.meta.level >= levels.OWNERS else None
         inherited = defaults.keys() - message.config.keys()
         change = SettingsChange({}, config, message.config, message.kafka_texts, inherited)
         declaration = self._declaration(UNDECLARED, change)
@@ -365,7 +365,7 @@ class Administration(Service):
 
     def _is_derived(self, message: CreateTopic) -> bool:
         """Return whether a new topic is for letters, results or batches, whose partitions do not follow a key."""
-        return bool(source_of(message.name, self._topics.by_name)) or SOURCE_LABEL in message.config
+        return bool(source_of_letters(message.name, self._topics.by_name)) or SOURCE_LABEL in message.config
 
     def _placed(self, record: TopicRecord, *, balance: bool = True) -> TopicRecord:
         """Return the record with a Paxos group for each partition. Without ``balance``, they follow the anchor.
@@ -432,7 +432,7 @@ class Administration(Service):
         self._check_object_store(topic.config, config)
         check_letter_limit(topic.name, config)
         check_mirror_change(topic.name, topic.config, config)
-        jobs = self._topics.get(topic.name.removesuffix(RESULTS_SUFFIX)) or topic
+        jobs = self._topics.get(source_of_results(topic.name)) or topic
         if (topic.settings.queues or jobs.settings.results_group) and partitions != topic.partitions:
             what = f"{topic.name!r} must keep its {topic.partitions} partitions, or its queues or results would move"
             raise CorgiError("invalid-argument", what)

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.command import Buffer
-from corgi.base.dead_letters import GROUP_LABEL
 from corgi.base.end_notices import SOURCE_LABEL
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.filters import filter_labels
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, TopicId
+from corgi.base.part_names import GROUP_LABEL
 from corgi.broker.access.check import Check, Filtered, Narrowed
 from corgi.broker.access.entries import DETAIL_CHARACTERS_MAX, Entry, NameOf, detail, positions
 from corgi.wire import messages as m

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from corgi.base import dead_letters, job_results
+from corgi.base import dead_letters, job_results, part_names
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.ids import TopicId
 from corgi.base.records import iter_batch
@@ -54,8 +54,8 @@ def outcomes_of(
         return outcomes
     origins = {_origin(source.name, record, offset, message): offset for offset, message in messages.items()}
     names = {origin.topic for origin in origins}
-    dead = {dead_letters.dead_topic(name, record.key.group) for name in names}
-    retry = {dead_letters.retry_topic(name, record.key.group) for name in names}
+    dead = {part_names.dead_topic(name, record.key.group) for name in names}
+    retry = {part_names.retry_topic(name, record.key.group) for name in names}
     has_letters = isinstance(record.body, Settlement) and bool(record.body.why)
     for result in command_of(batch).results:
         target = topics.by_id.get(result.topic)
@@ -82,7 +82,7 @@ def outcomes_of(
 def _origin(topic: str, record: HistoryRecord, offset: int, message: DecodedRecord | None) -> dead_letters.Origin:
     """Return the location that a letter of this message names. For a copy in a retry topic, it is the original's."""
     named = None if message is None else _named_origin(dict(message.headers))
-    if named is not None and topic == dead_letters.retry_topic(named.topic, record.key.group):
+    if named is not None and topic == part_names.retry_topic(named.topic, record.key.group):
         return named
     return dead_letters.Origin(topic, record.key.partition, offset)
 

@@ -25,7 +25,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from corgi.base import dead_letters as letters
-from corgi.base import levels
+from corgi.base import levels, part_names
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import expiry_of
@@ -156,8 +156,8 @@ class DeadLetters:
         self._blocks = AtomicBlocks(shell, publisher)
         self._topic = topic_name(topic)
         self._group = group_name(group)
-        self._dead_topic = letters.dead_topic(topic, group)
-        self._bookkeeper = letters.bookkeeper(group)
+        self._dead_topic = part_names.dead_topic(topic, group)
+        self._bookkeeper = part_names.bookkeeper(group)
 
     @property
     def resolved(self) -> int:

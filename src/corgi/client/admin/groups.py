@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.base.dead_letters import continues_bookkeeping
 from corgi.base.errors import CorgiError
 from corgi.base.filters import FilterRules, StoredRules, filter_of, filters_in
 from corgi.base.ids import Offset, TopicId
 from corgi.base.offset_ranges import count_from
+from corgi.base.part_names import continues_bookkeeping
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
     Duration,

@@ -9,9 +9,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
-from corgi.base.end_notices import default_topic
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import TASK_NAME
+from corgi.base.part_names import default_ended_topic
 from corgi.client.admin.job_search import EVER
 from corgi.client.admin.unknown_groups import current_report
 from corgi.client.core.routing import TopicRoute
@@ -54,7 +54,7 @@ async def _problem_of(shell: Shell, route: TopicRoute, group: str) -> str:
             raise
         if route.info.config.get("ended_topic"):
             return ""
-        remedy = f"run: corgi topic alter {route.name} --config ended_topic={default_topic(route.name)}"
+        remedy = f"run: corgi topic alter {route.name} --config ended_topic={default_ended_topic(route.name)}"
         return f"{route.name} has no end notices; for later tasks, {remedy}"
     if reply.ask_group >= 0:
         reply = await ask_for(shell, request, CheckNoticesReply, group=reply.ask_group)

@@ -8,7 +8,7 @@ from typing import Any, TypedDict, TypeVar, cast
 
 import msgspec
 
-from corgi.base import dead_letters
+from corgi.base import part_names
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.queue_controls import CONCURRENCY_MAX, NO_CONTROLS, ControlChange, check_change, interval_ms
@@ -195,7 +195,7 @@ class GroupQueues:
                 raise
             return None
         try:
-            name = dead_letters.dead_topic(self._route.name, self._group)
+            name = part_names.dead_topic(self._route.name, self._group)
             route = await letter_route(self._shell, name, self._group)
             partitions = await letter_cursors(self._shell, self._group, route.topic, range(route.partitions))
         except CorgiError as error:

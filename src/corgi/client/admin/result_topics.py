@@ -7,13 +7,14 @@ from collections.abc import Mapping
 
 from corgi.base import job_results
 from corgi.base.errors import CorgiError
+from corgi.base.part_names import batches_name, is_batches_name, results_name
 from corgi.base.topic_settings import ParsedSettings
 from corgi.client.arguments import Duration, seconds, topic_name
 
 
 def with_results(name: str, config: Mapping[str, str]) -> dict[str, str]:
     """Return the settings of a new topic with results. By default, its only cleanup group gives them."""
-    if name.endswith(job_results.BATCHES_SUFFIX):
+    if is_batches_name(name):
         raise CorgiError("invalid-argument", f"a topic with results cannot be named like one of batches: {name!r}")
     for companion in companion_names(name):
         topic_name(companion)
@@ -27,7 +28,7 @@ def with_results(name: str, config: Mapping[str, str]) -> dict[str, str]:
 
 
 def companion_names(name: str) -> tuple[str, str]:
-    return name + job_results.RESULTS_SUFFIX, name + job_results.BATCHES_SUFFIX
+    return results_name(name), batches_name(name)
 
 
 def retention_ms(results: Duration) -> int:

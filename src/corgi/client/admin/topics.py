@@ -16,6 +16,7 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import RESERVED_NAMES, TopicId
 from corgi.base.job_results import source_of
 from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.base.queue_parts import TREATMENTS, parts_of_topic
 from corgi.base.topic_kinds import TopicKind, config_of, fixed_differences
 from corgi.base.topic_settings import ParsedSettings
 from corgi.client.admin import result_topics
@@ -388,9 +389,11 @@ class Topics:
 
     async def _companions_of(self, name: str) -> Sequence[str]:
         infos = (await self._metadata((name,))).topics
-        if not any(info.settings.results_group for info in infos if not info.error):
+        parts = [part for info in infos if not info.error for part in parts_of_topic(name, info.config)]
+        names = tuple([part.name for part in parts if TREATMENTS[part.role].deletion == "with owner"])
+        if not names:
             return ()
-        infos = (await self._metadata(result_topics.companion_names(name))).topics
+        infos = (await self._metadata(names)).topics
         return [info.name for info in infos if not info.error and source_of(info.name, info.config)]
 
     async def _delete(self, name: str, timeout_s: float, followed_by: tuple[str, ...] = ()) -> None:

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from corgi.base import dead_letters as letters
-from corgi.base import levels
+from corgi.base import levels, part_names
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
 from corgi.base.letter_topics import route_letter
@@ -58,14 +58,14 @@ class DeadLetterWriter:
         is_marked = not queues and route is not None and route.queues and routing.level >= levels.CONTINUED_JOBS
         extra = [(letters.BY_OFFSET, b"")] if is_marked else []
         fields = letters.letter(_stored_fields(message), origin, message.attempt, reason, extra, traceback_in(reason))
-        return letters.dead_topic(origin.topic, self._group), fields
+        return part_names.dead_topic(origin.topic, self._group), fields
 
     def retry_record(self, message: Delivered[Any], reason: str, delay_s: float) -> tuple[str, RecordFields]:
         """Return the retry topic and the record that schedules the next attempt."""
         origin = self._origin(message)
         due = (letters.NOT_BEFORE, b"%d" % int((self._shell.wall() + delay_s) * 1000))
         fields = letters.letter(_stored_fields(message), origin, message.attempt + 1, reason, (due,))
-        return letters.retry_topic(origin.topic, self._group), fields
+        return part_names.retry_topic(origin.topic, self._group), fields
 
     def invalidate(self) -> None:
         """Read the topics' metadata again before the next write."""
@@ -101,7 +101,7 @@ class DeadLetterWriter:
         publish = partial(publish_batch, self._shell, result.topic, result.partition, result.group, batch)
         if self._shell.core.routing.level < levels.LETTER_DEDUP_IDS:  # older nodes refuse a consumer's ID
             await publish(None)
-        elif not settles or topic != letters.dead_topic(self._origin(message).topic, self._group):
+        elif not settles or topic != part_names.dead_topic(self._origin(message).topic, self._group):
             await publish(b"")
         else:
             source = await route_of(self._shell, message.topic)
@@ -124,14 +124,14 @@ class DeadLetterWriter:
         """Return where the message was first published. A record of the retry topic names that in its headers."""
         topic = (message.header(letters.TOPIC) or b"").decode(errors="replace")
         partition, offset = number_in(message, letters.PARTITION), number_in(message, letters.OFFSET)
-        if topic and min(partition, offset) >= 0 and message.topic == letters.retry_topic(topic, self._group):
+        if topic and min(partition, offset) >= 0 and message.topic == part_names.retry_topic(topic, self._group):
             return letters.Origin(topic, partition, offset)
         return letters.Origin(message.topic, message.partition, message.offset)
 
     async def _create(self, topic: str, source: str) -> TopicRoute:
         described = await self._topics.describe(source)
         has_labels = self._shell.core.routing.level >= levels.LETTER_GROUP_LABELS  # older nodes refuse a consumer's
-        label: dict[str, Any] = letters.group_label(topic, self._group) if has_labels else {}
+        label: dict[str, Any] = part_names.group_label(topic, self._group) if has_labels else {}
         try:
             found = await self._topics.create(
                 topic,

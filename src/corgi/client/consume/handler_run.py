@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequenc
 from contextlib import asynccontextmanager
 from typing import Any
 
-from corgi.base import job_results
 from corgi.base.errors import CorgiError
+from corgi.base.part_names import batches_name
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import StartAt
 from corgi.client.codecs import Codec
@@ -106,7 +106,7 @@ class HandlerRun:
             selection = TopicSelection(self._shell, names)
             await selection.refresh()
             names = tuple(selection.routes)
-        batches = [name + job_results.BATCHES_SUFFIX for name in names if self._results]
+        batches = [batches_name(name) for name in names if self._results]
         return [*self.options.with_topics(names).member.topics, *batches]
 
     def _open(

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, TypedDict, cast
 
-from corgi.base.dead_letters import retry_topic
 from corgi.base.errors import CorgiError
+from corgi.base.part_names import retry_topic
 from corgi.base.topic_settings import ParsedSettings
 from corgi.client.arguments import (
     NAME_MAX,

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
-from corgi.base import dead_letters, end_notices, job_results
+from corgi.base import end_notices, job_results, part_names
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import RESERVED_NAMES
 from corgi.base.limits import TOPIC_NAME_MAX
@@ -81,13 +81,13 @@ class TopicSelection:
 
     def _log_skipped(self, names: Iterable[str], group: str) -> None:
         """Log once each topic that is named like a dead-letter or retry topic, since it may be an ordinary one."""
-        skipped = {name for name in names if name.startswith(self._prefixes) and dead_letters.holds_letters(name)}
+        skipped = {name for name in names if name.startswith(self._prefixes) and part_names.holds_letters(name)}
         new = skipped - self._skipped - self._names
         self._skipped = skipped
         if not new:
             return
         for topic in self.routes:
-            new -= {dead_letters.dead_topic(topic, group), dead_letters.retry_topic(topic, group)}
+            new -= {part_names.dead_topic(topic, group), part_names.retry_topic(topic, group)}
         for name in sorted(new):
             logger.warning(
                 "%s skips %r, which is named like a dead-letter or retry topic; to consume it, add its full name",
@@ -122,7 +122,7 @@ def _is_auxiliary(info: TopicInfo) -> bool:
     """Return whether Corgi keeps its own records in a topic: retries, dead letters, results or end notices."""
     return (
         info.name in RESERVED_NAMES
-        or dead_letters.holds_letters(info.name)
+        or part_names.holds_letters(info.name)
         or bool(job_results.source_of(info.name, info.config))
         or end_notices.SOURCE_LABEL in info.config
     )

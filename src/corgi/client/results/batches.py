@@ -18,6 +18,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.job_headers import check_job_options, expiry_of
 from corgi.base.job_results import BATCH_JOBS_MAX
 from corgi.base.limits import MIB, PARTITIONS_MAX
+from corgi.base.part_names import batches_name, is_batches_name
 from corgi.base.records import Header, RecordFields, encode_batch
 from corgi.client.arguments import Duration, as_bytes, between, header_list, seconds, topic_name
 from corgi.client.core.routing import TopicRoute, choose_partition
@@ -164,7 +165,7 @@ class BatchSubmitter:
     def resume(self, id_: str, decode: Callable[[bytes], R]) -> JobBatch[R]:
         """Implement ``Corgi.batch``."""
         address = parse_id(id_)
-        if not address.topic.endswith(job_results.BATCHES_SUFFIX):
+        if not is_batches_name(address.topic):
             raise CorgiError("invalid-argument", f"{id_!r} is the ID of a job, not of a batch", hint="use mq.job(id)")
         return JobBatch(self._watch, address, decode)
 
@@ -190,7 +191,7 @@ class BatchSubmitter:
         shared = job_headers(None, priority, None)
         route = await route_with_results(shell, topic)
         check_job_options(topic, route.info.settings, priority, expires=False)
-        batches = await route_with_results(shell, topic + job_results.BATCHES_SUFFIX)
+        batches = await route_with_results(shell, batches_name(topic))
         callback = None if then is None else await self._callback(then)
         claim = None if dedup_id is None else BatchClaim(shell, batches, dedup_id, dedup_for)
         secret = new_token(shell)

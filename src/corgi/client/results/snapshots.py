@@ -6,7 +6,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import BATCHES_SUFFIX, source_of, token_of
+from corgi.base.job_results import source_of, token_of
+from corgi.base.part_names import is_batches_name
 from corgi.client.messages import Message
 from corgi.client.results.batch_format import BatchResult, decode_result
 from corgi.client.results.ids import job_id_of
@@ -62,6 +63,6 @@ def submitted_id(message: Message[bytes], timer: str = "", due_ms: int = 0) -> s
 
 async def _is_batch(job: SubmittedJob[bytes]) -> bool:
     topic = job._address.topic
-    if not topic.endswith(BATCHES_SUFFIX):
+    if not is_batches_name(topic):
         return False
     return bool(source_of(topic, (await route_of(job._watch.shell, topic)).info.config))

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from corgi.base import levels
-from corgi.base.dead_letters import bookkeeper, group_label
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.letter_topics import slices_in_use, unresolved
 from corgi.base.offset_ranges import Ranges
+from corgi.base.part_names import bookkeeper, group_label
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell

@@ -23,10 +23,10 @@ from celery import current_task
 
 from corgi import Corgi, CorgiError, Receipt
 from corgi._internal import CallAbandonedError, Handover, limits
-from corgi.base.end_notices import default_topic
 from corgi.base.errors import write_error
 from corgi.base.job_headers import FOLLOW_UP
 from corgi.base.origin_headers import TIMER
+from corgi.base.part_names import default_ended_topic
 from corgi.contrib import jobs
 from corgi.contrib.celery import bodies, records
 from corgi.contrib.celery.outages import (
@@ -164,7 +164,7 @@ class Broker:
         topic = self.cluster.queue(queue)
         await _delete_topic(mq, topic, unless=("unknown-topic",))
         # A user who may delete the queue may lack the right for its notices, which expire by themselves.
-        await _delete_topic(mq, default_topic(topic), unless=("unknown-topic", "permission-denied"))
+        await _delete_topic(mq, default_ended_topic(topic), unless=("unknown-topic", "permission-denied"))
 
     async def exchange_kind(self, mq: Corgi, exchange: str) -> str | None:
         if self.routes.kind(exchange) is None:

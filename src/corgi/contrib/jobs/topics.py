@@ -8,7 +8,8 @@ from typing import Any, TypeVar
 from corgi import Corgi, CorgiError, TopicDescription
 from corgi._internal import feature_level
 from corgi.base import levels
-from corgi.base.end_notices import SOURCE_LABEL, default_topic
+from corgi.base.end_notices import SOURCE_LABEL
+from corgi.base.part_names import default_ended_topic
 from corgi.contrib.jobs.connection import is_transient
 from corgi.contrib.jobs.names import GROUP
 from corgi.integration import BATCH_BYTES_MAX
@@ -50,8 +51,8 @@ async def ensure_task_queue(mq: Corgi, topic: str, **settings: Any) -> TopicDesc
         if error.code != "unknown-topic":
             raise
     try:
-        queue = await ensure_queue(mq, topic, ended_topic=default_topic(topic), **settings)
-        await _ensure_ended_topic(mq, default_topic(topic))
+        queue = await ensure_queue(mq, topic, ended_topic=default_ended_topic(topic), **settings)
+        await _ensure_ended_topic(mq, default_ended_topic(topic))
     except CorgiError as error:
         if is_transient(error):
             raise
@@ -69,7 +70,7 @@ async def ensure_notices(mq: Corgi, topic: str) -> str:
     if name:
         await _ensure_ended_topic(mq, name)
         return name
-    name = default_topic(topic)
+    name = default_ended_topic(topic)
     if feature_level(mq.topics) < levels.NOTICE_LABELS:
         await _alter(mq, topic, "ended_topic", name)
         await _ensure_ended_topic(mq, name)

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from corgi import Backlog, Corgi, DeadLetter, DeadLetters, Message, TopicDescription
-from corgi.base import dead_letters
+from corgi.base import dead_letters, part_names
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.base.topic_settings import ParsedSettings
@@ -36,7 +36,7 @@ class Source(NamedTuple):
     @property
     def dead_topic(self) -> str:
         """The name of the dead-letter topic."""
-        return dead_letters.dead_topic(self.topic, self.group)
+        return part_names.dead_topic(self.topic, self.group)
 
     async def letter_topic(self, mq: Corgi) -> TopicDescription:
         """Describe the topic that holds the letters: the redrive topic if it is in use, or the dead-letter topic."""

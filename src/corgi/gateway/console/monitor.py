@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 from corgi import Corgi, DeadLetters, GroupSummary, Identity, Resolution, TopicDescription
 from corgi.base.errors import CorgiError
 from corgi.base.letter_topics import LetterTopic, letter_topics
+from corgi.base.part_names import is_bookkeeper
 from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.callers import Credentials
 from corgi.gateway.console.feed import Feed
@@ -195,7 +196,7 @@ class Monitor:
 
     async def _groups(self, mq: Corgi) -> dict[str, GroupSummary]:
         groups = await mq.groups.list()
-        return {one.name: one for one in groups if one.members or not one.name.endswith(".replay")}
+        return {one.name: one for one in groups if one.members or not is_bookkeeper(one.name)}
 
     async def _lags(self, mq: Corgi) -> dict[str, GroupLag]:
         groups = await self._known(self.groups)

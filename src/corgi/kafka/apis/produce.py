@@ -32,7 +32,7 @@ from corgi.base.compression import CODECS
 from corgi.base.errors import DISK_FULL, INVALID_RECORD, OUT_OF_ORDER_SEQUENCE, TRANSACTION_FENCED, CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.job_headers import are_valid
-from corgi.base.job_results import BATCHES_SUFFIX
+from corgi.base.part_names import is_batches_name
 from corgi.base.ports import Message
 from corgi.base.records import read_batch
 from corgi.base.tuples import new
@@ -374,7 +374,7 @@ def _is_plainly_permitted(call: Call[Request], name: str, batch: memoryview) -> 
     """Return whether the caller may write the batch as it is, without a further permission."""
     caller = call.session.caller
     is_transactional = parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL
-    if is_transactional or name.endswith(BATCHES_SUFFIX) or caller.writes_as_consumer(name):
+    if is_transactional or is_batches_name(name) or caller.writes_as_consumer(name):
         return False
     return caller.has(Operation.WRITE, Kind.TOPIC, name)
 

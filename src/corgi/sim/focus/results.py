@@ -16,6 +16,7 @@ from typing import Any
 
 from corgi.base import job_results
 from corgi.base.errors import CorgiError
+from corgi.base.part_names import batches_name, results_name
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi
 from corgi.client.messages import Message
@@ -197,7 +198,7 @@ class Results(Scenario):
 
     async def _audit(self, mq: Corgi) -> None:
         jobs = await _stored(mq, JOBS, "value")
-        results = await _stored(mq, JOBS + job_results.RESULTS_SUFFIX, "key")
+        results = await _stored(mq, results_name(JOBS), "key")
         callbacks = await _stored(mq, CALLBACKS, "value")
         ids = {name: _id_of(copies[0]) for name, copies in jobs.items()} | dict(self._ids)
         for name, id_ in ids.items():
@@ -225,7 +226,7 @@ async def _outcome_of(result: Awaitable[bytes]) -> Outcome:
 
 async def _is_drained(mq: Corgi) -> bool:
     """Look at the stages in the order in which a batch passes them. An open transaction may still add to the next."""
-    for topic in (JOBS, JOBS + job_results.BATCHES_SUFFIX, CALLBACKS):
+    for topic in (JOBS, batches_name(JOBS), CALLBACKS):
         if await mq.transactions():
             return False
         stats = await mq.queues.stats(topic, group=GROUP)

@@ -16,9 +16,10 @@ from math import inf
 
 import msgspec
 
-from corgi.base import job_results, levels
+from corgi.base import levels
 from corgi.base.awaited_jobs import BLOCK, awaited_key, decode_awaited, decode_bits, encode_bits
 from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.part_names import batches_name, is_batches_name, results_name, source_of_batches
 from corgi.base.setting_values import UNLIMITED
 from corgi.base.settlements import Cause
 from corgi.broker.key_index.newest import NewestMessages
@@ -102,7 +103,7 @@ class BatchWakeUps(Service):
             topic = self.host.meta.topics.by_id.get(key.topic)
             if topic is None or key.group != topic.settings.results_group:
                 continue
-            name = topic.name.removesuffix(job_results.BATCHES_SUFFIX)
+            name = source_of_batches(topic.name)
             if name in self._wakers:
                 self._wakers[name].notify()
             elif name != topic.name and group.replica.leading:
@@ -111,8 +112,8 @@ class BatchWakeUps(Service):
     def topics_changed(self, names: Collection[str]) -> None:
         """A node may apply a partition's postponements before it knows the topic."""
         for name in names:
-            if name.endswith(job_results.BATCHES_SUFFIX):
-                self._starting[name.removesuffix(job_results.BATCHES_SUFFIX)] = None
+            if is_batches_name(name):
+                self._starting[source_of_batches(name)] = None
         self._start_wakers()
 
     def _start_wakers(self) -> None:
@@ -174,7 +175,7 @@ class _Waker:
                 await self._host.steps.next_step()  # the other services first learn of the change
 
     def _led_logs(self) -> list[tuple[PaxosGroup, PartitionLog]]:
-        topic = self._host.meta.topics.get(self._name + job_results.BATCHES_SUFFIX)
+        topic = self._host.meta.topics.get(batches_name(self._name))
         if topic is None or not topic.settings.results_group or self._host.stopping:
             return []
         logs = []
@@ -186,7 +187,7 @@ class _Waker:
         return logs
 
     def _outdated_before_ms(self) -> float:
-        results = self._host.meta.topics.get(self._name + job_results.RESULTS_SUFFIX)
+        results = self._host.meta.topics.get(results_name(self._name))
         if results is None or results.settings.retention_ms == UNLIMITED:
             return -inf
         return self._host.wall_ms() - results.settings.retention_ms / 2

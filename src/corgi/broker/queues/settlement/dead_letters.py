@@ -21,7 +21,7 @@ from itertools import groupby, takewhile
 from typing import NamedTuple, Protocol
 
 from corgi.base import dead_letters as d
-from corgi.base import job_results, levels
+from corgi.base import job_results, levels, part_names
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import (
@@ -150,9 +150,9 @@ class DeadLetterTopics:
 
     def ready(self, source: Topic, group: str, partition: int) -> Topic | None:
         """Return the dead-letter topic, or None while it is being created or given more partitions."""
-        name = d.dead_topic(source.name, group)
+        name = part_names.dead_topic(source.name, group)
         topic = self._host.meta.topics.get(name)
-        label = d.group_label(name, group) if self._host.meta.level >= levels.LETTER_GROUP_LABELS else {}
+        label = part_names.group_label(name, group) if self._host.meta.level >= levels.LETTER_GROUP_LABELS else {}
         if topic is None:
             config = {"max_batch_bytes": str(BATCH_BYTES_MAX), **label}
             if source.settings.in_memory:
@@ -247,7 +247,7 @@ class DeadLetters:
         source = topics.by_id.get(part.log.topic)
         if source is None or self._host.meta.level < levels.FREED_IDS:
             return
-        topic = self.redrive_topic(part, group) or topics.get(d.dead_topic(source.name, group))
+        topic = self.redrive_topic(part, group) or topics.get(part_names.dead_topic(source.name, group))
         if topic is None:
             return
         key = SettledKey(group, part.log.topic, part.log.partition)

@@ -6,9 +6,10 @@ from collections.abc import Callable, Container
 
 from corgi.auth.access import Operation
 from corgi.base import levels
-from corgi.base.end_notices import SOURCE_LABEL, default_topic
+from corgi.base.end_notices import SOURCE_LABEL
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
+from corgi.base.part_names import default_ended_topic
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import on_topic
@@ -51,7 +52,7 @@ class NoticeChecks(Service):
 
     def _without_target(self, source: Topic) -> str:
         meta = self._host.meta
-        name = source.settings.ended_topic or default_topic(source.name)
+        name = source.settings.ended_topic or default_ended_topic(source.name)
         if not source.settings.ended_topic and meta.level < levels.NOTICE_LABELS:
             remedy = f"run: corgi topic alter {source.name} --config ended_topic={name}"
         elif not source.settings.ended_topic and meta.topics.get(name) is not None:

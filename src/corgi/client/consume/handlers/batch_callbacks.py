@@ -22,6 +22,7 @@ import msgspec
 from corgi.base import job_results, levels
 from corgi.base.awaited_jobs import awaited_key, encode_awaited
 from corgi.base.errors import CorgiError
+from corgi.base.part_names import batches_name
 from corgi.base.setting_values import UNLIMITED
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.failures import FailureHandler
@@ -75,7 +76,7 @@ class BatchCallbacks(ResultRunner):
     def __init__(self, shell: Shell, group: str, session_ms: int, targets: Mapping[str, TopicRoute]) -> None:
         policy = RetryPolicy.from_arguments(ATTEMPTS, "100ms", "30s", shell.chance)
         options = RunOptions(CONCURRENCY, "at_least_once", 0.0, session_ms / 1000, 0.0)
-        targets = {topic + job_results.BATCHES_SUFFIX: target for topic, target in targets.items()}
+        targets = {batches_name(topic): target for topic, target in targets.items()}
         super().__init__(shell, options, FailureHandler(shell, group, policy, queues=True), None, targets)
         self._group = group
         self._session_ms = session_ms
@@ -101,7 +102,7 @@ class BatchCallbacks(ResultRunner):
             job = batch_format.decode(message.value or b"", batch_format.JOBS)
             if job_results.token_of(message.headers) is None:
                 raise CorgiError("codec", "the batch was published, not submitted")
-            if job.members.topic + job_results.BATCHES_SUFFIX != message.topic:
+            if batches_name(job.members.topic) != message.topic:
                 raise CorgiError("codec", "the batch names the jobs of another topic")
             if job.callback is not None and message.header(job_results.CALLBACK_TOPIC) != job.callback.topic.encode():
                 raise CorgiError(

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from corgi import DeadLetter, MessageTrace, TraceEvent
-from corgi.base import dead_letters
+from corgi.base import part_names
 from corgi.base.errors import CorgiError
 from corgi.base.offset_ranges import contains
 from corgi.gateway.console.formats import text_of, url
@@ -75,7 +75,7 @@ async def _with_retry_copies(visit: Visit, trace: MessageTrace) -> list[TraceEve
     events, followed = list(trace.events), 0
     for event in events:  # it grows
         for place in event.places:
-            if place.topic == dead_letters.retry_topic(trace.message.topic, event.group) and followed < COPIES_MAX:
+            if place.topic == part_names.retry_topic(trace.message.topic, event.group) and followed < COPIES_MAX:
                 followed += 1
                 [copy] = await visit.mq.trace(place.topic, at=(place.partition, place.offset), include_deleted=True)
                 events.extend([one for one in copy.events if one.group == event.group and one.kind != "made"])

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from corgi import Message, TopicDescription, TopicSettings
 from corgi._internal import as_datetime, seconds_in
-from corgi.base import dead_letters
+from corgi.base import part_names
 from corgi.base.errors import CorgiError
 from corgi.base.filters import filters_in
 from corgi.base.topic_kinds import KINDS, TopicKind
@@ -51,7 +51,7 @@ async def topics(visit: Visit) -> Result:
     shown = visit.slice(names)
     users = {name: consumers_of(visit, name) for name in shown.rows}
     return page(
-        "topics", shown=shown, topics=known, totals=totals, users=users, holds_letters=dead_letters.holds_letters,
+        "topics", shown=shown, topics=known, totals=totals, users=users, holds_letters=part_names.holds_letters,
         kinds=KINDS,
     )  # fmt: skip
 

@@ -1,0 +1,95 @@
+"""A mirror names the parts of a queue that it leaves out, and copies a consumer group's resolved letters."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from functools import partial
+
+import pytest
+from mirror_fixture import MirrorFixture, committed, false_on_error, two_clusters
+
+from corgi import Verdict
+from corgi.cli.main import main
+from corgi.mirror.omitted_parts import promotion_notes, with_part_notes
+from corgi.mirror.plan import Selection, pattern
+from corgi.mirror.target import Target
+from waiting import PATIENCE_S, eventually
+
+DEAD = "invoices.dead.billing"
+
+
+@pytest.fixture
+async def world() -> AsyncIterator[MirrorFixture]:
+    """Yield a source whose queue has one dead letter."""
+    async with two_clusters(native=True) as world:
+        mq = world.source
+        await mq.topics.create("invoices", kind="jobs", partitions=1, cleanup="settled", cleanup_groups=["billing"])
+        await mq.publish("invoices", b"unpaid")
+        [job] = await mq.leases.receive("invoices", group="billing", wait=PATIENCE_S)
+        await mq.leases.settle("invoices", [Verdict(job.receipt, "reject")])
+        yield world
+
+
+async def protected(world: MirrorFixture, *topics: str) -> None:
+    async def check() -> bool:
+        return all([(await world.state(topic)).protected for topic in topics])
+
+    await eventually(partial(false_on_error, check))
+
+
+async def test_omitted_dead_letters_are_named(world: MirrorFixture, capsys: pytest.CaptureFixture[str]) -> None:
+    async def command(name: str) -> dict:
+        arguments = ["mirror", name, "--output", "json", "--cluster", world.target_broker.servers]
+        assert await asyncio.to_thread(main, arguments) == 0
+        return json.loads(capsys.readouterr().out)
+
+    target = Target(world.target._shell)
+    async with world.mirror("invoices"):
+        await protected(world, "invoices")
+        await world.heard(DEAD)
+        [status] = (await command("status"))["topics"]
+    copies = list((await target.topics()).values())
+    without_source = await promotion_notes(target, copies, ["invoices"], None)
+    promotion = await world.promote()
+    for [note] in (status["notes"], without_source, promotion.notes):
+        assert DEAD in note
+    assert promotion.problems == []
+
+
+async def test_resolved_letters_follow_their_consumer_group(world: MirrorFixture) -> None:
+    await world.commit("billing.replay", 1, DEAD)
+    await world.source.topics.create("invoices.log", partitions=2)
+    await world.fill("invoices.log", 3)
+    await world.commit("billing.replay", 2, "invoices.log")
+    async with world.mirror("invoices.*", "billing"):
+        await protected(world, "invoices", DEAD, "invoices.log")
+        await world.has_offsets("billing.replay", {0: 1})
+        status = with_part_notes(await world.target.mirrors(), await Target(world.target._shell).topics())
+    assert [note for topic in status for note in topic.notes] == []
+    assert (await world.promote()).notes == []
+    units = (await world.target.groups.describe("billing.replay")).units
+    assert [unit.topic for unit in units if unit.checkpoint >= 0] == [DEAD]
+    assert await committed(world.target, "billing.replay") == {0: 1}
+    assert [letter async for letter in world.target.dead_letters("invoices", group="billing").unresolved()] == []
+
+
+async def test_unpromoted_dead_letters_are_named(world: MirrorFixture) -> None:
+    async with world.mirror():
+        await protected(world, "invoices", DEAD)
+        [note] = (await world.promote("invoices", catch_up_s=PATIENCE_S)).notes
+    assert DEAD in note
+    assert "read-only" in note
+
+
+@pytest.mark.parametrize(
+    ("include", "exclude", "is_selected"),
+    [
+        (["billing"], [], True),
+        (["billing"], ["mail"], True),
+        (["billing"], [r".*\.replay"], False),
+        (["mail"], [], False),
+        ([], ["billing"], True),
+    ],
+)
+def test_selection_of_a_bookkeeper(include: list[str], exclude: list[str], is_selected: bool) -> None:
+    assert Selection(groups=pattern(include, exclude)).has_offsets("billing.replay", DEAD) == is_selected
