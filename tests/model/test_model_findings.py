@@ -11,6 +11,7 @@ from model.jobs.administration import (
     RecreateTopic,
     Reset,
     Resume,
+    Retain,
     SetFilter,
     Trim,
 )
@@ -344,6 +345,12 @@ def test_request_that_a_queue_limit_drops_is_reported_as_expired():
 def test_request_that_a_due_timer_pushes_out_does_not_time_out(letters):
     steps = Alter("queue_messages_max", 1), StartWorker(7), Publish(27, delay_s=14.0), Request(32), Request(35), Wait()
     JobRun.check(*steps, seed=56351824, features=["results", *letters])
+
+
+@pytest.mark.parametrize("declared_by", [["results"], ["cleanup", "two_groups"]])
+def test_retention_keeps_letters_for_a_declared_group_before_its_start(declared_by):
+    steps = Publish(1), Retain(2), ReplayLetter(job=1, copy=3), StartWorker(4)
+    JobRun.check(*steps, features=["expiry_letters", "letters_before_start", *declared_by])
 
 
 def test_request_that_a_trim_drops_is_reported_as_expired():

@@ -778,7 +778,28 @@ async def _check_group_with_member(mq, name):
     assert name not in await mq.groups.idle("1d")
 
 
+async def _write_protected_group(mq, topic):
+    """Let a job become the dead letter of a consumer group that has not started, and publish another."""
+    letters = {"queue_dead_letters": True, "queue_dead_letters_before_start": True}
+    await mq.topics.create(topic, partitions=1, queues=True, results="3600d", results_group=topic, **letters)
+    await mq.topics.alter(topic, queue_messages_max=1)
+    await mq.publish_many(topic, [("a", b"pushed out"), ("a", b"waiting")])
+    await eventually(partial(_has_letter, mq, topic))
+
+
+async def _has_letter(mq, topic):
+    return [letter.value async for letter in mq.dead_letters(topic, group=topic).unresolved()] == [b"pushed out"]
+
+
+async def _check_protected_group(mq, topic):
+    assert (await mq.topics.describe(topic)).config["queue_dead_letters_before_start"] == "true"
+    assert await _has_letter(mq, topic)
+    totals = await mq.run(lambda _: None, topic, group=topic, results=True, start="latest", until_idle=True)
+    assert totals.handled == 0
+
+
 async def write_level_9(mq, prefix):
+    await _write_protected_group(mq, f"{prefix}-protected")
     await _write_group_with_member(mq, f"{prefix}-left")
     await _write_partitioned_topic(mq, f"{prefix}-crc32")
     await _write_kafka_offsets(mq, f"{prefix}-kafka-offsets")
@@ -786,6 +807,7 @@ async def write_level_9(mq, prefix):
 
 
 async def check_level_9(mq, prefix):
+    await _check_protected_group(mq, f"{prefix}-protected")
     await _check_group_with_member(mq, f"{prefix}-left")
     await _check_partitioned_topic(mq, f"{prefix}-crc32")
     await _check_kafka_offsets(mq, f"{prefix}-kafka-offsets")

@@ -202,6 +202,7 @@ def test_the_settings_of_a_topic_are_those_of_the_code() -> None:
         "queue_messages_max": "100",
         "queue_age_ms": "-1",
         "queue_dead_letters": "true",
+        "queue_dead_letters_before_start": "true",
         "redrive_topic": "failed",
         "redrive_attempts": "3",
         "label.NAME": "any text",

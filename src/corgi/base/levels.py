@@ -142,6 +142,7 @@ KAFKA_OFFSETS = Level(9)  # a Kafka client may commit a negative offset, and its
 WIDE_TRANSACTIONS = Level(9)  # a transaction has more partitions in one Paxos group
 SHARED_SUBSCRIPTIONS = Level(9)  # a consumer group's record has each distinct subscription once
 TRUE_REFUSALS = Level(9)  # a client can rely on "spool-full" to mean that nothing was written
+LETTERS_BEFORE_START = Level(9)  # a topic can keep dead letters for declared consumer groups that have not started
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

@@ -206,6 +206,10 @@ class ParsedSettings:
         False, Flag(), "Whether messages that exceed those limits go to the dead-letter topic.", level=levels.QUEUES,
         kafka=KafkaKey(
             "corgi.queue.dead.letters", "BOOLEAN", "whether messages that exceed a queue's limits are dead-lettered"))
+    queue_dead_letters_before_start: bool = _setting(
+        False, Flag(),
+        "Whether the `results_group` and the `cleanup_groups` get those dead letters even before their first worker.",
+        level=levels.LETTERS_BEFORE_START)
     redrive_topic: str = _setting(
         "", TopicName(), "The dead-letter queue of an SQS queue, as its `RedrivePolicy` sets it.",
         level=levels.POLLS, feature="labels and redrives, which SQS queues need")
@@ -321,6 +325,13 @@ class ParsedSettings:
     def settling_groups(self) -> tuple[str, ...]:
         """The ``cleanup_groups`` if the policy is cleanup=settled, and otherwise none."""
         return self.cleanup_groups if self.cleanup == "settled" else ()
+
+    @property
+    def protected_groups(self) -> tuple[str, ...]:
+        """The consumer groups that get the dead letters of expired messages although they have not started."""
+        if not (self.queue_dead_letters and self.queue_dead_letters_before_start):
+            return ()
+        return self.settling_groups or tuple(filter(None, [self.results_group]))  # the former include the latter
 
     @property
     def retention(self) -> tuple[int, int]:

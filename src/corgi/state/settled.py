@@ -62,7 +62,8 @@ class Settled(NamedTuple):
     name. It is 0 for a set from before level 6, and for a standby's copy.
 
     The group's filter has been applied to the messages before ``examined`` (level 7). A set is ``unstarted`` if a
-    filter has created it, and nobody has used it since. Its first consumer still decides where it starts.
+    filter or the topic's ``protected_groups`` have created it, and nobody has used it since. Its first consumer still
+    decides where it starts.
     """
 
     floor: Offset = Offset(0)

@@ -212,7 +212,7 @@ class SettledSets:
         raises_floor = present is not None or level >= levels.LARGE_RETRY_TABLES  # level 2 leaves that of a new set
         if present is None:
             present = self._create(key, settlement, log, level, elapsed_ms)
-        if present.unstarted and settlement.cause not in _BROKER_CAUSES:
+        if present.unstarted and _starts_group(key, settlement, log):
             present = with_ranges(present, (), floor=min(settlement.start, log.end))._replace(unstarted=False)
         if settlement.partitions and level >= levels.SHARE_STARTS:
             present = present._replace(partitions=settlement.partitions)
@@ -247,7 +247,8 @@ class SettledSets:
             raise CorgiError("overloaded", f"a partition can have at most {sets_max(level)} consumer groups")
         if log.filters:
             self.changed.refilter(log)
-        return _new_set(settlement, log, level, elapsed_ms)
+        is_unstarted = settlement.cause in _BROKER_CAUSES and key.group in log.settings.protected_groups
+        return _new_set(settlement, log, level, elapsed_ms)._replace(unstarted=is_unstarted)
 
     def _stage_deletion(self, key: SettledKey, present: Settled | None) -> None:
         if present is not None and present.workers:
@@ -298,6 +299,14 @@ def _items(by_partition: dict[tuple[TopicId, int], dict[str, Settled]]) -> Itera
     for (topic, partition), sets in by_partition.items():
         for group, settled in sets.items():
             yield SettledKey(group, topic, partition), settled
+
+
+def _starts_group(key: SettledKey, settlement: Settlement, log: PartitionLog) -> bool:
+    """Return whether a record ends the state ``unstarted``. The leader's dead letters have no cause of their own."""
+    if settlement.cause in _BROKER_CAUSES:
+        return False
+    has_letters = settlement.once and settlement.why
+    return not (has_letters and key.group in log.settings.protected_groups)
 
 
 def _new_set(settlement: Settlement, log: PartitionLog, level: Level, elapsed_ms: int) -> Settled:

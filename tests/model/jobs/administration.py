@@ -251,8 +251,8 @@ class Retain(Step):
     def applies(self, state):
         if _may_have_prefetched(state):
             return False
-        if state.has("expiry_letters") and not all(group.is_in_all_partitions for group in state.groups.values()):
-            return False  # a consumer group gets dead letters only in the partitions in which it has started
+        if state.has("expiry_letters") and not all(_gets_letters(state, group) for group in state.groups):
+            return False
         if state.partitions > 1 and any(_holds_retention(state, job) for job in state.log):
             return False  # the model does not know the partition of every job
         return bool(state.log) and not state.has_open_transaction and not state.settings
@@ -362,6 +362,12 @@ STEPS = (Pause, Resume, Configure, SetFilter, Reset, DeleteGroup, Alter, Trim, R
 def _may_have_prefetched(state):
     """A worker still runs a deleted job that it has prefetched, and the model does not see those."""
     return any(state.consumers(group) and state.waiting(group) for group in state.groups)
+
+
+def _gets_letters(state, group):
+    """A consumer group gets the letters of retention where it has started, or everywhere if the topic protects it."""
+    is_declared = state.has("cleanup") or (state.has("results") and group == MAIN)
+    return state.groups[group].is_in_all_partitions or (is_declared and state.has("letters_before_start"))
 
 
 def _holds_retention(state, job):

@@ -64,6 +64,7 @@ class JobRun(Run):
             "results": {"results": "1d", "results_group": MAIN},
             "cleanup": {"cleanup": "settled", "cleanup_groups": groups},
             "expiry_letters": {"queue_dead_letters": True},
+            "letters_before_start": {"queue_dead_letters_before_start": True},
             "small_batches": {"max_batch_bytes": 4096},
         }
         if "cleanup" not in self.program.features:

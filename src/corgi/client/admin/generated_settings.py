@@ -28,6 +28,8 @@ class TopicSettings(TypedDict, total=False):
         queue_messages_max: The maximum length of each queue, or -1 for no limit.
         queue_age_ms: How long a message may wait in a queue, or -1 for no limit.
         queue_dead_letters: Whether messages that exceed those limits go to the dead-letter topic.
+        queue_dead_letters_before_start: Whether the `results_group` and the `cleanup_groups` get those dead letters
+            even before their first worker.
         redrive_topic: The dead-letter queue of an SQS queue, as its `RedrivePolicy` sets it.
         redrive_attempts: After how many receives a message moves there.
         ended_topic: The topic that gets a notice of each job that is cancelled, is purged or expires.
@@ -60,6 +62,7 @@ class TopicSettings(TypedDict, total=False):
     queue_messages_max: int | str | None
     queue_age_ms: int | str | None
     queue_dead_letters: bool | str | None
+    queue_dead_letters_before_start: bool | str | None
     redrive_topic: str | None
     redrive_attempts: int | str | None
     ended_topic: str | None

@@ -21,6 +21,7 @@ from corgi.base.topic_kinds import TopicKind, config_of, fixed_differences
 from corgi.base.topic_settings import ParsedSettings
 from corgi.client.admin import result_topics
 from corgi.client.admin.generated_settings import TopicSettings
+from corgi.client.admin.unused_settings import warn_of_unused_settings
 from corgi.client.arguments import (
     OFFSET_MAX,
     Duration,
@@ -130,10 +131,13 @@ class Topics:
         settings = {**config_of(kind), **stated}
         message = CreateTopic(name, partitions, settings, colocate_with, timeout_ms=int(timeout_s * 1000))
         if results is not None:
-            return await self._create_with_results(message, result_topics.retention_ms(results), exist_ok=exist_ok)
-        if settings.get("results_group"):
+            topic = await self._create_with_results(message, result_topics.retention_ms(results), exist_ok=exist_ok)
+        elif settings.get("results_group"):
             raise CorgiError("invalid-argument", "results_group needs results", hint='add results="1d"')
-        return await self._create(message, exist_ok=exist_ok)
+        else:
+            topic = await self._create(message, exist_ok=exist_ok)
+        warn_of_unused_settings(name, topic.config, settings)
+        return topic
 
     async def _create_with_results(self, message: CreateTopic, keep_ms: int, *, exist_ok: bool) -> TopicDescription:
         """Create a topic and then its companions. With ``exist_ok``, this completes an interrupted creation."""
@@ -365,9 +369,11 @@ class Topics:
         _check_partitions(partitions, 0)
         message = AlterTopic(name, partitions, _config_text(config), int(timeout_s * 1000))
         try:
-            return self._described(await self._administer(message, timeout_s))
+            topic = self._described(await self._administer(message, timeout_s))
         except _RepeatedError as repeated:
             raise repeated.error from None
+        warn_of_unused_settings(name, topic.config, config)
+        return topic
 
     @write_call
     async def delete(self, name: str, *, timeout: Duration = "10s") -> None:

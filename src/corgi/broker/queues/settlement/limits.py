@@ -26,7 +26,7 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.dead_letters import EXPIRED, DeadLetters, portion
-from corgi.broker.queues.settlement.expected_groups import ExpectedGroups, has_limits
+from corgi.broker.queues.settlement.expected_groups import ExpectedGroups, awaited_groups, has_limits
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.end_notices import EndNotices
@@ -119,6 +119,8 @@ class Limits(Service):
         sets = group.machine.settled.by_partition.get((log.topic, log.partition), {})
         if log.settings.queue_dead_letters:
             first = min([one.next_open(log.start) for name, one in sets.items() if _is_owed(log, name)], default=start)
+            if awaited_groups(group.machine, log):
+                first = log.start
             if first < start:
                 self._overdue[log], start = start, first
         return self._before_locks(group, log, part, sets.values(), start)

@@ -1,0 +1,23 @@
+"""Warnings about topic settings that are accepted, but can have no effect."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+
+from corgi.base.topic_settings import ParsedSettings
+
+logger = logging.getLogger("corgi.client")
+_BEFORE_START = "queue_dead_letters_before_start"
+
+
+def warn_of_unused_settings(topic: str, config: Mapping[str, str], stated: Collection[str]) -> None:
+    """Log a warning if a call has ``stated`` a setting for dead letters that the topic's ``config`` makes useless."""
+    if "queue_dead_letters" not in stated and _BEFORE_START not in stated:
+        return
+    settings = ParsedSettings.of(config)
+    if settings.queue_dead_letters and not settings.queues:
+        logger.warning("queue_dead_letters has no effect on the topic %r, which was created without queues", topic)
+    elif settings.queue_dead_letters_before_start and not settings.protected_groups:
+        needs = "queue_dead_letters, and results or cleanup_groups"
+        logger.warning("%s has no effect on the topic %r; it needs %s", _BEFORE_START, topic, needs)
