@@ -13,7 +13,7 @@ import pytest
 import corgi
 from corgi.base import end_notices, levels
 from corgi.base.limits import REMEMBERED_MS
-from corgi.base.part_names import default_topic as ended_topic
+from corgi.base.part_names import default_ended_topic as ended_topic
 from corgi.broker.service import end_notices as notice_writer
 from corgi.client.admin import jobs as job_api
 from corgi.client.admin.job_search import EVER
