@@ -26,7 +26,8 @@ WITHOUT_JOBS = "label.mirror_without_jobs"  # set while a permission or a featur
 OWN_GROUPS = "label.mirror_own_groups"  # lists the consumer groups with progress of their own in the copy
 PRIMARY_GROUPS = "label.mirror_primary_groups"  # lists the source's consumer groups that GROUPS does not select
 KEPT_PROGRESS = "label.mirror_kept_progress"  # in the change that promotes a copy: do not take back its early progress
-LABELS = (WITHOUT_JOBS, OWN_GROUPS, PRIMARY_GROUPS, KEPT_PROGRESS)
+WITHOUT_BOOKKEEPER = "label.mirror_without_bookkeeper"  # set while a permission keeps resolved letters from the mirror
+LABELS = (WITHOUT_JOBS, OWN_GROUPS, PRIMARY_GROUPS, KEPT_PROGRESS, WITHOUT_BOOKKEEPER)
 PLACEHOLDER = "__mirror."  # the prefix of an empty topic that stands for a mirror without any copy
 PLACEHOLDER_LABEL = "label.mirror."
 

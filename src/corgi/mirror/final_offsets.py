@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corgi.base.mirrors import Results
+from corgi.mirror.denied_bookkeepers import copy_permitted, denial_note
 from corgi.mirror.groups import GroupPass, copy_offsets, removed_offsets
 from corgi.mirror.plan import Selection
 from corgi.mirror.results import await_results
@@ -17,13 +18,16 @@ PARTITIONS_SHOWN_MAX = 5
 
 
 class FinalOffsets:
-    """The methods add to ``problems`` and ``warnings``. They raise CorgiError if a cluster cannot be read."""
+    """The methods add to the three lists of findings. They raise CorgiError if a cluster cannot be read."""
 
-    def __init__(self, source: Source, target: Target, problems: list[str], warnings: list[str]) -> None:
+    def __init__(
+        self, source: Source, target: Target, problems: list[str], warnings: list[str], notes: list[str]
+    ) -> None:
         self._source = source
         self._target = target
         self._problems = problems
         self._warnings = warnings
+        self._notes = notes
 
     async def check(self, topics: Sequence[TopicInfo], selection: Selection) -> None:
         """Copy once, before the freeze, to find obstacles. This confirms nothing, because timers are not copied yet."""
@@ -62,9 +66,15 @@ class FinalOffsets:
                 return lacking
             return await await_results(self._source, self._target, names.__contains__, stall_s=0, with_stopped=True)
 
-        return await copy_offsets(
-            self._source, self._target, topics, selection, missing_results, final=True, once_copied=once_copied
-        )
+        async def copy(permitted: Selection) -> GroupPass:
+            return await copy_offsets(
+                self._source, self._target, topics, permitted, missing_results, final=True, once_copied=once_copied
+            )
+
+        done, permitted = await copy_permitted(self._source, self._target, topics, selection, copy)
+        notes = map(denial_note, sorted(permitted.denied))
+        self._notes += [note for note in notes if note not in self._notes]
+        return done
 
     def _report_groups(self, done: GroupPass) -> None:
         self._problems += [

@@ -23,10 +23,14 @@ Action = Literal["create", "follow", "promoted", "skip", "stop"]
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Regular expressions that the whole name of a topic or consumer group must match."""
+    """Regular expressions that the whole name of a topic or consumer group must match.
+
+    ``denied`` has the bookkeepers that ``groups`` only implies, and that the mirror's user may not copy.
+    """
 
     topics: str = EVERYTHING
     groups: str = EVERYTHING
+    denied: frozenset[str] = frozenset()
 
     def has_topic(self, name: str) -> bool:
         return re.fullmatch(self.topics, name) is not None and not name.startswith(mirrors.PLACEHOLDER)
@@ -48,7 +52,7 @@ class Selection:
         return [group for group in groups if self.has_offsets(group, letters)]
 
     def _has_bookkeeper(self, name: str) -> bool:
-        if not is_bookkeeper(name) or not self.has_group(tracked_group(name)):
+        if name in self.denied or not is_bookkeeper(name) or not self.has_group(tracked_group(name)):
             return False
         _, exclude = mirrors.split_selection(self.groups)
         return Selection(groups=mirrors.join_selection(EVERYTHING, exclude)).has_group(name)
@@ -56,7 +60,8 @@ class Selection:
     @classmethod
     def of(cls, settings: Mapping[str, str]) -> Selection:
         """Return the selection of the mirror that created a topic. Raises CorgiError "invalid-argument"."""
-        return cls(*(pattern([settings.get(key, EVERYTHING)]) for key in (mirrors.TOPICS, mirrors.GROUPS)))
+        topics, groups = [pattern([settings.get(key, EVERYTHING)]) for key in (mirrors.TOPICS, mirrors.GROUPS)]
+        return cls(topics, groups)
 
 
 @dataclass(frozen=True, slots=True)

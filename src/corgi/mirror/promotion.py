@@ -329,7 +329,7 @@ class _Promoter:
         if problems:
             return hint
         names = {at.topic.name for at in self._positions}
-        offsets = FinalOffsets(source, self._target, problems, self._result.warnings)
+        offsets = FinalOffsets(source, self._target, problems, self._result.warnings, self._result.notes)
         for selection, topics in self._selections.items():
             await offsets.check(topics, selection)
         await self._copy_settings(source, names)
@@ -511,7 +511,7 @@ class _Promoter:
         if jobs is not None:
             lacking = await jobs.copy(frozen, lacking, once_copied, taken_back)
         self._jobs_copied = jobs is not None and not self._result.problems
-        offsets = FinalOffsets(source, self._target, self._result.problems, self._result.warnings)
+        offsets = FinalOffsets(source, self._target, self._result.problems, self._result.warnings, self._result.notes)
         for selection, its in self._selections.items():
             continued = [info for info in its if info.name in topics]
             await offsets.copy(continued, selection, lacking, once_copied)

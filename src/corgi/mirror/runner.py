@@ -19,10 +19,11 @@ from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.copier import Copier, Totals
 from corgi.mirror.coverage import Copy, Coverage, ObservedSource, TopicPass
 from corgi.mirror.deferred_settings import without_deferred
+from corgi.mirror.denied_bookkeepers import copy_permitted, denial_note, tracks_letters
 from corgi.mirror.denied_settings import Changes, without_denied, write_permitted
 from corgi.mirror.freezing import REFUSALS, complete_handovers
 from corgi.mirror.group_labels import GroupLabels
-from corgi.mirror.groups import copy_offsets
+from corgi.mirror.groups import GroupPass, copy_offsets
 from corgi.mirror.jobs import JobCopier, Selected
 from corgi.mirror.omitted_parts import unselected_parts
 from corgi.mirror.pace import Pace, monotonic
@@ -85,6 +86,7 @@ class Mirror:
         self._settings_at = -inf
         self._denied: dict[str, dict[str, str]] = {}  # the settings that each copy may not get
         self._denied_at = -inf  # when they were last forgotten, so that they are tried again
+        self._denied_bookkeepers: frozenset[str] | None = None  # as of the last pass over the offsets
         self._reconciled_from = -inf  # when the pass began that determined ``_selected``
         self._link = {
             mirrors.SOURCE: source.address,
@@ -146,7 +148,14 @@ class Mirror:
         settings = without_deferred(self._settings[topic.name, topic.id], self._target.level)
         if copy is not None:
             settings = without_denied(settings, self._denied.get(topic.name, {}), copy.config)
+        if self._lacks_bookkeeper(topic.name, copy):
+            settings = settings._replace(values=settings.values | {mirrors.WITHOUT_BOOKKEEPER: "true"})
         return self._labelled(settings, copy)
+
+    def _lacks_bookkeeper(self, name: str, copy: TopicInfo | None) -> bool:
+        if self._denied_bookkeepers is None:
+            return copy is not None and mirrors.WITHOUT_BOOKKEEPER in copy.config
+        return any(tracks_letters(one, name, self._listed) for one in self._denied_bookkeepers)
 
     def _labelled(self, settings: Settings, copy: TopicInfo | None) -> Settings:
         """Add the labels on consumer groups, and one that tells job state that cannot be copied from a late copy."""
@@ -373,21 +382,26 @@ class Mirror:
                     await self._copier.write([(first, write) for write in first.stop(plan.reason)])
 
     async def _follow_groups(self) -> None:
+        selection, retry_at = self._selection, -inf
         while True:
             began = monotonic()
-            source = ObservedSource(self._source, self._selection)
+            if began >= retry_at:  # the rights on a denied bookkeeper may have been granted
+                selection, retry_at = self._selection, began + self._pace.settings_s
+            readers: dict[str, set[str]] = {}
             topics = [info for _, info in self._selected.following]
             try:
-                result = await copy_offsets(
-                    source.as_source(), self._target, topics, self._selection, self._await_results
-                )
+                copy = partial(self._copy_offsets, topics, readers)
+                result, selection = await copy_permitted(self._source, self._target, topics, selection, copy)
             except CorgiError as error:
                 self._coverage.groups_failed(error.message)
                 self._warn(f"offsets cannot be copied: {error.message}")
             else:
                 for topic, groups in () if self._jobs is None else self._jobs.consumer_groups():
-                    source.readers.setdefault(topic, set()).update(groups)
-                self._coverage.groups_copied(began, topics, source.readers, result)
+                    readers.setdefault(topic, set()).update(groups)
+                self._coverage.groups_copied(began, topics, readers, result)
+                self._denied_bookkeepers = selection.denied
+                for name in sorted(selection.denied):
+                    self._warn(denial_note(name), inf)
                 if result.failure is not None and not result.failure.code.startswith("mirror-"):
                     self._warn(f"offsets cannot be copied: {result.failure.message}")
                 for problem in result.unreadable.values():
@@ -397,6 +411,16 @@ class Mirror:
                 for name in result.others:
                     self._warn(f"the progress of {name} as a share group is not copied", inf)
             await asyncio.sleep(self._pace.groups_s)
+
+    async def _copy_offsets(
+        self, topics: list[TopicInfo], readers: dict[str, set[str]], selection: Selection
+    ) -> GroupPass:
+        """Run one pass, and replace the contents of ``readers`` with each topic's consumer groups."""
+        source = ObservedSource(self._source, selection)
+        result = await copy_offsets(source.as_source(), self._target, topics, selection, self._await_results)
+        readers.clear()
+        readers.update(source.readers)
+        return result
 
     async def _await_results(self) -> list[str]:
         """Wait for the results of the offsets that were read, and return the topics and partitions that lack some."""

@@ -26,6 +26,10 @@ EARLY_S = STALLED_S  # progress can be early for a moment without any trouble, f
 _UNKNOWN = "it is unknown whether its consumer groups, its settings and the other selected topics are copied"
 _NO_REPORT = f"{_UNKNOWN}; that needs feature level 5 and a running mirror of release 0.5 or later"
 _NO_JOBS = "its job state has not been copied yet; see the mirror's output"
+_NO_BOOKKEEPER = (
+    "which of its dead letters are resolved is not copied, because the mirror's user lacks a permission; "
+    "see the mirror's output"
+)
 _PENDING = "its source is not frozen yet, and may accept writes; a running mirror freezes it once it reaches it"
 
 Partitions = Mapping[tuple[TopicId, int], MirrorInfo]
@@ -208,7 +212,7 @@ def summary(info: TopicInfo, partitions: Sequence[MirrorInfo]) -> MirroredTopic:
         lag_open=sum(one.open_offsets for one in partitions),
         jobs_lag_s=max(jobs) / 1000 if min(jobs, default=-1) >= 0 else None,
         skipped=sum(one.skipped for one in partitions),
-        notes=tuple(_notes(partitions)),
+        notes=tuple(_notes(info, partitions)),
         healthy=not problem or (problem == _NO_JOBS and not _expects_jobs(info, partitions)),
     )
 
@@ -285,7 +289,9 @@ def _why_stale(overview: MirrorOverview | None, age_ms: int) -> str:
     return ""
 
 
-def _notes(partitions: Sequence[MirrorInfo]) -> Iterator[str]:
+def _notes(info: TopicInfo, partitions: Sequence[MirrorInfo]) -> Iterator[str]:
+    if mirrors.WITHOUT_BOOKKEEPER in info.config:
+        yield _NO_BOOKKEEPER
     if own := sorted({group for one in partitions for group in one.own_groups}):
         yield f"consumer groups that are left alone, because they have progress of their own here: {', '.join(own)}"
     if waiting := sum(one.open_offsets for one in partitions):

@@ -221,12 +221,12 @@ class KafkaSource:
     async def _committed(self, group: str, *, stable: bool) -> offset_fetch.Response:
         if group not in self._coordinators:
             located = await self._brokers.any.ask(find_coordinator.Request(group), find_coordinator.Response)
-            _check(located.error, f"the coordinator of the consumer group {group!r}")
+            _check_group(located.error, f"the coordinator of the consumer group {group!r}")
             self._coordinators[group] = located.node
         request = offset_fetch.Request(group, None, stable=stable)
         response = await self._brokers.node(self._coordinators[group]).ask(request, offset_fetch.Response)
         if response.error != Code.GROUP_ID_NOT_FOUND:
-            _check(response.error, f"the offsets of the consumer group {group!r}")
+            _check_group(response.error, f"the offsets of the consumer group {group!r}")
         return response
 
 
@@ -251,6 +251,12 @@ def _fetched(one: m.FetchedPartition) -> Fetched:
 def _check(error: int, what: str) -> None:
     if error:
         raise CorgiError("mirror-source-failed", f"the source answers {error_name(error)} for {what}")
+
+
+def _check_group(error: int, what: str) -> None:
+    if error == Code.GROUP_AUTHORIZATION_FAILED:
+        raise CorgiError("permission-denied", f"the source answers {error_name(error)} for {what}")
+    _check(error, what)
 
 
 def _lane(position: Position) -> int:
