@@ -56,6 +56,18 @@ async def test_first_worker_still_chooses_the_start(virtual_cluster, start, expe
     assert await letters_of(mq) == [b"old"]
 
 
+@pytest.mark.parametrize("limit", ["retention_ms", "queue_age_ms"])
+async def test_group_that_reads_by_offset_gets_no_letters(virtual_cluster, limit):
+    mq = await connected(virtual_cluster, partitions=1, **{limit: 20_000}, **PROTECTED, **DECLARED["cleanup"])
+    await mq.publish(TOPIC, b"handled")
+    await asyncio.sleep(5)  # the leader creates the settled set
+    async with mq.subscribe(TOPIC, group=GROUP, start="earliest") as subscription:
+        (await anext(subscription)).ack()
+    await asyncio.sleep(20 + CHECKS_S)
+    assert await letters_of(mq) == []
+    assert await mq.topics.offsets(TOPIC, "earliest") == {0: 1 if limit == "retention_ms" else 0}
+
+
 @pytest.mark.parametrize(
     ("settings", "warns"),
     [

@@ -21,7 +21,7 @@ from corgi.broker.queues.partition import Partition
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.state.index import PartitionLog
 from corgi.state.machine import Machine
-from corgi.state.settlement_records import Settlement
+from corgi.state.settlement_records import SettledKey, Settlement
 from corgi.state.topics import Topic
 
 
@@ -86,6 +86,15 @@ def awaited_groups(machine: Machine, log: PartitionLog) -> list[str]:
     sets = machine.settled.by_partition.get((log.topic, log.partition), {})
     absent = [name for name in log.settings.protected_groups if name not in sets]
     return [name for name in absent if not machine.cursors.in_partition(name, log.topic, log.partition)]
+
+
+def reads_by_offset(machine: Machine, log: PartitionLog, name: str) -> bool:
+    """Return whether a protected group has committed offsets instead of using the set that was created for it."""
+    if name not in log.settings.protected_groups:
+        return False
+    settled = machine.settled.find(SettledKey(name, log.topic, log.partition))
+    is_unused = settled is not None and settled.unstarted
+    return is_unused and bool(machine.cursors.in_partition(name, log.topic, log.partition))
 
 
 def has_limits(settings: ParsedSettings) -> bool:

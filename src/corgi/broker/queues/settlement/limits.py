@@ -26,7 +26,7 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.dead_letters import EXPIRED, DeadLetters, portion
-from corgi.broker.queues.settlement.expected_groups import ExpectedGroups, awaited_groups, has_limits
+from corgi.broker.queues.settlement.expected_groups import ExpectedGroups, awaited_groups, has_limits, reads_by_offset
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.end_notices import EndNotices
@@ -118,7 +118,8 @@ class Limits(Service):
             return start
         sets = group.machine.settled.by_partition.get((log.topic, log.partition), {})
         if log.settings.queue_dead_letters:
-            first = min([one.next_open(log.start) for name, one in sets.items() if _is_owed(log, name)], default=start)
+            owed = [name for name in sets if _is_owed(log, name) and not reads_by_offset(group.machine, log, name)]
+            first = min([sets[name].next_open(log.start) for name in owed], default=start)
             if awaited_groups(group.machine, log):
                 first = log.start
             if first < start:
@@ -196,7 +197,7 @@ class Limits(Service):
         length_max, _ = log.settings.queue_limits
         young = self._first_young(part)
         for name in list(machine.settled.by_partition.get((log.topic, log.partition), ())):
-            if self._led.is_primary_group(part, name):
+            if self._led.is_primary_group(part, name) or reads_by_offset(machine, log, name):
                 continue
             work = self._led.consumers_of(part, name, requested=False)
             checks = self._checks.setdefault(work, _Checks())
