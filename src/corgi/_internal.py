@@ -39,11 +39,12 @@ from corgi.client.corgi import connect_with_fallback, connect_with_memory, optio
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.first_values import publish_first
-from corgi.client.publish.job_options import job_headers
+from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.prepared import Draft
 from corgi.client.publish.publishing import direct_publisher_of
 from corgi.client.publish.timers import same_timer
 from corgi.client.publish.transaction_api import prepared_messages_of
+from corgi.client.results.ids import unlocated
 from corgi.client.results.snapshots import JobSnapshot, await_snapshot, snapshot_of, submitted_id
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport import oauth
@@ -65,6 +66,7 @@ __all__ = [
     "CallAbandonedError",
     "Calls",
     "Draft",
+    "Expiry",
     "Fate",
     "Handover",
     "Headers",
@@ -131,6 +133,7 @@ __all__ = [
     "snapshot_of",
     "submitted_id",
     "topic_name",
+    "unlocated",
     "was_run_now",
     "with_current_trace",
     "write_call",

@@ -1,6 +1,7 @@
 """The IDs of submitted jobs: the ID of the message or timer, followed by the job's token.
 
-``mail/0@17~TOKEN`` is a stored job, and ``mail/0/TIMER~TOKEN~DUE`` a delayed one. An ID never changes.
+``mail/0@17~TOKEN`` is a stored job, and ``mail/0/TIMER~TOKEN~DUE`` a delayed one. ``mail~TOKEN`` is the ID of a job
+that was submitted through an outbox, before it had a position; ``JobWatch.locate`` finds that. An ID never changes.
 """
 
 from __future__ import annotations
@@ -16,14 +17,17 @@ from corgi.client.messages import Message
 from corgi.client.transport.shell import Shell
 from corgi.wire.outcome_messages import JobQuery
 
+ANY_PARTITION = -1
 _TOKEN = f"~([0-9a-f]{{{TOKEN_CHARACTERS}}})"
-_PARTITION = r"([A-Za-z0-9._-]{1,249})/([0-9]{1,5})"
+_TOPIC = r"([A-Za-z0-9._-]{1,249})"
+_PARTITION = _TOPIC + r"/([0-9]{1,5})"
+_UNLOCATED = re.compile(_TOPIC + _TOKEN)
 _STORED = re.compile(_PARTITION + r"@([0-9]{1,18})" + _TOKEN)
 _DELAYED = re.compile(_PARTITION + r"/((?:[0-9a-f]{2}){1,64})" + _TOKEN + r"~([0-9]{1,18})")
 
 
 class JobAddress(NamedTuple):
-    """Where to ask about a job."""
+    """Where to ask about a job. With ``ANY_PARTITION``, only its token is known."""
 
     topic: str
     partition: int
@@ -32,6 +36,8 @@ class JobAddress(NamedTuple):
     @property
     def id(self) -> str:
         query = self.query
+        if self.partition == ANY_PARTITION:
+            return f"{self.topic}~{query.token.decode()}"
         if query.timer:
             return f"{self.topic}/{self.partition}/{query.timer.hex()}~{query.token.decode()}~{query.due_ms}"
         return f"{self.topic}/{self.partition}@{query.offset}~{query.token.decode()}"
@@ -73,8 +79,15 @@ def parse_id(id_: object) -> JobAddress:
     if found := _DELAYED.fullmatch(text):
         query = JobQuery(found[4].encode(), timer=bytes.fromhex(found[3]), due_ms=int(found[5]))
         return JobAddress(found[1], int(found[2]), query)
+    if found := _UNLOCATED.fullmatch(text):
+        return unlocated(found[1], found[2].encode())
     hint = "use the id of the job that mq.submit has returned"
     raise CorgiError("invalid-argument", f"{id_!r:.300} is not the ID of a submitted job", hint=hint)
+
+
+def unlocated(topic: str, token: bytes) -> JobAddress:
+    """Return the address of a job that has no position yet."""
+    return JobAddress(topic, ANY_PARTITION, JobQuery(token))
 
 
 def new_token(shell: Shell) -> bytes:

@@ -14,7 +14,7 @@ from corgi.contrib.sqlalchemy.connections import flushed_async_connection, flush
 from corgi.contrib.sqlalchemy.outbox import OutboxOptions, check_transaction
 from corgi.contrib.sqlalchemy.stored_table import StoredTable
 from corgi.contrib.stored_outbox.relay import Relay
-from corgi.contrib.stored_outbox.rows import OutboxStatus, columns_for
+from corgi.contrib.stored_outbox.rows import OutboxJobOptions, OutboxStatus, columns_for, job_columns_for
 from corgi.contrib.stored_outbox.statements import Statements
 from corgi.contrib.stored_outbox.threaded import ThreadedRelay
 
@@ -104,16 +104,43 @@ class StoredOutbox:
             CorgiError: `record-too-large` above 8 MB, `closed` if the outbox is not started, `invalid-topic-name`, or
                 `invalid-argument`, also for a connection of another engine. The cluster's refusals appear in `status`.
         """
-        check_transaction(transaction)
-        columns = columns_for(self._table.producer, topic, value, **options)
-        self._table.add(flushed_connection(transaction), columns)
-        if relay := self._relay:
-            relay.expect()
+        self._add(transaction, columns_for(self._table.producer, topic, value, **options))
+
+    def submit(
+        self,
+        transaction: sa.Connection | Session | scoped_session[Any],
+        topic: str,
+        value: bytes | str | None,
+        **options: Unpack[OutboxJobOptions],
+    ) -> str:
+        """Insert a job, which is submitted if and when the transaction commits. Its relay needs feature level 9.
+
+        Args:
+            transaction: The connection or the ORM session that runs the transaction.
+            topic: A topic with `results`. The row waits until it exists.
+            value: The job's value.
+            **options: `key`, `headers`, `partition`, `priority` and `expires`, as for `Corgi.submit`.
+
+        Returns:
+            The job's ID, for `Corgi.job`. Its state is "unknown" until a relay has sent the row.
+
+        Raises:
+            CorgiError: As for `publish`.
+        """
+        job_id, columns = job_columns_for(self._table.producer, topic, value, **options)
+        self._add(transaction, columns)
+        return job_id
 
     def status(self) -> OutboxStatus:
         """Read the backlog from the database. This needs neither `start` nor the cluster."""
         with self._begin() as statements:
             return statements.status()
+
+    def _add(self, transaction: sa.Connection | Session | scoped_session[Any], columns: Mapping[str, Any]) -> None:
+        check_transaction(transaction)
+        self._table.add(flushed_connection(transaction), columns)
+        if relay := self._relay:
+            relay.expect()
 
     @contextmanager
     def _begin(self) -> Iterator[Statements]:
@@ -183,16 +210,32 @@ class AsyncStoredOutbox:
         **options: Unpack[OutboxOptions],
     ) -> None:
         """Like `StoredOutbox.publish`, with an `AsyncConnection` or an `AsyncSession`."""
-        check_transaction(transaction)
-        columns = columns_for(self._table.producer, topic, value, **options)
-        connection = await flushed_async_connection(transaction)
-        await connection.run_sync(self._table.add, columns)
-        if self._relay is not None:
-            self._relay.expected.set()
+        await self._add(transaction, columns_for(self._table.producer, topic, value, **options))
+
+    async def submit(
+        self,
+        transaction: AsyncConnection | AsyncSession | async_scoped_session[Any],
+        topic: str,
+        value: bytes | str | None,
+        **options: Unpack[OutboxJobOptions],
+    ) -> str:
+        """Like `StoredOutbox.submit`, with an `AsyncConnection` or an `AsyncSession`."""
+        job_id, columns = job_columns_for(self._table.producer, topic, value, **options)
+        await self._add(transaction, columns)
+        return job_id
 
     async def status(self) -> OutboxStatus:
         """Like `StoredOutbox.status`."""
         return await self._transact(Statements.status)
+
+    async def _add(
+        self, transaction: AsyncConnection | AsyncSession | async_scoped_session[Any], columns: Mapping[str, Any]
+    ) -> None:
+        check_transaction(transaction)
+        connection = await flushed_async_connection(transaction)
+        await connection.run_sync(self._table.add, columns)
+        if self._relay is not None:
+            self._relay.expected.set()
 
     async def _transact(self, work: Callable[[Statements], T]) -> T:
         def run(connection: sa.Connection) -> T:

@@ -4,7 +4,8 @@ Besides the fields of ``Row`` and ``Mark``, the table has these columns:
 
 - ``slot``: the hash of the key, or a random number. With it, queries can select a lane's rows. It is always
   murmur2, because a row is written without asking the cluster for the topic's partitioner.
-- ``after_id``: a row that must be sent first, in any topic.
+- ``after_id``: a row that must be sent first, in any topic. A submitted job has ``IDENTITY_ID``. That row is never
+  deleted, so a relay of release 0.8.0, which cannot record the job's position, never sends the job.
 - ``error``: the last refusal.
 - ``held_slot``: a copy of ``slot`` while a refused row holds back its key. It has an index.
 - ``journal_offset``: with ``origin``, a producer's ``Position``. It is stored in a row with a negative ``id``.
@@ -15,21 +16,42 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from secrets import randbits
-from typing import Any, Final, NamedTuple
+from secrets import randbits, token_hex
+from typing import Any, Final, NamedTuple, TypedDict, Unpack
 
 import msgspec
 
 from corgi import CorgiError
-from corgi._internal import Headers, TopicRoute, as_bytes, between, job_headers, topic_name, with_current_trace
-from corgi.base import partitioners
+from corgi._internal import (
+    Expiry,
+    Headers,
+    TopicRoute,
+    as_bytes,
+    between,
+    job_headers,
+    topic_name,
+    unlocated,
+    with_current_trace,
+)
+from corgi.base import job_results, partitioners
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.murmur2 import murmur2
 from corgi.base.records import Header
 
 TABLE: Final = "corgi_stored_outbox"
+IDENTITY_ID = -1  # the row whose origin is the random part of the table's identity
 MESSAGE_BYTES_MAX = 8_000_000  # key, value and headers; it fits a prepared batch
 _decode_headers = msgspec.msgpack.Decoder(list[Header]).decode
+
+
+class OutboxJobOptions(TypedDict, total=False):
+    """Keyword arguments of a stored outbox's ``submit``, which mean the same as for ``Corgi.submit``."""
+
+    key: bytes | str | None
+    headers: Headers | None
+    partition: int | None
+    priority: int | None
+    expires: Expiry | None
 
 
 @dataclass(frozen=True)
@@ -120,6 +142,35 @@ def columns_for(
     """Return the columns of a new row. Raises CorgiError for a message that no topic could accept."""
     if unknown:
         raise CorgiError("invalid-argument", f"the publish of an outbox has no option {', '.join(sorted(unknown))}")
+    return _columns(producer, topic, value, key, partition, job_headers(headers, priority, None))
+
+
+def job_columns_for(
+    producer: str, topic: str, value: bytes | str | None, /, **options: Unpack[OutboxJobOptions]
+) -> tuple[str, dict[str, Any]]:
+    """Return the ID of a new job, and the columns of its row. Raises CorgiError like ``columns_for``."""
+    if unknown := sorted(options.keys() - OutboxJobOptions.__optional_keys__):
+        raise CorgiError("invalid-argument", f"the submit of an outbox has no option {', '.join(unknown)}")
+    token = token_hex(job_results.TOKEN_CHARACTERS // 2).encode()
+    headers = job_headers(options.get("headers"), options.get("priority"), options.get("expires"))
+    headers.append((job_results.TOKEN, token))
+    columns = _columns(producer, topic, value, options.get("key"), options.get("partition"), headers)
+    return unlocated(columns["topic"], token).id, columns | {"after_id": IDENTITY_ID}
+
+
+def job_tokens(rows: Sequence[Row]) -> list[bytes]:
+    """Return the tokens of the submitted jobs among these rows."""
+    return [token for row in rows if row.headers and (token := job_results.token_of(row.header_list()))]
+
+
+def _columns(
+    producer: str,
+    topic: str,
+    value: bytes | str | None,
+    key: bytes | str | None,
+    partition: int | None,
+    headers: list[Header],
+) -> dict[str, Any]:
     raw_key, raw_value = as_bytes(key, "key"), as_bytes(value, "value")
     token = randbits(62)
     columns: dict[str, Any] = {
@@ -133,7 +184,7 @@ def columns_for(
     }
     if partition is not None:
         columns["partition_number"] = between(partition, "partition", 0, PARTITIONS_MAX)
-    if fields := with_current_trace(job_headers(headers, priority, None)):
+    if fields := with_current_trace(headers):
         columns["headers"] = msgspec.msgpack.encode(fields)
     size = len(raw_key or b"") + len(raw_value or b"") + len(columns.get("headers", b""))
     if size > MESSAGE_BYTES_MAX:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from corgi.contrib.outbox.identity import MYSQL, table_identity
-from corgi.contrib.stored_outbox.rows import Claim, ClaimPage, Lane, Mark, OutboxStatus, Position, Row
+from corgi.contrib.stored_outbox.rows import IDENTITY_ID, Claim, ClaimPage, Lane, Mark, OutboxStatus, Position, Row
 
 RUN_ROWS_MAX = 900  # MariaDB turns a list of 1,000 IDs into a join, which may lock other rows
 RUN_BYTES_MAX = 512 * 1024  # unless the run has one row
@@ -22,7 +22,6 @@ ERRORS_SHOWN = 20
 PAUSE_S_MAX = 10  # inside a transaction that writes; the database then ends it, so that other relays can continue
 RELEASED_ROWS_MAX = 20  # at a time, because each delays its lane while it is tried
 _PLACE = "COALESCE(partition_number, slot)"  # modulo the number of partitions, it is the lane
-_IDENTITY_ID = -1  # the row whose origin is the random part of the table's identity
 _SIZE = " + ".join(f"COALESCE(LENGTH({name}), 0)" for name in ("message_key", "message_value", "headers"))
 # The table is usually empty when it is analyzed, so the planner would read and sort a whole backlog for each run.
 _POSTGRESQL_READS = (
@@ -73,7 +72,7 @@ class Statements:
         self._is_mysql = dialect in MYSQL
         # MySQL would scan a small table, and wait for the rows of open transactions.
         self._by_id = f"{table} FORCE INDEX (PRIMARY)" if self._is_mysql else table
-        self._position_id = _IDENTITY_ID - 1 - int.from_bytes(sha256(producer.encode()).digest()[:7])
+        self._position_id = IDENTITY_ID - 1 - int.from_bytes(sha256(producer.encode()).digest()[:7])
         self._is_writing = False
         self._wait_timeout_s: int | None = None  # the session's own, while it is changed
         self._is_own = self._same_name("producer", ":producer")
@@ -94,14 +93,14 @@ class Statements:
 
     def ensure_identity(self) -> str:
         """Return the identity of the table, with which the IDs of its runs start."""
-        self._ensure_row(_IDENTITY_ID, uuid4().hex)
+        self._ensure_row(IDENTITY_ID, uuid4().hex)
         return self.identity()
 
     def identity(self) -> str:
-        stored = self._read(f"SELECT origin FROM {self._table} WHERE id = {_IDENTITY_ID}")
+        stored = self._read(f"SELECT origin FROM {self._table} WHERE id = {IDENTITY_ID}")
         table = None
         if self._dialect == "postgresql":
-            table = self._read(f"SELECT MIN(tableoid) FROM {self._table} WHERE id = {_IDENTITY_ID}")[0][0]
+            table = self._read(f"SELECT MIN(tableoid) FROM {self._table} WHERE id = {IDENTITY_ID}")[0][0]
         return table_identity(stored[0][0] if stored else "", self._dialect, lambda query: self._read(query)[0], table)
 
     def waiting(self, busy: Sequence[Lane]) -> Sequence[Sequence[Any]]:

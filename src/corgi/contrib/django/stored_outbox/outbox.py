@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from math import ceil
-from typing import Any
+from typing import Any, Unpack
 
 from django.apps import apps
 from django.db import connections, transaction
 
-from corgi import Corgi
+from corgi import Corgi, CorgiError
 from corgi._internal import feature_level, prepared_messages_of
 from corgi.base import levels
 from corgi.contrib.django.outbox.delays import DUE_AT
@@ -24,7 +24,7 @@ from corgi.contrib.django.outbox.search_path import check_relayed, oid_of, unpoo
 from corgi.contrib.jobs import ProcessClient, ResultStore, ensure_task_queue
 from corgi.contrib.jobs.results import EXPIRES_AT
 from corgi.contrib.jobs.topics import creating
-from corgi.contrib.stored_outbox.rows import TABLE, OutboxStatus, Row
+from corgi.contrib.stored_outbox.rows import TABLE, OutboxJobOptions, OutboxStatus, Row, job_columns_for, job_tokens
 from corgi.contrib.stored_outbox.statements import Result, Statements
 from corgi.contrib.stored_outbox.threaded import ThreadedRelay
 
@@ -45,12 +45,30 @@ class StoredOutbox:
 
     def add(self, status: Mapping[str, Any], task: Mapping[str, Any], committed: Callable[[], object]) -> None:
         """Insert the rows of a task, in the current transaction or in one of their own."""
+        with self._inserting(committed) as rows:
+            rows.create(**task, after_id=rows.create(**status).id)
+
+    def submit(
+        self, connection: Any, topic: str, value: bytes | str | None, **options: Unpack[OutboxJobOptions]
+    ) -> str:
+        """Insert a job in the transaction of a Django connection, and return its ID. The rest is as for SQLAlchemy."""
+        if getattr(connection, "alias", None) != self._alias:
+            text = f"the outbox needs django.db.connections[{self._alias!r}], not {connection!r:.100}"
+            raise CorgiError("invalid-argument", text)
+        job_id, columns = job_columns_for(self.producer, topic, value, **options)
+        with self._inserting(lambda: None) as rows:
+            rows.create(**columns)
+        return job_id
+
+    @contextmanager
+    def _inserting(self, committed: Callable[[], object]) -> Iterator[Any]:
+        """Yield the table's query set in an atomic block, and notify the relay after the commit."""
         rows = apps.get_model("corgi_stored_outbox", "StoredRow").objects.using(self._alias)
         connection = connections[self._alias]
         if connection.vendor == "postgresql":
             check_relayed(connection, STORED_APP, TABLE, oid_of(connection, TABLE))
         with transaction.atomic(self._alias, savepoint=False):
-            rows.create(**task, after_id=rows.create(**status).id)
+            yield rows
             if not connection.commit_on_exit:  # Django does not report a manual commit
                 return
             if self._relays:
@@ -95,6 +113,8 @@ class StoredOutbox:
             raise
 
     async def _ensure_topic(self, mq: Corgi, topic: str, rows: Sequence[Row]) -> None:
+        if job_tokens(rows):  # only its application knows the settings of that topic
+            return
         route = partial(prepared_messages_of(mq).route, topic)
         if topic == self._results.topic:
             ttl_s = max(map(_ttl_s, rows))
