@@ -48,13 +48,14 @@ STATE_TREATMENTS: dict[type, dict[str, StateTreatment]] = {
         "topics": StateTreatment("restored", "the selected ones are copied", "opens them", "removed"),
         "directory": StateTreatment("restored", "users are copied with --users", "waits for the users", "nothing"),
         "partitions": COPIED,
-        "cursors": PROGRESS,
+        "cursors": PROGRESS._replace(backup="restored, without the coordinators' terms and the numbers of resets"),
         "settled": PROGRESS,
         "timers": StateTreatment("restored, and paused", "copied; none fires", "lets them fire", "they can then end"),
         "schedules": COPIED._replace(standby="copied; none fires", promotion="lets them fire"),
         "dedup_ids": COPIED._replace(deletion="they expire with their windows"),
         "consumer_groups": OF_CLUSTER._replace(
-            backup="restored without members", deletion="removed with the consumer group"
+            backup="restored without members; an open reset is then applied in full",
+            deletion="removed with the consumer group",
         ),
         "transactions": NOT_COPIED._replace(promotion="a planned one waits for the source's"),
         "queue_transactions": NOT_COPIED._replace(standby="offsets without a copied job are void"),
@@ -74,6 +75,7 @@ STATE_TREATMENTS: dict[type, dict[str, StateTreatment]] = {
         **dict.fromkeys(("floor", "pieces"), PROGRESS),
         **dict.fromkeys(("tries", "controls", "examined"), COPIED._replace(deletion=PROGRESS.deletion)),
         **dict.fromkeys(("workers", "resets", "cancelled", "created_ms", "unstarted", "partitions"), GROUP_NOT_COPIED),
+        "reset_number": GROUP_NOT_COPIED._replace(backup="cleared"),
     },
     Cursor: {
         **dict.fromkeys(("offset", "ranges", "metadata"), PROGRESS),

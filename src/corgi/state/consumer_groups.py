@@ -26,6 +26,7 @@ ABSENT = -1  # the version of a group that does not exist
 SETTINGS_PREFIX = "\0settings/"  # of the keys of all records that are not groups
 DELETE_IDLE_GROUPS = "delete unused consumer groups: corgi group delete --idle-for 30d"  # hints are not sent
 _FENCE_PREFIX = SETTINGS_PREFIX + "deletion/"
+_RESET_PREFIX = SETTINGS_PREFIX + "reset/"
 
 
 class StoredGroup(NamedTuple):
@@ -51,6 +52,11 @@ def fence_key(group: str) -> str:
     return _FENCE_PREFIX + sha256(group.encode()).hexdigest()
 
 
+def reset_key(group: str) -> str:
+    """Return the key of the record that exists while a consumer group is being reset (level 9)."""
+    return _RESET_PREFIX + sha256(group.encode()).hexdigest()
+
+
 def set_times(times_ms: dict[str, int], changes: Mapping[str, int | None]) -> dict[str, int | None]:
     """Set the time of each consumer group, or delete it for None. Return the changes that undo this."""
     before = {name: times_ms.get(name) for name in changes}
@@ -63,17 +69,20 @@ def set_times(times_ms: dict[str, int], changes: Mapping[str, int | None]) -> di
 
 
 class ConsumerGroups:
-    """The consumer groups stored in one Paxos group, by name. ``deletion_fences`` has those with a ``fence_key``.
+    """The consumer groups stored in one Paxos group, by name.
+
+    ``deletion_fences`` has the records with a ``fence_key``, and ``open_resets`` those with a ``reset_key``.
 
     From feature level 9 on, ``written_ms`` has the elapsed time at which each record was last written. No consumer
     group counts as idle before ``idle_from_ms``, because its use was not recorded or it could not be used.
     """
 
-    __slots__ = ("by_name", "deletion_fences", "idle_from_ms", "written_ms")
+    __slots__ = ("by_name", "deletion_fences", "idle_from_ms", "open_resets", "written_ms")
 
     def __init__(self) -> None:
         self.by_name: dict[str, StoredGroup] = {}
         self.deletion_fences: dict[str, StoredGroup] = {}
+        self.open_resets: dict[str, StoredGroup] = {}
         self.written_ms: dict[str, int] = {}
         self.idle_from_ms = 0
 
@@ -114,8 +123,11 @@ class ConsumerGroups:
             if group is None:
                 self.by_name.pop(name, None)
                 self.deletion_fences.pop(name, None)
+                self.open_resets.pop(name, None)
             else:
                 self.by_name[name] = group
                 if name.startswith(_FENCE_PREFIX):
                     self.deletion_fences[name] = group
+                elif name.startswith(_RESET_PREFIX):
+                    self.open_resets[name] = group
         return before

@@ -40,6 +40,7 @@ CURSORS_MAX = 100_000  # per partition, over all consumer groups and slices
 LEVEL_8_CURSORS_MAX = 10_000
 NO_CHECKPOINT = Offset(-1)
 NO_HOLDER = -1
+NO_RESET = -1  # lower than the number of every reset
 PENDING = -1  # the owner epoch of a pending offset, which leaves the owner as it is
 ANYWHERE = Offset(2**63 - 1)
 NO_LEADER_EPOCH = -1
@@ -136,9 +137,11 @@ class Cursors:
     """All cursors of one Paxos group, by partition, and the ``coordinators`` that may assign them.
 
     ``committed_ms`` has the elapsed time of each consumer group's last commit, from feature level 9 on.
+    ``reset_numbers`` has the number of each cursor's last reset (``reset_steps``). It is not a field of ``Cursor``,
+    which every commit builds, and which earlier releases decode.
     """
 
-    __slots__ = ("_by_group", "_locked", "_pending", "by_partition", "committed_ms", "coordinators")
+    __slots__ = ("_by_group", "_locked", "_pending", "by_partition", "committed_ms", "coordinators", "reset_numbers")
 
     def __init__(self) -> None:
         self._by_group: dict[str, dict[tuple[TopicId, int, int], None]] = {}  # each consumer group's cursors
@@ -147,6 +150,7 @@ class Cursors:
         self.by_partition: ByPartition = {}
         self.committed_ms: dict[str, int] = {}
         self.coordinators = Coordinators()
+        self.reset_numbers: dict[CursorKey, int] = {}
 
     def find(self, key: CursorKey) -> Cursor | None:
         """Return the cursor, or None."""
@@ -173,6 +177,11 @@ class Cursors:
             if not found:
                 del self.by_partition[topic, partition]
 
+    def number_reset(self, key: CursorKey, number: int) -> None:
+        """Store the number of a cursor's last reset, if both exist."""
+        if number != NO_RESET and self.find(key) is not None:
+            self.reset_numbers[key] = number
+
     def close(self, partitions: Collection[tuple[TopicId, int]]) -> None:
         """Delete the cursors of closed partitions."""
         for topic, partition in partitions:
@@ -184,7 +193,8 @@ class Cursors:
             del self._pending[key]
 
     def _unindex(self, group: str, unit: tuple[TopicId, int, int]) -> None:
-        """Remove a deleted cursor from its consumer group's index."""
+        """Remove a deleted cursor from its consumer group's index, and free the number of its last reset."""
+        self.reset_numbers.pop(CursorKey(group, *unit), None)
         units = self._by_group[group]
         del units[unit]
         if not units:

@@ -18,11 +18,12 @@ from corgi.state.dedup import BatchEntry, DedupEntry, Freed, ReservedEntry, Retr
 from corgi.state.freeze import check_not_frozen
 from corgi.state.group_state import GroupState
 from corgi.state.outcomes import AppendResult
+from corgi.state.reset_steps import ResetStep, stage_step
 from corgi.state.schedules import Deleted, Fired, Phase, Schedule, Transition
 from corgi.state.settled import with_ranges
 from corgi.state.settlement_records import SettledKey
 
-Record = DedupEntry | Freed | Schedule | Fired | Deleted | Transition
+Record = DedupEntry | Freed | Schedule | Fired | Deleted | Transition | ResetStep
 Commit = Callable[[Sequence[AppendResult]], None]
 
 
@@ -38,6 +39,7 @@ class DataRecordKind(IntEnum):
     SCHEDULE_TRANSITION = 36
     RETRY_ENTRY = 37
     BATCH_ENTRY = 38
+    RESET_STEP = 39
 
 
 _TYPES: dict[int, type[Record]] = {
@@ -50,6 +52,7 @@ _TYPES: dict[int, type[Record]] = {
     DataRecordKind.SCHEDULE_TRANSITION: Transition,
     DataRecordKind.RETRY_ENTRY: RetryEntry,
     DataRecordKind.BATCH_ENTRY: BatchEntry,
+    DataRecordKind.RESET_STEP: ResetStep,
 }
 _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.DEDUP_FREED: levels.FREED_IDS,
@@ -57,6 +60,7 @@ _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.SCHEDULE_TRANSITION: levels.SCHEDULE_MOVES,
     DataRecordKind.RETRY_ENTRY: levels.CONTINUED_JOBS,
     DataRecordKind.BATCH_ENTRY: levels.BATCH_IDS,
+    DataRecordKind.RESET_STEP: levels.ORDERED_RESETS,
 }
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
@@ -95,7 +99,7 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
         return partial(_add_entry, state, record)
     if isinstance(record, Freed):
         return lambda _: state.dedup_ids.free(record, state.elapsed_ms)
-    change = _stage_schedule(state, record)
+    change = stage_step(state, record) if isinstance(record, ResetStep) else _stage_schedule(state, record)
     return lambda _: change()
 
 

@@ -15,6 +15,7 @@ import msgspec
 
 from corgi.base.directory import Directory
 from corgi.state.blocks import ChunkColumns
+from corgi.state.cursors import NO_RESET
 from corgi.state.dedup import DedupIds
 from corgi.state.group_state import GroupState
 from corgi.state.nodes import View
@@ -45,11 +46,11 @@ _PROCESS_LOCAL = frozenset(
 )
 _COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands
 _DERIVED = frozenset(  # caches and indexes
-    {"_full_bytes", "measured", "settings", "filters", "deletion_fences", "id_keys", "prepared_bytes"}
+    {"_full_bytes", "measured", "settings", "filters", "deletion_fences", "open_resets", "id_keys", "prepared_bytes"}
 )
 _OMITTED = _PROCESS_LOCAL | _COMPARED_SEPARATELY | _DERIVED
 # So that the states of earlier releases keep their fingerprints.
-_OMITTED_IF_EMPTY = frozenset({"committed_ms", "deleted_names", "idle_from_ms", "written_ms"})
+_OMITTED_IF_EMPTY = frozenset({"committed_ms", "deleted_names", "idle_from_ms", "reset_numbers", "written_ms"})
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
@@ -76,6 +77,7 @@ def _plain(thing: object) -> object:
                 *([created_ms] if created_ms else []),
                 *([examined, unstarted] if examined or unstarted else []),
                 *([thing.partitions] if thing.partitions else []),
+                *([("reset", thing.reset_number)] if thing.reset_number != NO_RESET else []),
             )
         case Directory():
             return [_plain(part) for part in msgspec.structs.astuple(thing)]

@@ -42,7 +42,7 @@ from corgi.base.replica_sets import ReplicaSet
 from corgi.base.tuples import new
 from corgi.state.backups import NO_BACKUPS
 from corgi.state.consumer_groups import ConsumerGroups, set_times
-from corgi.state.cursors import SETTLEMENT, Cursors, read_checkpoint
+from corgi.state.cursors import NO_RESET, SETTLEMENT, Cursors, read_checkpoint
 from corgi.state.dedup import DedupIds
 from corgi.state.freeze import check_not_frozen
 from corgi.state.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
@@ -521,6 +521,7 @@ class GroupState:
         if cursor is not None and self.consumer_groups.deletion_fences:
             self.consumer_groups.check_may_commit(key.group, self.level)
         before, committed_before_ms = cursors.find(key), cursors.committed_ms.get(key.group)
+        reset_number = cursors.reset_numbers.get(key, NO_RESET) if cursor is None else NO_RESET
         cursors.put(key, cursor)
         dropped = self.transactions.drop_pending(key, cursors) if cursor is None else None
         if cursor is not None and self.level >= levels.IDLE_GROUPS:
@@ -532,6 +533,7 @@ class GroupState:
 
         def undo() -> None:
             cursors.put(key, before)
+            cursors.number_reset(key, reset_number)
             if dropped:
                 self.transactions.restore_pending(key, dropped, cursors)
             if log is not None:

@@ -27,6 +27,7 @@ from corgi.base.levels import Level
 from corgi.base.offset_ranges import Range, difference, ranges_of, union
 from corgi.base.queue_controls import NO_CONTROLS, Controls
 from corgi.base.settlements import Cause, Verdict
+from corgi.state.cursors import NO_RESET
 from corgi.state.index import PartitionLog
 from corgi.state.retry_table import NO_RETRIES, RetryTable, RunFields, Try, is_member
 from corgi.state.session_table import updated_sessions
@@ -77,6 +78,7 @@ class Settled(NamedTuple):
     examined: int = 0
     unstarted: bool = False
     partitions: int = 0  # the topic's partition count when a share group started here (level 8), or 0
+    reset_number: int = NO_RESET  # of its last reset (``reset_steps``, level 9)
 
     def has(self, offset: int) -> bool:
         """Return whether this offset is settled."""

@@ -24,7 +24,7 @@ from corgi.state import directory
 from corgi.state.backups import NO_BACKUPS, BackupState
 from corgi.state.commands import CoordinatorTerm
 from corgi.state.consumer_groups import StoredGroup
-from corgi.state.cursors import Cursor, CursorKey
+from corgi.state.cursors import NO_RESET, Cursor, CursorKey
 from corgi.state.dedup import CapturedIds
 from corgi.state.index import FrozenLog, MirrorState, PartitionLog
 from corgi.state.machine import Machine
@@ -48,6 +48,7 @@ from corgi.state.snapshot_sections import (
     SettledSectionOfLevel6,
     SettledSectionOfLevel7,
     SettledSectionOfLevel8,
+    SettledSectionOfLevel9,
     StateSection,
     StoredProducer,
     StoredProducerWithHoles,
@@ -92,6 +93,7 @@ class Scalars(NamedTuple):
     schedules: list[Schedule]
     consumer_groups: dict[str, StoredGroup]
     group_use: GroupUseSection
+    reset_numbers: dict[CursorKey, int]
     producer_names: list[tuple[bytes, str]]
     fences: Iterator[StoredFence]
     records: list[tuple[bytes, StoredRecord]]
@@ -142,6 +144,7 @@ class Capture:
                 machine.consumer_groups.idle_from_ms, machine.cursors.committed_ms.copy(),
                 machine.consumer_groups.written_ms.copy(),
             ),
+            machine.cursors.reset_numbers.copy(),
             list(machine.producer_names.by_producer.items()),
             machine.transactions.stored(),
             list(machine.transaction_records.by_key.items()),
@@ -190,6 +193,7 @@ class Capture:
         for named in self._scalars.consumer_groups.items():
             yield SectionKind.CONSUMER_GROUPS, [_encode([named])]
         yield from _group_use_sections(self._scalars.group_use)
+        yield from _reset_number_sections(self._scalars.reset_numbers)
         yield from _record_sections(self._scalars)
         for piece in directory.sections(self._directory):
             yield SectionKind.DIRECTORY, [piece]
@@ -243,6 +247,8 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
         yield SectionKind.SETTLED, [_encode(filtered)]
     if settled.partitions:
         yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel8(*head, partitions=settled.partitions))]
+    if settled.reset_number != NO_RESET:
+        yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel9(*head, reset_number=settled.reset_number))]
     cancelled = iter(settled.cancelled.items())
     while leases := list(islice(cancelled, PIECE)):
         yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel6(*head, cancelled=leases))]
@@ -261,6 +267,12 @@ def _group_use_sections(use: GroupUseSection) -> Iterator[Section]:
     for _ in range(0, max(len(use.committed_ms), len(use.written_ms), bool(use.idle_from_ms)), PIECE):
         part = GroupUseSection(use.idle_from_ms, dict(islice(committed, PIECE)), dict(islice(written, PIECE)))
         yield SectionKind.TRANSACTIONS, [_encode(TransactionsSectionOfLevel9(group_use=part))]
+
+
+def _reset_number_sections(numbers: dict[CursorKey, int]) -> Iterator[Section]:
+    entries = iter(numbers.items())
+    while part := list(islice(entries, PIECE)):
+        yield SectionKind.TRANSACTIONS, [_encode(TransactionsSectionOfLevel9(reset_numbers=part))]
 
 
 def _record_sections(scalars: Scalars) -> Iterator[Section]:

@@ -39,7 +39,7 @@ from corgi.state.snapshot_sections import (
     LogTimeSection,
     PromotedPartitionSection,
     SectionKind,
-    SettledSectionOfLevel8,
+    SettledSectionOfLevel9,
     StateSection,
     StoredProducerWithHoles,
     TransactionsSectionOfLevel9,
@@ -145,7 +145,7 @@ class Restorer:
     def _take_coordinators(self, terms: list[CoordinatorTerm]) -> None:
         self.state.cursors.coordinators.record(terms)
 
-    def _take_settled(self, section: SettledSectionOfLevel8) -> None:
+    def _take_settled(self, section: SettledSectionOfLevel9) -> None:
         present = self.state.settled.find(section.key) or Settled(Offset(section.floor), resets=section.resets)
         pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
         pieces.update({number: decode_piece(bits) for number, bits in section.pieces})
@@ -159,6 +159,7 @@ class Restorer:
         settled = Settled(present.floor, pieces, tries, workers, controls, present.resets, cancelled, created_ms)
         examined, unstarted = present.examined or section.examined, present.unstarted or section.unstarted
         count = present.partitions or section.partitions
+        settled = settled._replace(reset_number=max(present.reset_number, section.reset_number))
         self.state.settled.put(section.key, settled._replace(examined=examined, unstarted=unstarted, partitions=count))
 
     def _take_timers(self, section: TimerSection) -> None:
@@ -215,6 +216,7 @@ class Restorer:
         self.state.transaction_records.commit(dict(section.records))
         for topic, partition, aborted in section.aborted:
             self._aborted.setdefault((topic, partition), []).extend(aborted)
+        self.state.cursors.reset_numbers.update(section.reset_numbers)
         if section.group_use is not None:
             self._take_group_use(section.group_use)
 
@@ -272,7 +274,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.TIMERS: (TimerSection, Restorer._take_timers),
     SectionKind.DEDUP_IDS: (DedupSection, Restorer._take_dedup_ids),
     SectionKind.SCHEDULES: (list[Schedule], Restorer._take_schedules),
-    SectionKind.SETTLED: (SettledSectionOfLevel8, Restorer._take_settled),
+    SectionKind.SETTLED: (SettledSectionOfLevel9, Restorer._take_settled),
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
     SectionKind.TRANSACTIONS: (TransactionsSectionOfLevel9, Restorer._take_transactions),

@@ -14,6 +14,7 @@ import msgspec
 from corgi.base.command import Buffer
 from corgi.base.ids import TopicId
 from corgi.base.queue_controls import Controls
+from corgi.state.cursors import NO_RESET, CursorKey
 from corgi.state.index import MirrorState
 from corgi.state.partition_transactions import Aborted
 from corgi.state.settled import Try
@@ -162,9 +163,15 @@ class SettledSectionOfLevel7(SettledSectionOfLevel6, frozen=True, array_like=Tru
 
 
 class SettledSectionOfLevel8(SettledSectionOfLevel7, frozen=True, array_like=True):
-    """A part with the field that feature level 8 added. Every part decodes as this type."""
+    """A part with the field that feature level 8 added."""
 
     partitions: int = 0
+
+
+class SettledSectionOfLevel9(SettledSectionOfLevel8, frozen=True, array_like=True):
+    """A part with the fields that feature level 9 added. Every part decodes as this type."""
+
+    reset_number: int = NO_RESET
 
 
 class TransactionsSection(msgspec.Struct, frozen=True, array_like=True):
@@ -179,6 +186,7 @@ class TransactionsSectionOfLevel9(TransactionsSection, frozen=True, array_like=T
     """Every part decodes as this type. The backup commands of earlier releases skip a new field, but not a new kind."""
 
     group_use: GroupUseSection | None = None  # since levels.IDLE_GROUPS
+    reset_numbers: Sequence[tuple[CursorKey, int]] = ()  # of cursors; since levels.ORDERED_RESETS
 
 
 def little_endian(column: array[int]) -> Buffer:

@@ -1,0 +1,70 @@
+"""The steps of a consumer group's reset, each of which changes one cursor or settled set at most once (ADR 90).
+
+A reset's number is the offset of its record in the consumer group's home, so it is higher than that of every earlier
+one. A cursor or set stores the number of its last reset. That is freed with it, so the step's term is checked too:
+
+1. A coordinator is cut off just after it has sent a step.
+2. Its successor completes the reset. Later, the consumer group is deleted.
+3. The link heals, and the step would create the settled set again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
+from corgi.state.commands import CoordinatorTerm, Natural
+from corgi.state.consumer_groups import DELETE_IDLE_GROUPS
+from corgi.state.cursors import NO_RESET, SETTLEMENT, CheckpointKey, CursorKey
+from corgi.state.group_state import GroupState
+from corgi.state.settlement_records import SettledKey
+
+
+class ResetStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The record of a command that appends a reset under ``key`` to `__checkpoints` (level 9)."""
+
+    key: CheckpointKey
+    number: Natural
+    term: CoordinatorTerm | None
+
+
+def stage_step(state: GroupState, step: ResetStep) -> Callable[[], None]:
+    """Check a step, and return the function that stores its number after the append.
+
+    Raises CorgiError "not-leader", "duplicate" or "too-many-groups".
+    """
+    named = step.key
+    if state.cursors.coordinators.refuses(named.group, step.term):
+        raise CorgiError("not-leader", "another coordinator has taken over")
+    key = SettledKey(named.group, TopicId(named.topic), named.partition)
+    if named.kind != SETTLEMENT:
+        cursor_key = CursorKey(*key, named.slice)
+        _check_order(step, state.cursors.reset_numbers.get(cursor_key, NO_RESET))
+        return lambda: state.cursors.number_reset(cursor_key, step.number)
+    present = state.settled.find(key)
+    if present is not None:
+        _check_order(step, present.reset_number)
+    elif state.settled.is_full(key, state.level):  # the append's "overloaded" would be retried for ever
+        raise CorgiError("too-many-groups", f"a partition has too many consumer groups; {DELETE_IDLE_GROUPS}")
+    return lambda: _number_set(state, key, step.number)
+
+
+def forget_reset_numbers(state: GroupState) -> None:
+    """Clear all numbers, because a new history of the cluster may use the offsets of a home again."""
+    state.cursors.reset_numbers.clear()
+    for key, settled in list(state.settled.items()):
+        if settled.reset_number != NO_RESET:
+            _number_set(state, key, NO_RESET)
+
+
+def _check_order(step: ResetStep, last_number: int) -> None:
+    if step.number <= last_number:
+        raise CorgiError("duplicate", "this reset or a later one has been applied")
+
+
+def _number_set(state: GroupState, key: SettledKey, number: int) -> None:
+    if (settled := state.settled.find(key)) is not None:
+        state.settled.put(key, settled._replace(reset_number=number))
