@@ -9,6 +9,7 @@ import pytest
 from write_calls import FORMS, NOT_WRITES, TIMEOUT_S, WRITES, a_group, offsets
 
 import corgi
+from corgi.base import levels
 from corgi.base.errors import IN_DOUBT_CODES, CorgiError
 from corgi.broker.groups import proposals
 from corgi.wire.writes import is_write
@@ -256,8 +257,19 @@ async def test_every_public_call_is_in_the_table_or_is_not_a_write(virtual_clust
     assert sorted(calls ^ listed) == [], "add it to WRITES or NOT_WRITES in write_calls.py"
 
 
-@pytest.mark.parametrize("refusing", [{0}, {1}, {0, 1}])
-async def test_reset_is_refused_only_if_no_partition_has_moved(virtual_cluster, monkeypatch, refusing):
+@pytest.mark.parametrize(
+    ("needed_level", "refusing", "in_doubt"),
+    [
+        (levels.ORDERED_RESETS, {0}, False),  # the consumer group's home, which decides
+        (levels.ORDERED_RESETS, {1}, True),
+        (levels.NEWEST + 1, {0}, True),
+        (levels.NEWEST + 1, {0, 1}, False),
+    ],
+)
+async def test_reset_is_refused_only_if_no_partition_moves(
+    virtual_cluster, monkeypatch, needed_level, refusing, in_doubt
+):
+    monkeypatch.setattr(levels, "ORDERED_RESETS", needed_level)
     mq = await corgi.connect(virtual_cluster.servers)
     await mq.topics.create("t", partitions=2)
     await a_group(mq, "t")
@@ -268,6 +280,7 @@ async def test_reset_is_refused_only_if_no_partition_has_moved(virtual_cluster, 
         patch.setattr(proposals.Proposals, "full", property(lambda self: self in full))
         with pytest.raises(CorgiError) as caught:
             await mq.groups.reset("t", "t", "latest", timeout=2)
+    await asyncio.sleep(5)
     is_changed = await offsets(mq, "t") != before
-    assert caught.value.in_doubt == is_changed == (len(refusing) == 1)
+    assert caught.value.in_doubt == is_changed == in_doubt
     assert (caught.value.code in IN_DOUBT_CODES) == is_changed

@@ -612,7 +612,7 @@ def test_unsubscribed_topic_does_not_keep_the_group_busy() -> None:
     assert len(one.held) == 2
 
 
-def test_reset_during_an_assignment_is_retried() -> None:
+def test_second_reset_waits_for_the_first() -> None:
     node, topic = world(1)
     one = Consumer(node, "one")
     settle(one)
@@ -621,7 +621,7 @@ def test_reset_during_an_assignment_is_retried() -> None:
     second = client.ask(g.ResetGroup("billing", ((topic, 0, 0),)))
     node.turns()
     assert client.answer(first).error == 0
-    assert BY_NUMBER[client.answer(second).error].code == "unsettled"
+    assert client.answer(second).error == 0
     settle(one)
     assert len(one.held) == 1
 

@@ -15,6 +15,7 @@ from corgi.broker.consumers.queries import NAMES, NamesOf
 from corgi.broker.consumers.share_groups import ShareHeartbeat
 from corgi.broker.election import leadership
 from corgi.broker.service.group_settings import settings_of
+from corgi.broker.service.tasks import NoClient
 from corgi.kafka.apis import list_groups
 from corgi.wire import group_messages as g
 from fake_connection import Connection
@@ -125,7 +126,7 @@ class KindsCluster(Cluster):
         assert self.delete() == "group-not-empty"
         share_reset = self.code(self.services.share_offsets.reset(GROUP, self.orders, 0, 0))
         assert share_reset == ("group-not-empty" if "share" in kinds else "")
-        reset = self.code(self.services.groups.changes.reset(GROUP, [(self.orders, 0, 0)], 5))
+        reset = self.code(self.services.groups.resets.reset(NoClient(), GROUP, [(self.orders, 0, 0)], 5))
         assert reset == ("group-not-empty" if "classic" in kinds else "")
         self.check_settings()
         assert self.configure(dict.fromkeys(SETTINGS)) == ""

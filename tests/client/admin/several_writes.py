@@ -187,6 +187,7 @@ CALLS = {
         opposite=lambda mq: mq.groups.reset(GROUP, "events", 1),
         refused=lambda mq: mq.groups.reset(GROUP, "events", {0: 0, 1: 99}),
         refusal="offset-out-of-range",
+        is_atomic=True,
         is_ordered=True,
     ),
     "groups.set_filter": Call(

@@ -6,8 +6,9 @@ from functools import partial
 import pytest
 
 import corgi
+from corgi.base import levels
 from corgi.base.errors import NOT_LEADER, OK
-from corgi.broker.consumers import changes
+from corgi.broker.consumers import legacy_resets, reset_writes, resets
 from corgi.broker.consumers.classic.commits import Committer, Entry
 from corgi.broker.consumers.classic.member import Join
 from corgi.broker.consumers.coordinator import Coordinator
@@ -21,6 +22,12 @@ from fake_connection import Connection
 pytestmark = pytest.mark.parametrize("queues", [False, True], ids=["plain", "queues"])
 
 NON_MEMBER = Committer("g", "", "", -1)
+
+
+@pytest.fixture(autouse=True, params=["with a record", pytest.param("below level 9", marks=pytest.mark.long)])
+def _mechanism(request, monkeypatch):
+    if request.param == "below level 9":
+        monkeypatch.setattr(levels, "ORDERED_RESETS", levels.NEWEST + 1)
 
 
 async def consume(mq):
@@ -77,33 +84,42 @@ async def test_reset_works_with_a_full_deduplication_table(virtual_cluster, monk
         assert len(await consume(mq)) == 4
 
 
-async def test_reset_that_is_interrupted_between_rounds_is_completed(virtual_cluster, monkeypatch, queues):
-    async def fail_once(commands):
-        await all_applied(commands)
-        monkeypatch.setattr(changes, "_all_applied", all_applied)
-        schedule_restart(virtual_cluster)
-        await Future()
+def after_next_round(monkeypatch, wait):
+    """Write one target in each round, and await ``wait()`` after the next one. Return a list that then has an item."""
+    waited = []
 
-    all_applied = changes._all_applied
+    async def write_and_wait(*arguments):
+        failures = await reset_writes.write_round(*arguments)
+        if not waited:
+            waited.append(True)
+            await wait()
+        return failures
+
+    monkeypatch.setattr(reset_writes, "ROUND_UNITS_MAX", 1)
+    for module in (resets, legacy_resets):
+        monkeypatch.setattr(module, "write_round", write_and_wait)
+    return waited
+
+
+async def test_reset_that_is_interrupted_between_rounds_is_completed(virtual_cluster, monkeypatch, queues):
+    def restart():
+        schedule_restart(virtual_cluster)
+        return Future()
+
     async with await consumed_topic(virtual_cluster, queues) as mq:
-        monkeypatch.setattr(changes, "ROUND_UNITS_MAX", 1)
-        monkeypatch.setattr(changes, "_all_applied", fail_once)
+        waited = after_next_round(monkeypatch, restart)
         await mq.groups.reset("g", "t", "earliest")
-        assert changes._all_applied is all_applied
+        assert waited
         assert len(await consume(mq)) == 4
 
 
 def slow_down_next_round(cluster, monkeypatch, delay_s):
-    async def apply_slowly(commands):
-        monkeypatch.setattr(changes, "_all_applied", all_applied)
-        await all_applied(commands)
+    def sleep():
         delay = Future()
         cluster.world.after(delay_s, delay.resolve, None)
-        await delay
+        return delay
 
-    all_applied = changes._all_applied
-    monkeypatch.setattr(changes, "ROUND_UNITS_MAX", 1)
-    monkeypatch.setattr(changes, "_all_applied", apply_slowly)
+    after_next_round(monkeypatch, sleep)
 
 
 async def time_out_between_rounds(mq, cluster, monkeypatch, to):

@@ -92,6 +92,7 @@ class Scene:
     def check_nothing_is_left(self):
         for group in self.cluster.nodes.process_of(1).node.groups:
             assert not group.machine.consumer_groups.deletion_fences
+            assert not group.machine.consumer_groups.open_resets
             assert all(one.phase is Phase.ACTIVE for one in group.machine.schedules.by_key.values())
 
 

@@ -1,72 +1,58 @@
-"""Deleting and resetting consumer groups, on the coordinator.
+"""The checks before a consumer group is deleted or reset, and the writes of a deletion, on the coordinator.
 
-Both first revoke each unit with an OWNER command that has no member and the next owner epoch, and then write the change
-under that epoch. A concurrent transfer makes the change fail, so a unit is never left half changed.
-Consumers may continue before a reset is repeated, so each of its writes has a deduplication ID.
-Every reason for a refusal is checked before the first write. ``deletions`` orders the steps of a deletion.
+Every reason for a refusal is checked before the first write. ``deletions`` and ``resets`` order the steps.
+
+A deletion first revokes each unit with an OWNER command that has no member and the next owner epoch, and then deletes
+its cursor. A concurrent transfer makes that fail, so a unit is never left half changed.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from hashlib import blake2b
-from itertools import chain, islice
-from operator import call
 from typing import Any, NamedTuple
 
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import CorgiError, write_error
+from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
-from corgi.base.settlements import Cause
-from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
-from corgi.broker.consumers.group import ConsumerGroup
-from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, cursor_queries
+from corgi.broker.consumers.owners import QUERY_S, SUBMIT_TIMEOUT_S, cursor_queries
 from corgi.broker.consumers.queries import CURSORS, SETTLED, GroupProgress, PartitionCursors, SettledIn
-from corgi.broker.consumers.records import share_settings_key
+from corgi.broker.consumers.records import Position, StoredReset, share_settings_key
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Term, Terms
-from corgi.broker.service.doubts import was_refused
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.standby import check_own_group
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.waits import barrier, stepwise, write
 from corgi.state.commands import Owner, guard_group_at
 from corgi.state.consumer_groups import ABSENT, fence_key
-from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.state.data_records import request_entry
-from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
+from corgi.state.cursors import CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
 from corgi.state.settled_sets import SESSION_PROBE
-from corgi.state.settlement_records import SettledKey, Settlement, encode_settlement
+from corgi.state.settlement_records import SettledKey, encode_settlement
 
 COMMANDS_COST = 3  # step cost of the two commands per unit
-ROUND_UNITS_MAX = 128  # reset together, so that applying their commands does not block the event loop
-RESETS_MAX = 256  # remembered after their end, so that a repeated one does not interrupt the members
 
-_Items = Sequence[tuple[int, bytes]]  # the guards or the records of a command
+Items = Sequence[tuple[int, bytes]]  # the guards or the records of a command
 
 
 class _Move(NamedTuple):
-    """The change of one cursor, under a new owner epoch. A ``record`` of None deletes the cursor."""
+    """The deletion of one cursor, under a new owner epoch."""
 
     group: GroupId
     key: CursorKey
     owner_epoch: int
-    record: CheckpointRecord | None
 
 
-async def _all_applied(commands: Iterable[Future[Any]]) -> None:
+async def all_applied(commands: Iterable[Future[Any]]) -> None:
     """Wait for commands. A fencing error is retryable, since an earlier coordinator's late transfer may cause it."""
     try:
         await all_done(commands)
@@ -77,7 +63,7 @@ async def _all_applied(commands: Iterable[Future[Any]]) -> None:
 
 
 class GroupChanges:
-    """Deletes and resets groups that this node coordinates."""
+    """Checks and erases groups that this node coordinates."""
 
     def __init__(
         self,
@@ -96,7 +82,6 @@ class GroupChanges:
         self._classic = classic
         self._shares = shares
         self._queries = queries
-        self._resets: deque[tuple[str, str]] = deque(maxlen=RESETS_MAX)  # consumer group and token
 
     async def delete_if_unused(self, name: str, version: int) -> bool:
         """Delete this version of a group's record and return True, unless the group has members or progress."""
@@ -105,7 +90,7 @@ class GroupChanges:
         term = self._terms.begun(name)
         group = term.groups.get(name)
         coordinated = term.classic.get(name)
-        native = name in term.saving or (group is not None and (group.members or group.unsaved))
+        native = name in term.saving or name in term.resets or (group is not None and (group.members or group.unsaved))
         if places or native or (coordinated is not None and (coordinated.occupied or coordinated.busy)):
             return False
         if self._terms.version(term, share_settings_key(name)) != ABSENT:
@@ -134,7 +119,7 @@ class GroupChanges:
         is_unsaved = name in term.saving or (group is not None and group.unsaved)
         if is_unsaved or (coordinated is not None and coordinated.busy):
             raise CorgiError("unsettled", f"the last member of {name!r} has just left")
-        if term.owners.is_transferring(name) or (group is not None and group.barred):
+        if term.owners.is_transferring(name) or name in term.resets:
             raise CorgiError("unsettled", f"partitions of {name!r} are being assigned or reset")
 
     async def erase(self, name: str, places: GroupProgress, fences: Mapping[GroupId, int], timeout_s: float) -> None:
@@ -146,97 +131,48 @@ class GroupChanges:
             guards = [guard_group_at(fence_key(name), fences[number])] if fences else []
             commands.append(self._append(number, encode_settlement(key, None, self._host.wall_ms()), timeout_s, guards))
         moves = self._deletion_moves(term, name, places)
-        await stepwise(self._host, in_steps(moves, partial(self._move, term, commands, timeout_s, "")))
-        await _all_applied(commands)
+        await stepwise(self._host, in_steps(moves, partial(self._move, term, commands, timeout_s)))
+        await all_applied(commands)
         term.owners.ended(name)
         await self._forget(term, name, version, timeout_s)
 
-    async def reset(
-        self, name: str, wanted: Iterable[tuple[TopicId, int, Offset]], timeout_s: float, token: str = ""
-    ) -> None:
-        """Set a group's checkpoints. Owners lose the units and get them back afterwards.
+    async def plan_reset(self, name: str, wanted: Sequence[Position], token: str, timeout_s: float) -> StoredReset:
+        """Return the record of a reset, without writing anything.
 
-        Raises "group-not-empty", "unsettled", "timeout", and the errors of ``Coordinator.group`` and of the router.
+        Raises "group-not-empty", "unsettled", the errors of ``Coordinator.group`` and of the router, and the error with
+        which a partition would refuse it.
         """
-        if token and (name, token) in self._resets:
-            return
-        deadline = self._host.clock.now() + timeout_s
-        earlier = [one for one in self._resets if one[0] == name]
-        offsets = [
-            (self._router.to_write(topic, partition).group, topic, partition, offset)
-            for topic, partition, offset in wanted
-        ]
-        self._terms.begun(name)
-        asked = cursor_queries(self._router.topics, name, [(topic, partition, 0) for _, topic, partition, _ in offsets])
-        partitions = await self._queries.query(None, CURSORS, asked, timeout_s)
+        numbers = {(topic, partition): self._router.to_write(topic, partition).group for topic, partition, _ in wanted}
+        asked = cursor_queries(self._router.topics, name, [(*place, 0) for place in numbers])
+        partitions = await self._queries.query(None, CURSORS, asked, min(timeout_s, QUERY_S))
         partitions.check()
         places = await self._coordinator.query_progress(None, name)
         self._terms.check_not_fenced(name)
         group = self._coordinator.group(name, places)
-        term = self._terms.of(name)
-        coordinated = self._classic.find(term, name)
+        coordinated = self._classic.find(self._terms.of(name), name)
         if coordinated is not None and coordinated.occupied:
             text = f"the consumer group {name!r} has Kafka clients as members, which would not notice a reset"
             raise CorgiError("group-not-empty", text, hint="stop them first; they will resume from the new offsets")
-        units: list[tuple[GroupId, Unit, Offset]] = []
-        sets: list[tuple[GroupId, SettledKey, Offset]] = []
         settling = {one.topic for one in places.sets.all() if not one.unstarted}
         subscribing = {key.topic for _, key, _ in places.cursors()}
-        for number, topic, partition, offset in offsets:
+        cursors: list[Position] = []
+        sets: list[Position] = []
+        for (topic, partition), offset in {(topic, partition): offset for topic, partition, offset in wanted}.items():
             found = self._router.topics.by_id.get(topic)
             if topic in settling or (topic not in subscribing and found is not None and found.settings.queues):
-                sets.append((number, SettledKey(name, topic, partition), offset))
+                sets.append((topic, partition, offset))
             if topic in subscribing or topic not in settling:
-                units += [(number, (topic, partition, slice_), offset) for slice_ in range(max(group.slices, 1))]
-        if any(self._host.groups[number].level < levels.LARGE_RETRY_TABLES for number, _, _ in sets):
-            if any(key.topic in settling for _, key, _ in sets):
-                lowest = min(self._host.groups[number].level for number, _, _ in sets)
+                cursors.append((topic, partition, offset))
+        lowest = min([self._host.groups[numbers[one[:2]]].level for one in sets], default=levels.NEWEST)
+        if lowest < levels.LARGE_RETRY_TABLES:
+            if any(topic in settling for topic, _, _ in sets):
                 self._host.require_level(lowest, levels.LARGE_RETRY_TABLES, "resetting a consumer group of queues")
             sets = []
-        self._check_own([(number, key) for number, key, _ in sets])
-        self._check_not_frozen([topic for _, topic, _, _ in offsets])
+        self._check_own([(numbers[one[:2]], SettledKey(name, *one[:2])) for one in sets])
+        self._check_not_frozen([topic for topic, _ in numbers])
         _check_unlocked(partitions.all())
-        _check_in_range(units, partitions.all())
-        if self._host.clock.now() > deadline:  # the client has given up, and may have changed the offsets since
-            raise CorgiError("timeout", f"the reset of {name!r} did not begin in time")
-        if earlier != [one for one in self._resets if one[0] == name]:  # a client that still waits sends it again
-            raise CorgiError("unsettled", f"another reset of {name!r} has overtaken this one")
-        barred = [unit for _, unit, _ in units] + [(key.topic, key.partition, 0) for _, key, _ in sets]
-        if not group.bar(barred):  # a reset continues after its timeout, and must not undo a later one
-            raise CorgiError("unsettled", f"partitions of {name!r} are being assigned or reset")
-        commands: list[Future[Any]] = []
-        writes = chain(
-            (partial(self._move, term, commands, timeout_s, token, one) for one in _reset_moves(group, places, units)),
-            (partial(self._reset_set, commands, timeout_s, token, one) for one in sets),
-        )
-        rounds = self._host.driver.start(self._write_rounds(group, barred, writes, commands, token))
-        rounds.when_done(lambda _: term.reset_ended(name))  # a ``finally`` block must not resume other coroutines
-        await rounds
-
-    async def _write_rounds(
-        self,
-        group: ConsumerGroup,
-        barred: Sequence[Unit],
-        writes: Iterator[Callable[[], int]],
-        commands: list[Future[Any]],
-        token: str,
-    ) -> None:
-        """Call the ``writes`` of a reset, which add to ``commands``. Free the ``barred`` units however that ends."""
-        has_written = False
-        with self._coordinator.holding(group):
-            try:
-                while part := list(islice(writes, ROUND_UNITS_MAX)):
-                    await stepwise(self._host, in_steps(part, call))
-                    await _all_applied(commands)
-                    has_written = True
-                    commands.clear()
-                self._resets.append((group.name, token))
-            except CorgiError as error:
-                if is_refusal(error) and (has_written or not all(map(was_refused, commands))):
-                    raise write_error(error, in_doubt=True) from None
-                raise
-            finally:
-                group.unbar(barred)
+        _check_in_range(cursors, partitions.all())
+        return StoredReset(name, token, round(timeout_s * 1000), max(group.slices, 1), tuple(cursors), tuple(sets))
 
     async def latest_start(self, key: SettledKey, end: Offset) -> Offset:
         """Return ``end``, or -1 if the partition was added after the share group started in partition 0."""
@@ -257,46 +193,19 @@ class GroupChanges:
 
         A revocation is ordered after a transfer that has timed out, because that is never sent again.
         """
-        moves = {key: _Move(number, key, cursor.owner_epoch + 1, None) for number, key, cursor in places.cursors()}
+        moves = {key: _Move(number, key, cursor.owner_epoch + 1) for number, key, cursor in places.cursors()}
         for unit, epoch in term.owners.highest_epochs(name).items():
             key = CursorKey(name, *unit)
             if key not in moves or moves[key].owner_epoch <= epoch:
-                moves[key] = _Move(self._router.topics.group_of(key.topic, key.partition), key, epoch + 1, None)
+                moves[key] = _Move(self._router.topics.group_of(key.topic, key.partition), key, epoch + 1)
         return list(moves.values())
 
-    def _move(self, term: Term, commands: list[Future[Any]], timeout_s: float, token: str, move: _Move) -> int:
-        """Revoke a unit and write its checkpoint, and add both to ``commands``. Return the cost in a step."""
-        key, deletes = move.key, move.record is None
-        owner = Owner(key.group, key.topic, key.partition, key.slice, move.owner_epoch, "", beside_pending=deletes)
+    def _move(self, term: Term, commands: list[Future[Any]], timeout_s: float, move: _Move) -> int:
+        """Revoke a unit and delete its cursor, and add both to ``commands``. Return the cost in a step."""
+        owner = Owner(*move.key, move.owner_epoch, "", beside_pending=True)
         commands.append(self._host.driver.start(term.owners.transfer(move.group, owner, timeout_s)))
-        batch = encode_checkpoint(key, move.record, self._host.wall_ms())
-        commands.append(self._host.driver.start(self._append_once(move.group, key, batch, timeout_s, token)))
+        commands.append(self._append(move.group, encode_checkpoint(move.key, None, self._host.wall_ms()), timeout_s))
         return COMMANDS_COST
-
-    def _reset_set(
-        self, commands: list[Future[Any]], timeout_s: float, token: str, reset: tuple[GroupId, SettledKey, Offset]
-    ) -> int:
-        number, key, offset = reset
-        settlement = Settlement(cause=Cause.RESET, reset=offset)
-        batch = encode_settlement(key, settlement, self._host.wall_ms(), self._host.meta.level)
-        commands.append(self._host.driver.start(self._append_once(number, key, batch, timeout_s, token)))
-        return COMMANDS_COST
-
-    async def _append_once(
-        self, number: GroupId, key: CursorKey | SettledKey, batch: bytes, timeout_s: float, token: str
-    ) -> None:
-        """Write the change of a cursor or a settled set, unless a request with this token already has."""
-        level = self._host.groups[number].level
-        id_ = blake2b(repr(("reset", token, *key)).encode(), digest_size=ID_BYTES).digest()
-        has_id = token and level >= levels.RESERVED_DEDUP_IDS
-        records = [request_entry(DedupEntry(id_, bytes(TOKEN_BYTES), 0), level)] if has_id else []
-        try:
-            await self._append(number, batch, timeout_s, records=records)
-        except CorgiError as error:
-            if error.code == "too-many-dedup-ids":
-                await self._append(number, batch, timeout_s)
-            elif error.code != "duplicate":
-                raise
 
     def _check_own(self, sets: Sequence[tuple[GroupId, SettledKey]]) -> None:
         """Raise "topic-mirrored" if a mirror copies one of these settled sets."""
@@ -309,10 +218,8 @@ class GroupChanges:
             if topic is not None and topic.settings.is_frozen:
                 raise CorgiError("topic-frozen")
 
-    def _append(
-        self, number: GroupId, batch: bytes, timeout_s: float, guards: _Items = (), records: _Items = ()
-    ) -> Future[Outcome]:
-        body = encode_data([(CHECKPOINTS, int(number), batch)], guards, records)
+    def _append(self, number: GroupId, batch: bytes, timeout_s: float, guards: Items = ()) -> Future[Outcome]:
+        body = encode_data([(CHECKPOINTS, int(number), batch)], guards)
         return write(self._host, number, CommandKind.DATA, body, timeout_s=timeout_s, fence=Unfenced.REQUEST)
 
     async def _forget(self, term: Term, name: str, version: int, timeout_s: float) -> None:
@@ -339,19 +246,9 @@ def _check_unlocked(partitions: Iterable[PartitionCursors]) -> None:
         raise CorgiError("transaction-in-progress", "an open transaction has locked an offset of the consumer group")
 
 
-def _check_in_range(units: Iterable[tuple[GroupId, Unit, Offset]], partitions: Iterable[PartitionCursors]) -> None:
+def _check_in_range(positions: Iterable[Position], partitions: Iterable[PartitionCursors]) -> None:
     ends = {(one.topic, one.partition): one.end for one in partitions}
-    for _, (topic, partition, _), offset in units:
+    for topic, partition, offset in positions:
         end = ends.get((topic, partition), offset)
         if offset > end:
             raise CorgiError("offset-out-of-range", f"partition {partition} ends at {end}, before offset {offset}")
-
-
-def _reset_moves(
-    group: ConsumerGroup, places: GroupProgress, units: Iterable[tuple[GroupId, Unit, Offset]]
-) -> Iterator[_Move]:
-    epochs = {key: cursor.owner_epoch for _, key, cursor in places.cursors()}
-    for number, unit, offset in units:
-        key = CursorKey(group.name, *unit)
-        epoch = max(epochs.get(key, 0), group.owner_epoch(unit)) + 1
-        yield _Move(number, key, epoch, CheckpointRecord(epoch, "", offset, (), "", True))

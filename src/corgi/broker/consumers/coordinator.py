@@ -127,17 +127,20 @@ class Coordinator(Service):
         return group
 
     @contextmanager
-    def holding(self, group: ConsumerGroup) -> Iterator[None]:
-        """Keep a group from ``group`` during a change, so that a joining member meets it."""
-        name = group.name
+    def barring(self, name: str, units: Collection[Unit]) -> Iterator[None]:
+        """Keep units out of a group's assignment, also for members that join. Raises "unsettled" during a transfer."""
         term = self._terms.begun(name)
+        group = self._group(term, name) or self._new(term, name, None)
+        if not group.bar(units):
+            raise CorgiError("unsettled", f"partitions of {name!r} are being assigned")
         term.groups[name] = group
         self._mark(term, name)
         try:
             yield
         finally:
+            group.unbar(units)
             self.touch(name)
-            unused = not (group.members or group.epoch or group.unsaved or group.barred or name in term.saving)
+            unused = not (group.members or group.epoch or group.unsaved or name in term.saving)
             if unused and term.groups.get(name) is group:
                 del term.groups[name]
 

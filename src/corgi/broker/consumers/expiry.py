@@ -14,6 +14,7 @@ from corgi.broker.consumers.deletions import GroupDeletions
 from corgi.broker.consumers.idle_groups import SCAN_TIMEOUT_S, IdleGroups
 from corgi.broker.consumers.queries import NAMES, Named, NamesOf
 from corgi.broker.consumers.records import StoredClassic, StoredGroup, decode_record
+from corgi.broker.consumers.resets import GroupResets
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries
@@ -36,6 +37,7 @@ class GroupExpiry(Service):
         terms: Terms,
         changes: GroupChanges,
         deletions: GroupDeletions,
+        resets: GroupResets,
         idle: IdleGroups,
     ) -> None:
         self._host = host
@@ -43,6 +45,7 @@ class GroupExpiry(Service):
         self._terms = terms
         self._changes = changes
         self._deletions = deletions
+        self._resets = resets
         self._idle = idle
         self._scan_at = self._check_at = 0.0
         self._is_scanning = False
@@ -52,6 +55,8 @@ class GroupExpiry(Service):
         for group in self._host.groups:
             if group.machine.consumer_groups.deletion_fences and group.replica.leading:
                 self._deletions.resume_abandoned(group)
+            if group.machine.consumer_groups.open_resets and group.replica.leading:
+                self._resets.begin_term(group)
         if now >= self._check_at:
             self._check_at = now + CHECK_S
             self._idle.expire(now)

@@ -463,9 +463,9 @@ class ConsumerGroup:
             self._to_check.update(dict.fromkeys(self._misassigned(PATROL_UNITS)))
 
     def bar(self, units: Iterable[Unit]) -> bool:
-        """Take these units out of the assignment. Return False if one is being transferred, or is barred already."""
+        """Take these units out of the assignment. Return False if one is being transferred."""
         wanted = set(units)
-        if wanted & self.barred or any(unit in self.transferring for unit in wanted):
+        if any(unit in self.transferring for unit in wanted):
             return False
         self.barred |= wanted
         self._to_check.update(dict.fromkeys(unit for unit in wanted if unit in self._target))

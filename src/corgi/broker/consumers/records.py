@@ -18,11 +18,13 @@ from msgspec.structs import astuple, replace
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId
+from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.state.consumer_groups import GROUP_NAME_MAX, SETTINGS_PREFIX
 
 _LEVEL_2_MEMBER_FIELDS = 6
+
+Position = tuple[TopicId, int, Offset]  # with the partition
 
 
 @lru_cache(maxsize=1024)  # each request of a share consumer needs it
@@ -140,6 +142,20 @@ class StoredDeletion(msgspec.Struct, frozen=True, array_like=True, tag=5, tag_fi
     is_decided: bool = False
 
 
+class StoredReset(msgspec.Struct, frozen=True, array_like=True, tag=8, tag_field="format"):
+    """A reset that is decided and not complete, from feature level 9 on.
+
+    It moves all ``slices`` of the ``cursors``, and the settled ``sets``. Its client waits for at most ``timeout_ms``.
+    """
+
+    group: str
+    token: str
+    timeout_ms: int
+    slices: int
+    cursors: tuple[Position, ...]
+    sets: tuple[Position, ...]
+
+
 class _PackedMember(msgspec.Struct, frozen=True, array_like=True):
     """A ``StoredMember`` with the index of its subscription."""
 
@@ -172,7 +188,7 @@ class _PackedClassic(msgspec.Struct, frozen=True, array_like=True, tag=7, tag_fi
     references: tuple[tuple[int, ...], ...]
 
 
-Stored = StoredGroup | StoredClassic | StoredShare | StoredRoster | StoredDeletion
+Stored = StoredGroup | StoredClassic | StoredShare | StoredRoster | StoredDeletion | StoredReset
 
 encode_record = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Stored | _PackedGroup | _PackedClassic).decode

@@ -36,6 +36,7 @@ from corgi.broker.consumers.queries import (
     PartitionCursors,
     SettledIn,
 )
+from corgi.broker.consumers.resets import GroupResets
 from corgi.broker.consumers.share_groups import ShareGroup, ShareGroups
 from corgi.broker.consumers.terms import CoordinatedGroup, Terms
 from corgi.broker.service.bounds import timeout_s
@@ -43,6 +44,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
+from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import for_each
 from corgi.delivery.pushes import Pushes
 from corgi.delivery.session import DeliverySession
@@ -65,6 +67,7 @@ class GroupRequests(Service):
         classic: ClassicGroups,
         shares: ShareGroups,
         filters: Filters,
+        sleeps: Sleeps,
     ) -> None:
         self._shares = shares
         self._host = host
@@ -76,6 +79,7 @@ class GroupRequests(Service):
         self._classic = classic
         self.changes = GroupChanges(host, router, terms, coordinator, classic, shares, queries)
         self.deletions = GroupDeletions(host, queries, terms, coordinator, self.changes, filters)
+        self.resets = GroupResets(host, sleeps, terms, coordinator, self.changes)
 
     @handles(g.GroupHeartbeat, permission=rules.may_join, messaging=True)
     @handles(KafkaHeartbeat)  # sent only by this node's Kafka API, which has checked the client
@@ -192,7 +196,7 @@ class GroupRequests(Service):
     async def reset(self, client: ClientSession, message: g.ResetGroup) -> g.ResetGroupReply:
         if not message.offsets:
             raise CorgiError("invalid-argument", "a reset must name at least one partition")
-        await self.changes.reset(message.group, message.offsets, timeout_s(message.timeout_ms), message.token)
+        await self.resets.reset(client, message.group, message.offsets, timeout_s(message.timeout_ms), message.token)
         return g.ResetGroupReply(OK, "")
 
     @handles(g.Sessions, permission=logged_in, reply_filter=rules.visible_sessions)

@@ -138,10 +138,10 @@ class ShareGroups(Service):
         return self._rosters.size(name)
 
     async def confirm_empty(self, name: str) -> None:
-        """Like ``check_empty``, on any node. Raises "not-leader" if only the coordinator can decide."""
+        """Like ``check_empty``, on any node, after a reset. Raises "not-leader" if only the coordinator knows."""
         self.check_empty(name)
-        if await self._configs.has_roster(name):
-            await self._terms.attend(name, NoClient())
+        if await self._configs.has_roster(name) or self._terms.has_open_reset(name):
+            await self._terms.attend_after_resets(name, NoClient())
         self.check_empty(name)
 
     def find(self, name: str) -> ShareGroup | None:

@@ -47,7 +47,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.waits import stepwise, write
 from corgi.state.commands import CoordinatorTerm, guard_group_at
-from corgi.state.consumer_groups import encode_group
+from corgi.state.consumer_groups import encode_group, reset_key
 from corgi.state.coordinators import kept_in
 from corgi.state.outcomes import Outcome
 
@@ -98,7 +98,7 @@ class Term:
         self.dirty: dict[str, None] = {}
         self.asking: dict[str, list[Future[ConsumerGroup]]] = {}  # heartbeats that wait until the owners are known
         self.joining: dict[str, list[Future[ConsumerGroup]]] = {}  # heartbeats that wait until the record is saved
-        self.after_resets: dict[str, Future[None]] = {}  # awaited by the requests that a reset holds up
+        self.resets: dict[str, Future[None]] = {}  # the end of each consumer group's running reset
         self.serial = max(ballot << 24, last_serial)
 
     def refusal(self) -> CorgiError | None:
@@ -111,22 +111,12 @@ class Term:
             text = f"the slices or protocol of {name!r} cannot change while Paxos group {min(self.unseen)} is stalled"
             raise CorgiError("no-quorum", text)
 
-    def is_resetting(self, name: str) -> bool:
-        """Return whether a reset of the consumer group runs, which can outlast its request."""
-        native = self.groups.get(name)
-        return native is not None and bool(native.barred)
-
     def is_loaded(self, name: str) -> bool:
         return name in self.groups or name in self.classic
 
     def has_requests_for(self, name: str) -> bool:
         """Return whether a heartbeat waits for a native group, or its record is being written."""
         return name in self.saving or name in self.joining or name in self.asking
-
-    def reset_ended(self, name: str) -> None:
-        """Resume the requests that wait for the consumer group's resets, unless another one still runs."""
-        if name in self.after_resets and not self.is_resetting(name):
-            self.after_resets.pop(name).resolve(None)
 
     def subscribed_topics(self, name: str) -> set[str]:
         """Return the topics of a group's native, KIP-848 and classic members."""
@@ -203,7 +193,7 @@ class Terms(Service):
         if term is not None and self._is_current(term):
             return term
         if term is not None:
-            self._end(term)
+            self.end(term)
         if self._host.stopping:
             raise CorgiError("not-leader", "the node is stopping")
         if not group.replica.leading:
@@ -240,15 +230,20 @@ class Terms(Service):
     async def attend_after_resets(self, name: str, client: ClientSession) -> Term:
         """Like ``attend``, but also wait until no reset of the group runs. Requests resume in their order.
 
-        A refusal would not do, since Kafka's admin clients do not repeat their requests. Each round of a reset has a
-        timeout, so the wait needs none.
+        A refusal would not do, since Kafka's admin clients do not repeat their requests. The wait ends with the
+        connection or the term.
         """
         term = await self.attend(name, client)
-        while term.is_resetting(name):
+        while name in term.resets:
             with self._host.driver.while_connected(client), self._host.driver.only_while(term.refusal):
-                await term.after_resets.setdefault(name, Future())
+                await term.resets[name]
             term = await self.attend(name, client)
         return term
+
+    def has_open_reset(self, name: str) -> bool:
+        """Return whether this node knows of a decided reset that is not complete. It need not be the coordinator."""
+        home = self._host.groups[kept_in(name, self._host.options.groups)]
+        return reset_key(name) in home.machine.consumer_groups.open_resets
 
     def check_not_fenced(self, name: str) -> None:
         """Raise like ``begun``, and "unsettled" while the group is being deleted."""
@@ -276,7 +271,7 @@ class Terms(Service):
         finally:
             term.probing = False
         if results.errors:
-            self._end(term)
+            self.end(term)
 
     # -- records --------------------------------------------------------------------------------------------------
 
@@ -316,13 +311,13 @@ class Terms(Service):
     def leader_changed(self, group: PaxosGroup) -> None:
         term = self.current.get(group.id)
         if term is not None and not self._is_current(term):
-            self._end(term)
+            self.end(term)
 
     def advance(self, now: float) -> None:
         """End terms whose ballot is over, and terms whose skipped Paxos groups have recovered."""
         for term in self.all():
             if not self._is_current(term) or (term.begun and self._could_be_fenced(term)):
-                self._end(term)
+                self.end(term)
             elif term.unseen and self._host.clock.now() >= term.recheck_at:
                 term.recheck_at = self._host.clock.now() + UNSEEN_RETRY_S
                 for number in term.unseen:
@@ -331,7 +326,7 @@ class Terms(Service):
     def discard(self) -> None:
         """End all terms. The members find their coordinator again, as after a change of leader."""
         for term in self.all():
-            self._end(term)
+            self.end(term)
 
     def client_closed(self, client: ClientSession) -> None:
         for term in self.current.values():
@@ -375,7 +370,7 @@ class Terms(Service):
 
     def _end_unless_begun(self, term: Term) -> None:
         if not term.begun or term.waiting:
-            self._end(term)
+            self.end(term)
 
     def _load(self, term: Term, *results: QueryResults[Held]) -> Iterator[None]:
         """Load the owners and records, then resume the waiting requests.
@@ -420,7 +415,7 @@ class Terms(Service):
     async def _end_if_recovered(self, term: Term, number: GroupId) -> None:
         results = await self._query_owners(term, (number,), SUBMIT_TIMEOUT_S)
         if not results.errors:
-            self._end(term)
+            self.end(term)
 
     async def _query_owners(
         self, term: Term, groups: Collection[GroupId], patience_s: float, *, topics: bool = False
@@ -429,12 +424,13 @@ class Terms(Service):
         query = NamesOf(self._host.options.groups, (term.group,))
         results = await term.fence.query(HELD, dict.fromkeys(groups, query), patience_s, topics=topics)
         if term.fence.deposed:
-            self._end(term)
+            self.end(term)
         if (refusal := term.refusal()) is not None:
             raise refusal
         return results
 
-    def _end(self, term: Term) -> None:
+    def end(self, term: Term) -> None:
+        """End a term and its operations. The next request begins a new one, if this node still leads."""
         if term.ended:
             return
         del self.current[term.group]
@@ -442,8 +438,8 @@ class Terms(Service):
         term.ended = True
         for waiting in term.waiting:
             waiting.turn.resolve(None)
-        while term.after_resets:
-            _, resumed = term.after_resets.popitem()
+        while term.resets:
+            _, resumed = term.resets.popitem()
             resumed.resolve(None)
         for callback in self.when_ended:
             self._host.scopes.bind(callback)(term)  # the others must run even if it fails

@@ -60,6 +60,7 @@ from corgi.broker.objects.requests import StoreRequests
 from corgi.broker.objects.service import ObjectStorage
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.memory_limit import MemoryLimit
+from corgi.broker.queues.endings import Endings
 from corgi.broker.queues.filtering.service import Filtering
 from corgi.broker.queues.inspection import Inspection
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -255,6 +256,7 @@ class Services:
             self.classic,
             self.share_groups,
             self.filters,
+            self.sleeps,
         )
         self.idle_groups = IdleGroups(
             node, self.queries, self._idleness, self.terms, self.groups.deletions, self.filters
@@ -265,24 +267,24 @@ class Services:
         lookup = Lookup(node, node.values.read, self.led_partitions.opened)
         letters = DeadLetters(node, node.values.read, self.administration)
         self.end_notices = EndNotices(node, node.values.read, self.led_partitions.opened)
+        self.revocations = Revocations(node)
+        endings = Endings(node, self.led_partitions, self.revocations, self.end_notices, letters)
         boundaries = Boundaries(node, node.values.read)
         self.limits = Limits(
             node,
             self.router,
             self.led_partitions,
-            letters,
+            endings,
             node.timekeeper.deletion_ms,
             boundaries,
             lambda: node.disk_space.restricted,
-            self.end_notices,
         )
         self.retention = Retention(
             node, node.timekeeper.deletion_ms, boundaries, self.limits.hold, node.disk_space.history_limits
         )
-        self.expiry = Expiry(node, self.led_partitions, letters, self.end_notices)
+        self.expiry = Expiry(node, self.led_partitions, endings)
         self.rate_shares = RateShares(node, self.led_partitions, self.queries)
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)
-        self.revocations = Revocations(node)
         self.leasing = Leasing(node, self.led_partitions, letters)
         self.queues = WorkerSessions(node, self.led_partitions, self.revocations, self.leasing)
         receipts = Receipts(node, self.leasing)
@@ -292,9 +294,8 @@ class Services:
             self.led_partitions,
             receipts,
             letters,
-            self.revocations,
+            endings,
             self.queues.heard,
-            self.end_notices,
             self._audit,
         )
         self.polls = Polls(node, self.led_partitions, self.leasing)
@@ -328,7 +329,7 @@ class Services:
         history = JobHistory(node, self.traces.indexes, node.values.read)
         readers = Readers(lookup, NewestMessages(self.key_indexes, self.delivering), history)
         copies = JobCopies(node, readers)
-        cancellations = Cancellations(node, self.led_partitions, self.revocations, self.end_notices, copies.messages_of)
+        cancellations = Cancellations(node, self.led_partitions, endings, copies.messages_of)
         self.scheduler = Scheduler(node, self.users, ScheduleMoves(node, self.queries))
         self.replanning = Replanning(node)
         self.deduplication = Deduplication(node, self.router, self.queries)
@@ -388,7 +389,15 @@ class Services:
             self.coordinator,
             self.groups,
             self.idle_groups,
-            GroupExpiry(node, self.queries, self.terms, self.groups.changes, self.groups.deletions, self.idle_groups),
+            GroupExpiry(
+                node,
+                self.queries,
+                self.terms,
+                self.groups.changes,
+                self.groups.deletions,
+                self.groups.resets,
+                self.idle_groups,
+            ),
             Commits(node, self.router),
             FindTogetherService(node, self.router, self.producer_names, node.values.read),
             self.traces,
@@ -403,7 +412,7 @@ class Services:
             self.polls,
             Inspection(node, self.led_partitions, self.key_indexes),
             self.revocations,
-            Management(node, self.led_partitions, self.revocations, self.end_notices),
+            Management(node, self.led_partitions, self.revocations, endings, self.end_notices),
             JobLists(node, self.led_partitions),
             cancellations,
             JobOutcomes(
@@ -419,13 +428,11 @@ class Services:
             EndingNotes(node, self.led_partitions),
             BatchIds(node, self.led_partitions, readers.results),
             BatchWakeUps(node, self.led_partitions, self.sleeps, self.queries, readers.results),
-            BulkCancellations(node, self.led_partitions, self.revocations, self.end_notices, node.values.read),
-            BatchCancellations(
-                node, self.led_partitions, self.revocations, self.end_notices, cancellations, copies, node.values.read
-            ),
+            BulkCancellations(node, self.led_partitions, endings, self.end_notices, node.values.read),
+            BatchCancellations(node, self.led_partitions, endings, copies, node.values.read),
             NoticeChecks(node, lambda: node.disk_space.restricted),
             Backoffs(node, self.led_partitions),
-            OvertakenGroups(node, self.router, self.led_partitions, self.revocations),
+            OvertakenGroups(node, self.router, self.led_partitions, endings),
             Filtering(node, self.led_partitions, self.sleeps),
             self.limits,
             self.hot_queues,

@@ -43,7 +43,7 @@ async def _delete(call: Call[Request], name: str) -> Deleted:
     refused = call.refusal(Operation.DELETE, Kind.GROUP, name)
     if refused:
         return Deleted(name, refused)
-    await services.terms.attend(name, call.session)
+    await services.terms.attend_after_resets(name, call.session)
     await services.groups.deletions.delete(name, PATIENCE_S, drops_pending=True)
     return Deleted(name, Code.NONE)
 
