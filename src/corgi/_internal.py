@@ -12,6 +12,7 @@ from corgi.client.admin.queues import checked_stats, count_messages
 from corgi.client.admin.topics import feature_level, history_of
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import has_login, may_connect_again, renew_login
+from corgi.client.app.app import wrap_submits
 from corgi.client.arguments import (
     Headers,
     as_bytes,
@@ -35,7 +36,7 @@ from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.core.routing import Routing, TopicRoute
-from corgi.client.corgi import connect_with_fallback, connect_with_memory, options_of, routing_of
+from corgi.client.corgi import connect_with_fallback, options_of, routing_of
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.first_values import publish_first
@@ -45,6 +46,7 @@ from corgi.client.publish.publishing import direct_publisher_of
 from corgi.client.publish.timers import same_timer
 from corgi.client.publish.transaction_api import prepared_messages_of
 from corgi.client.results.ids import unlocated
+from corgi.client.results.outbox_jobs import check_outbox_jobs, record_outbox_jobs
 from corgi.client.results.snapshots import JobSnapshot, await_snapshot, snapshot_of, submitted_id
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport import oauth
@@ -87,11 +89,11 @@ __all__ = [
     "between",
     "cached_settings",
     "call_asynchronous",
+    "check_outbox_jobs",
     "check_url",
     "checked_stats",
     "claim_renewal",
     "connect_with_fallback",
-    "connect_with_memory",
     "consumer_groups",
     "continuing",
     "count_messages",
@@ -119,6 +121,7 @@ __all__ = [
     "provider_timeout_s",
     "publish_first",
     "receive_leases",
+    "record_outbox_jobs",
     "renew_login",
     "replay_copies",
     "request_json",
@@ -136,5 +139,6 @@ __all__ = [
     "unlocated",
     "was_run_now",
     "with_current_trace",
+    "wrap_submits",
     "write_call",
 ]

@@ -32,7 +32,7 @@ Code = Literal[
     "directory-full", "cluster-replaced", "namespace-in-use",
     "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused", "job-over",
     "object-unavailable", "store-unusable", "backup-incomplete", "topic-frozen", "store-moving",
-    "job-failed", "result-expired", "no-worker",
+    "job-failed", "result-expired", "no-worker", "unknown-job",
 ]  # fmt: skip
 
 
@@ -205,6 +205,8 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(144, "promotion-refused", False, "The copy may be incomplete, so its topics were not promoted.",
               "stop the source's producers and consumers, and let the mirror catch up; if the source is gone, use --force"),
     ErrorKind(150, "job-over", False, "The job is already settled, or is not stored.", "see what became of it: corgi trace"),
+    ErrorKind(151, "unknown-job", False, "The cluster has no record of a job that was submitted through an outbox.",
+              "a relay may still send it, so check the outbox's status; otherwise it was rolled back, or its outcome has expired"),
     ErrorKind(160, "object-unavailable", False, "Old messages cannot be read from object storage at the moment.",
               "try again later; for the cause, see: corgi store status"),
     ErrorKind(161, "store-unusable", False, "The object store cannot be reached, looks empty, or belongs to another copy of the cluster.",

@@ -39,9 +39,9 @@ RECENT_COPIES = 200  # these stay recorded after their messages are deleted
 State = Literal[
     "delayed", "ready", "running", "retrying",
     "succeeded", "dead", "cancelled", "purged", "expired", "skipped", "filtered", "no_result", "deleted",
-    "result_expired",
+    "result_expired", "unknown",
 ]  # fmt: skip
-UNFINISHED = frozenset(("delayed", "ready", "running", "retrying"))
+UNFINISHED = frozenset(("unknown", "delayed", "ready", "running", "retrying"))
 
 
 class Ending(NamedTuple):
@@ -103,7 +103,10 @@ def offset_in(text: bytes | None, default: int) -> int:
 
 
 def offset_key(token: bytes) -> bytes:
-    """Return the key of the offsets of a job that copies of dead letters continue: theirs, and the original's."""
+    """Return the key of the offsets of a job that copies of dead letters continue: theirs, and the original's.
+
+    A job from an outbox has this record from the start. It is empty if the message was deleted before that.
+    """
     return token + b"/offset"
 
 
@@ -122,11 +125,9 @@ def decode_offsets(value: bytes | None) -> list[int]:
 def ending_key(token: bytes) -> bytes:
     """Return the key of a job's ending, which keeps the cause for as long as a result would be kept.
 
-    The leader writes it before it cancels, purges or expires the job. That is not atomic with the settlement, so the
-    record counts only for a job that has ended without a result, and only if the history has no ending for it.
-
-    With a dead letter, the command that settles the job writes the error, and no header ``ENDING``. Below feature
-    level 8 the leader or the worker writes it separately, although the job may end in another way first.
+    The command that cancels, purges or expires the job stores it. With a dead letter it has the error, and no header
+    ``ENDING``. Below feature level 9, and for a dead letter below level 8, it is written before that command, although
+    the job may end in another way first. So it counts only for a job that has ended without another known cause.
     """
     return token + b"/ending"
 

@@ -22,7 +22,7 @@ _CODES_BY_STATUS = {
     401: "authentication-failed",
     403: "permission-denied origin-refused",
     404: "not-found unknown-topic unknown-partition unknown-group unknown-transaction unknown-user unknown-token "
-    "unknown-schedule",
+    "unknown-schedule unknown-job",
     405: "method-not-allowed",
     410: "offset-out-of-range record-lost",
     413: "request-too-large record-too-large frame-too-large",

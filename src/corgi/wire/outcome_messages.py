@@ -14,6 +14,7 @@ from corgi.wire.queue_bounds import TOKEN_BYTES_MAX
 from corgi.wire.ranges import I64, check_partition, check_range
 
 JOBS_MAX = 500  # in one request
+RECORDED_MAX = 1_000  # jobs in one RecordJobs
 NO_PROGRESS = -2
 
 
@@ -22,7 +23,7 @@ class JobQuery(WireMessage, frozen=True, array_like=True, gc=False):
 
     Attributes:
         token: The job's token. If it is empty, the reply has the token of the pending ``timer``.
-        offset: The job's offset, or -1 while it is only known as a ``timer`` that is due at ``due_ms``.
+        offset: The job's offset, or -1 while only its token is known, or its ``timer`` that is due at ``due_ms``.
         expires_ms: Its expiry time, 0 if it has none, or -1 if its message has not been read yet.
         timer_offset: The offset of the timer's record in `__delay`, or -1 if that has not been read yet.
         progress_after: Report progress that has a higher offset. ``NO_PROGRESS`` reports none.
@@ -62,8 +63,9 @@ class AwaitJobs(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("the number of jobs", len(self.jobs), 1, JOBS_MAX)
         check_range("wait_ms", self.wait_ms, 0, WAIT_MS_MAX)
         for job in self.jobs:
+            needs_timer = job.offset < 0 and len(job.token) < TOKEN_CHARACTERS
             check_range("the length of a job's token", len(job.token), 0, TOKEN_CHARACTERS)
-            check_range("the length of a timer's id", len(job.timer), int(job.offset < 0), TOKEN_BYTES_MAX)
+            check_range("the length of a timer's id", len(job.timer), int(needs_timer), TOKEN_BYTES_MAX)
             check_range("due_ms", job.due_ms, 0, I64)
             check_range("the length of a scope", len(job.scope), 0, NAME_CHARS_MAX)
 
@@ -76,6 +78,7 @@ class JobReport(WireMessage, frozen=True, array_like=True, gc=False):
         value: The result, if ``state`` is "succeeded".
         error: Why it has no result.
         progress: Its latest progress as JSON, if that is newer than the request has asked for.
+        offset: The offset of an ended job, or -1 if that is not known.
     """
 
     index: int
@@ -84,6 +87,7 @@ class JobReport(WireMessage, frozen=True, array_like=True, gc=False):
     value: bytes | None = None
     error: str = ""
     progress: bytes | None = None
+    offset: int = -1
 
 
 class AwaitJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -141,6 +145,27 @@ class ContinueJob(WireRequest, frozen=True, array_like=True, gc=False):
 
 class ContinueJobReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 450
+    error: int
+    message: str = ""
+
+
+class RecordJobs(WireRequest, frozen=True, array_like=True, gc=False):
+    """Finds the committed messages with the tokens ``jobs``, and records their offsets unless a record exists."""
+
+    TYPE: ClassVar[int] = 323
+    topic: TopicId
+    partition: int
+    jobs: tuple[bytes, ...]
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the number of jobs", len(self.jobs), 1, RECORDED_MAX)
+        for job in self.jobs:
+            check_range("the length of a job's token", len(job), TOKEN_CHARACTERS, TOKEN_CHARACTERS)
+
+
+class RecordJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 451
     error: int
     message: str = ""
 

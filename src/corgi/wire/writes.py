@@ -37,7 +37,7 @@ from corgi.wire.node_messages import (
     SetGroups,
     SetReplicas,
 )
-from corgi.wire.outcome_messages import CancelSubmittedJob, ContinueJob
+from corgi.wire.outcome_messages import CancelSubmittedJob, ContinueJob, RecordJobs
 from corgi.wire.queue_messages import ControlQueues, PurgeQueues, PurgeQueuesReply, SettleMessages
 from corgi.wire.schedule_messages import ChangeSchedule
 from corgi.wire.spool_messages import Spool
@@ -61,7 +61,7 @@ WRITES: frozenset[type] = frozenset({
     CancelTimer, FireTimers, ChangeSchedule,
     Commit, ResetGroup, DeleteGroup, SetFilter,
     SettleMessages, PurgeQueues, ControlQueues,
-    CancelJob, CancelTasks, CancelSubmittedJob, CancelBatchJobs, ContinueJob, ExpediteJobs,
+    CancelJob, CancelTasks, CancelSubmittedJob, CancelBatchJobs, ContinueJob, RecordJobs, ExpediteJobs,
     CreateTopic, AlterTopic, DeleteTopic, DeleteRecords,
     ChangeUsers, CopyUsers,
     InviteNode, JoinCluster, DrainNode, RemoveNode, SetReplicas, SetGroups, PauseMoves, ConfigureCluster, RaiseLevel,

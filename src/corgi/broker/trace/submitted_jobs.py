@@ -65,13 +65,20 @@ class JobHistory:
         return endings
 
     async def find(
-        self, group: PaxosGroup, log: PartitionLog, tokens: Collection[bytes], first_open: int, since_ms: int
+        self,
+        group: PaxosGroup,
+        log: PartitionLog,
+        tokens: Collection[bytes],
+        first_open: int,
+        since_ms: int,
+        until_ms: int = -1,
     ) -> dict[bytes, int]:
         """Return the offsets of the stored messages with these tokens.
 
         The search covers all offsets from ``first_open`` on, and within a work limit those since ``since_ms``.
+        With ``until_ms``, it leaves out the later messages.
         """
-        return await self._run(group, log, _find(group, log, tokens, first_open, since_ms))
+        return await self._run(group, log, _find(group, log, tokens, first_open, since_ms, until_ms))
 
     async def timer_token(self, group: PaxosGroup, log: PartitionLog, offset: int) -> bytes | None:
         """Return the token of the job in the timer at this offset of `__delay`."""
@@ -124,9 +131,9 @@ def _ending_after(event: EventInfo, *, has_result: bool, is_complete: bool) -> E
 
 
 def _find(
-    group: PaxosGroup, log: PartitionLog, tokens: Collection[bytes], first_open: int, since_ms: int
+    group: PaxosGroup, log: PartitionLog, tokens: Collection[bytes], first_open: int, since_ms: int, until_ms: int
 ) -> Job[dict[bytes, int]]:
-    scan = Scan(group, log, FindMessages(log.topic, log.partition, 1, since_ms=since_ms))
+    scan = Scan(group, log, FindMessages(log.topic, log.partition, 1, since_ms=since_ms, until_ms=until_ms))
     scan.start = min(scan.start, first_open)
     missing = set(tokens)
     found: dict[bytes, int] = {}

@@ -28,7 +28,7 @@ from corgi.client.messages import Message
 from corgi.client.pages import Page, cursor_of, numbers_in
 from corgi.client.publish.timers import Timer, Timers, cancel_timer, fire_all_timers, fire_timer, timer_id, timer_parts
 from corgi.client.results.ids import is_submitted, parse_id
-from corgi.client.results.job import current_query
+from corgi.client.results.job import current_query, known_address
 from corgi.client.trace.traces import Traces
 from corgi.client.transport.fetching import FetchTarget, fetch_each
 from corgi.client.transport.requests import ask, ask_for, error_in, route_of
@@ -445,10 +445,10 @@ class Jobs:
     async def _locate(self, id_: object) -> tuple[TopicRoute, int, Offset | bytes, int]:
         """Return a job's topic, its partition, its offset or the id of its timer, and ``JobQuery.timer_offset``."""
         if is_submitted(id_):
-            address = parse_id(id_)
+            address = await known_address(self._shell, parse_id(id_))
             query = await current_query(self._shell, address)  # a delayed job keeps its ID when its timer fires
             if query is None:
-                raise CorgiError("job-over", f"the job {address.id} has ended")
+                raise CorgiError("job-over", f"the job {id_} has ended")
             topic, partition, _ = address
             place = query.timer if query.offset < 0 else Offset(query.offset)
             timer_offset = query.timer_offset

@@ -165,7 +165,7 @@ class BatchSubmitter:
     def resume(self, id_: str, decode: Callable[[bytes], R]) -> JobBatch[R]:
         """Implement ``Corgi.batch``."""
         address = parse_id(id_)
-        if not is_batches_name(address.topic):
+        if not is_batches_name(address.topic) or address.partition < 0:
             raise CorgiError("invalid-argument", f"{id_!r} is the ID of a job, not of a batch", hint="use mq.job(id)")
         return JobBatch(self._watch, address, decode)
 

@@ -9,11 +9,11 @@ from typing import Any, Generic, TypeVar, cast
 import msgspec
 from msgspec.structs import replace
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.job_results import UNFINISHED, State
 from corgi.client.arguments import Duration, seconds
-from corgi.client.results.ids import JobAddress
+from corgi.client.results.ids import ANY_PARTITION, JobAddress
 from corgi.client.results.watch import JobWatch, Report, ask_about
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
@@ -43,7 +43,8 @@ class JobStatus(msgspec.Struct, frozen=True):
 
     Attributes:
         state: "delayed", "ready", "running" or "retrying" until the job ends. Then "succeeded", "dead", "cancelled",
-            "purged", "expired", "skipped", "filtered", "no_result", "deleted" or "result_expired".
+            "purged", "expired", "skipped", "filtered", "no_result", "deleted" or "result_expired". A job from an
+            outbox is "unknown" while the cluster has no record of it.
         error: The error of a dead job, or a further explanation of another ending, or "".
         progress: The value of its handler's last call of `message.progress`, or None.
     """
@@ -83,6 +84,7 @@ class SubmittedJob(Generic[R]):
     ) -> None:
         self._watch = watch
         self._address = address
+        self._located = address  # a job from an outbox gets its position later
         self._decode = decode
         self._duplicate = duplicate
 
@@ -109,13 +111,15 @@ class SubmittedJob(Generic[R]):
             JobFailed: The job has ended without a result, or its result has expired.
             CorgiError: `timeout`, after which the job continues and you can wait again, or `codec`.
         """
-        report = (await self._wait(self._address, _deadline(self._watch.shell, timeout))).job
+        report = (await self._wait(None, _deadline(self._watch.shell, timeout))).job
         if report.state != "succeeded":
             raise JobFailed(self.id, cast("State", report.state), report.error)
         return cast("R", None) if report.value is None else self._decode(report.value)
 
     async def status(self) -> JobStatus:
         """Return the job's current state and progress, without waiting for it to end."""
+        if not await self._is_known():
+            return JobStatus("unknown")
         report = await self._watch.report(self._with_progress(), wait=False)
         return _status_of(report.job, None)
 
@@ -128,6 +132,13 @@ class SubmittedJob(Generic[R]):
         Raises:
             CorgiError: `timeout`, during iteration.
         """
+        if not await self._is_known():
+            yield JobStatus("unknown")
+            try:
+                async with asyncio.timeout_at(_deadline(self._watch.shell, timeout)):
+                    self._located = await self._watch.await_location(self._located)
+            except TimeoutError:
+                raise self._timeout() from None
         address = self._with_progress()
         report = (await self._watch.report(address, wait=False)).job
         status = _status_of(report, None)
@@ -140,21 +151,26 @@ class SubmittedJob(Generic[R]):
 
     @write_call
     async def cancel(self) -> bool:
-        """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended."""
+        """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended.
+
+        Raises:
+            CorgiError: `unknown-job` while its state is "unknown". The job is not cancelled, and may still run.
+        """
         shell = self._watch.shell
-        query: JobQuery | None = self._address.query
+        address = await known_address(shell, self._located)
+        query: JobQuery | None = address.query
         for _ in range(2):  # a timer may fire meanwhile
             if query is not None and query.offset < 0:
-                query = await current_query(shell, self._address)
+                query = await current_query(shell, address)
             if query is None:
                 break
             try:
-                await _cancel(shell, self._address._replace(query=query))
+                await _cancel(shell, address._replace(query=query))
             except CorgiError as error:
                 if error.code in ("job-over", "unknown-partition"):
                     break
                 if error.code == "unknown-topic":  # this raises if only the results topic is missing
-                    query = await current_query(shell, self._address)
+                    query = await current_query(shell, address)
                 elif error.code != "timer-over":
                     raise
             else:
@@ -162,20 +178,42 @@ class SubmittedJob(Generic[R]):
         return False
 
     def _with_progress(self) -> JobAddress:
-        return self._address._replace(query=replace(self._address.query, progress_after=-1))
+        return self._located._replace(query=replace(self._located.query, progress_after=-1))
 
-    async def _wait(self, address: JobAddress, deadline: float | None) -> Report:
+    async def _is_known(self) -> bool:
+        found = await self._watch.locate(self._located)
+        self._located = found or self._located
+        return found is not None
+
+    async def _wait(self, address: JobAddress | None, deadline: float | None) -> Report:
         try:
             async with asyncio.timeout_at(deadline):
-                return await self._watch.report(address, wait=True)
+                if self._located.partition == ANY_PARTITION:
+                    self._located = await self._watch.await_location(self._located)
+                return await self._watch.report(address or self._located, wait=True)
         except TimeoutError:
-            hint = "the job continues; wait again, or look at its status"
-            raise CorgiError("timeout", f"the job {self.id} has not ended in time", hint=hint) from None
+            raise self._timeout() from None
+
+    def _timeout(self) -> CorgiError:
+        if self._located.partition == ANY_PARTITION:
+            return CorgiError("timeout", f"the job {self.id} was not found in time", hint=BY_CODE["unknown-job"].hint)
+        hint = "the job continues; wait again, or look at its status"
+        return CorgiError("timeout", f"the job {self.id} has not ended in time", hint=hint)
+
+
+async def known_address(shell: Shell, address: JobAddress) -> JobAddress:
+    """Return an address that has a partition. Raises "unknown-job"."""
+    found = await JobWatch(shell).locate(address)
+    if found is None:
+        raise CorgiError("unknown-job", f"the cluster has no record of the job {address.id}")
+    return found
 
 
 async def current_query(shell: Shell, address: JobAddress) -> JobQuery | None:
     """Return where a job is now, or None if it has ended. Its offset is -1 while it is a timer."""
     reply = await ask_about(shell, address.topic, address.partition, [address.query], 0, values=False)
+    if reply.reports[0].state == "unknown":  # its records have expired since it was located
+        return None
     return reply.reports[0].query
 
 

@@ -11,13 +11,16 @@ from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
+from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.job_results import UNFINISHED
 from corgi.client.core.backoff import Backoff
-from corgi.client.results.ids import JobAddress
+from corgi.client.results.ids import ANY_PARTITION, JobAddress
 from corgi.client.transport.requests import ask_for, info_of, route_of
 from corgi.client.transport.shell import Shell
-from corgi.wire.messages import TopicInfo
+from corgi.wire.messages import Metadata, MetadataReply, TopicInfo
 from corgi.wire.outcome_messages import JOBS_MAX, NO_PROGRESS, AwaitJobs, AwaitJobsReply, JobQuery, JobReport
 
 POLL_S = 10.0  # it bounds how long an isolated leader can hide an ending
@@ -38,6 +41,7 @@ class Report(NamedTuple):
 class _Caller:
     query: JobQuery
     answer: asyncio.Future[Report]
+    locates: bool = False  # it waits only until the job is known
 
 
 class _Lane(NamedTuple):
@@ -80,6 +84,13 @@ async def ask_about(
     return AwaitJobsReply(OK, "", tuple([JobReport(index, "deleted") for index in range(len(queries))]))
 
 
+async def has_outbox_jobs(shell: Shell, topic: str) -> bool:
+    """Return whether the cluster's feature level allows jobs from an outbox."""
+    if shell.core.routing.level >= levels.OUTBOX_JOBS:
+        return True
+    return (await ask_for(shell, Metadata((topic,)), MetadataReply)).level >= levels.OUTBOX_JOBS
+
+
 async def _topic_info(shell: Shell, topic: str, *, cached: bool) -> TopicInfo | None:
     try:
         return (await route_of(shell, topic)).info if cached else await info_of(shell, topic)
@@ -114,6 +125,53 @@ class JobWatch:
             return await caller.answer
         finally:
             isolation.end_wait(address.query.token)
+
+    async def locate(self, address: JobAddress) -> JobAddress | None:
+        """Return an address with a partition, or None if the cluster does not know this job from an outbox."""
+        return await self._search(address, wait=False) if address.partition == ANY_PARTITION else address
+
+    async def await_location(self, address: JobAddress) -> JobAddress:
+        """Like ``locate``, but wait for the job and its topic, and outlast outages."""
+        backoff = Backoff(*RETRY_S, self.shell.chance)
+        while address.partition == ANY_PARTITION:
+            try:
+                if found := await self._search(address, wait=True):
+                    return found
+            except CorgiError as error:
+                if not is_outage(error):
+                    raise
+            await asyncio.sleep(backoff.next())
+        return address
+
+    async def _search(self, address: JobAddress, *, wait: bool) -> JobAddress | None:
+        """Ask every partition. One that fails matters only if no other has the job."""
+        self.shell.check_loop()
+        info = await _topic_info(self.shell, address.topic, cached=True)
+        if info is None or not await has_outbox_jobs(self.shell, address.topic):
+            return None
+        answers: list[asyncio.Future[Report]] = [self.shell.loop.create_future() for _ in info.groups]
+        for partition, answer in enumerate(answers):
+            lane = _Lane(address.topic, partition, wait, follows_progress=False)
+            self._queue(lane, [_Caller(address.query, answer, locates=True)], at_once=True)
+        try:
+            while pending := [answer for answer in answers if not answer.done()]:
+                await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                for partition, answer in enumerate(answers):
+                    job = answer.result().job if answer.done() and not answer.exception() else None
+                    if job is not None and job.state not in ("unknown", "deleted"):
+                        return JobAddress(
+                            address.topic, partition, job.query or replace(address.query, offset=job.offset)
+                        )
+                if wait:  # an error, or the topic was deleted
+                    break
+            for answer in answers:
+                if answer.done():
+                    answer.result()
+            return None
+        finally:
+            for answer in answers:
+                if not answer.cancel():
+                    answer.exception()  # so that it is not logged as unobserved
 
     def finish_later(self, errand: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background. A graceful close waits for it."""
@@ -172,7 +230,8 @@ class JobWatch:
         for report in reply.reports:
             caller = callers[report.index]
             caller.query = report.query or caller.query
-            if not lane.waits or report.state not in UNFINISHED or report.progress is not None:
+            is_located = caller.locates and report.state != "unknown"
+            if is_located or not lane.waits or report.state not in UNFINISHED or report.progress is not None:
                 has_news = True
                 if not caller.answer.done():
                     caller.answer.set_result(Report(report, reply.has_workers))

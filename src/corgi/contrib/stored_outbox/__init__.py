@@ -7,7 +7,7 @@ partition:
 2. It claims the rows for that batch in the *journal*, a topic. The order of its entries decides between relays.
 3. It applies the journal to the table, which marks the rows of each valid claim with their batch.
 4. It commits the batch. Any relay that reads a mark does this too, and the cluster appends the batch once.
-5. It deletes the rows.
+5. It has the cluster record the offsets of the run's submitted jobs, and deletes the rows.
 
 The table stores how much of the journal it has applied. A database that loses commits also loses that position, so
 step 3 marks the rows again that were sent since.

@@ -12,11 +12,19 @@ from secrets import token_hex
 from typing import Protocol, TypeVar
 
 from corgi import Check, Corgi, CorgiError
-from corgi._internal import CHECK_LIMIT_MAX, Draft, TopicRoute, history_of, prepared_messages_of
+from corgi._internal import (
+    CHECK_LIMIT_MAX,
+    Draft,
+    TopicRoute,
+    check_outbox_jobs,
+    history_of,
+    prepared_messages_of,
+    record_outbox_jobs,
+)
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch
 from corgi.contrib.stored_outbox.journal import Journal
-from corgi.contrib.stored_outbox.rows import Claim, Mark, Position, Row
+from corgi.contrib.stored_outbox.rows import Claim, Mark, Position, Row, job_tokens
 from corgi.contrib.stored_outbox.statements import Run, Statements
 
 logger = logging.getLogger("corgi.outbox")
@@ -65,6 +73,8 @@ class Runs:
         rows = run.rows
         if any(row.partition_number not in (None, partition) for row in rows):
             raise CorgiError("unknown-partition", f"{route.name} has partitions 0 to {route.partitions - 1}")
+        if job_tokens(rows):
+            await check_outbox_jobs(self._mq, route)
         now_ms = int(time.time() * 1000)  # after a long outage, the retention could delete an older message at once
         batch = encode_batch([(row.message_key, row.message_value, row.header_list(), now_ms) for row in rows])
         run_id = f"{self._identity}-{rows[0].token}-{run.base.offset}-{token_hex(12)}"
@@ -82,11 +92,15 @@ class Runs:
         raise OvertakenError
 
     async def finish(self, rows: Sequence[Row], route: TopicRoute, mark: Mark) -> None:
-        """Commit the batch of marked rows, and delete them."""
+        """Commit the batch of marked rows, record the offsets of its jobs, and delete the rows."""
         code = await self._commit(route, mark)
         if code == "transaction-aborted":  # by an operator
             await self._transact(lambda table: table.unmark(mark))
         elif code is None or (code == "unknown-transaction" and mark.origin == self._history):
+            if tokens := job_tokens(rows):
+                if mark.run_topic != route.topic:
+                    raise CorgiError("unsettled", f"the client's metadata of {route.name!r} is outdated")
+                await record_outbox_jobs(self._mq, route, mark.run_partition, tokens)
             await self._transact(lambda table: table.delete(rows, mark))
         else:
             text = "the topic or the cluster was replaced while this message was being sent"

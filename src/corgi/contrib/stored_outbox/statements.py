@@ -78,7 +78,8 @@ class Statements:
         self._is_own = self._same_name("producer", ":producer")
         self._sendable = (
             f"FROM {table} o WHERE {self._is_own} AND held_slot IS NULL"
-            f" AND (after_id IS NULL OR (SELECT a.id FROM {table} a WHERE a.id = o.after_id) IS NULL)"
+            f" AND (after_id IS NULL OR after_id = {IDENTITY_ID}"
+            f" OR (SELECT a.id FROM {table} a WHERE a.id = o.after_id) IS NULL)"
             f" AND (SELECT 1 FROM {table} h WHERE h.held_slot = o.slot AND h.id + 0 < o.id"  # "+ 0" avoids that index
             f" AND {self._same_name('h.producer', 'o.producer')} AND {self._same_name('h.topic', 'o.topic')}"
             " AND h.message_key = o.message_key LIMIT 1) IS NULL"

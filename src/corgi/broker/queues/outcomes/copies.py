@@ -5,7 +5,8 @@ Only the newest is open as a rule. A reset, the deletion of the consumer group o
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 
 from corgi.base import job_results
 from corgi.base.command import CommandKind, encode_data
@@ -32,22 +33,23 @@ class JobCopies:
 
     async def record(self, part: Partition, results: PartitionLog, token: bytes, offset: Offset) -> None:
         """Add a copy to the record of its job, and with the first copy its original. Raises CorgiError."""
-        if token in self._recording:
-            raise CorgiError("unsettled", "another copy of the job is being recorded")
-        self._recording.add(token)
-        try:
+        with self._exclusively([token]):
             known = await self._recorded(part, results, token)
             known = known or await self._with_originals(part, token, {offset}, strict=False)
-            value = job_results.encode_offsets([offset, *known], part.log.start)
-            batch = encode_batch([(job_results.offset_key(token), value, (), self._host.wall_ms())])
-            body = encode_data([(results.topic, results.partition, batch)])
-            outcome = await submit(
-                self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot
-            )
-        finally:
-            self._recording.discard(token)
-        if error := outcome.error or outcome.appends[0].error:
-            raise error_from_number(error, outcome.detail)
+            await self._write(part, results, {token: [offset, *known]})
+
+    async def record_first(self, part: Partition, results: PartitionLog, tokens: Sequence[bytes]) -> None:
+        """Record the messages of jobs from an outbox. They are the newest as a rule, where the search begins."""
+        with self._exclusively(tokens):
+            keys = [job_results.offset_key(token) for token in tokens]
+            records = await self._readers.results.present(part.group, results, keys)
+            new = [token for token, record in zip(tokens, records, strict=True) if record is None]
+            if new:
+                group = self._host.groups[part.group]
+                settled = group.machine.settled_set(part.log.settings.results_group, part.log)
+                first_open = settled.next_open(part.log.start)
+                found = await self._readers.history.find(group, part.log, new, first_open, 0)
+                await self._write(part, results, {token: [found[token]] if token in found else [] for token in new})
 
     async def messages_of(self, part: Partition, token: bytes, known: Offset) -> list[Offset]:
         """Return the ascending offsets of a job's stored messages. ``known`` may be one of them."""
@@ -81,6 +83,25 @@ class JobCopies:
         keys = [job_results.batch_key(token), token]
         records = await self._readers.results.read(part.group, results, keys, REPLY_BYTES_MAX)
         return next((record.value for record in records if record is not None), None)
+
+    @contextmanager
+    def _exclusively(self, tokens: Sequence[bytes]) -> Iterator[None]:
+        if not self._recording.isdisjoint(tokens):
+            raise CorgiError("unsettled", "another message of the job is being recorded")
+        self._recording.update(tokens)
+        try:
+            yield
+        finally:
+            self._recording.difference_update(tokens)
+
+    async def _write(self, part: Partition, results: PartitionLog, offsets: dict[bytes, list[int]]) -> None:
+        values = {token: job_results.encode_offsets(some, part.log.start) for token, some in offsets.items()}
+        now_ms = self._host.wall_ms()
+        batch = encode_batch([(job_results.offset_key(token), value, (), now_ms) for token, value in values.items()])
+        body = encode_data([(results.topic, results.partition, batch)])
+        outcome = await submit(self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot)
+        if error := outcome.error or outcome.appends[0].error:
+            raise error_from_number(error, outcome.detail)
 
     async def _recorded(self, part: Partition, results: PartitionLog, token: bytes) -> list[Offset]:
         keys = [job_results.offset_key(token)]

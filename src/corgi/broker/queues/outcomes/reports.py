@@ -66,7 +66,13 @@ class History(Protocol):
     ) -> dict[tuple[int, bytes], Ending]: ...
 
     async def find(
-        self, group: PaxosGroup, log: PartitionLog, tokens: Collection[bytes], first_open: int, since_ms: int
+        self,
+        group: PaxosGroup,
+        log: PartitionLog,
+        tokens: Collection[bytes],
+        first_open: int,
+        since_ms: int,
+        until_ms: int = -1,
     ) -> dict[bytes, int]: ...
 
     async def timer_token(self, group: PaxosGroup, log: PartitionLog, offset: int) -> bytes | None: ...
@@ -88,6 +94,7 @@ class Inquiry:
         timers: The pending timers among them.
         in_doubt: Those among them that are settled or deleted, but whose endings are not final yet.
         continued: The offsets of the other messages to which jobs were followed.
+        to_locate: The tokens of the jobs without a position that the next ``refresh`` looks up.
     """
 
     def __init__(
@@ -103,6 +110,7 @@ class Inquiry:
         self.timers: dict[int, TimerVersion] = {}
         self.in_doubt: set[int] = set()
         self.continued: dict[int, int] = {}
+        self.to_locate = {job.token for job in request.jobs if job.offset < 0 and not job.timer}
         self._host = host
         self._holders = holders
         self._readers = readers
@@ -129,7 +137,9 @@ class Inquiry:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether a job has been settled, or a timer has ended, during ``refresh``."""
+        """Whether a job has been settled or recorded, or a timer has ended, during ``refresh``."""
+        if self.to_locate and not self.in_doubt:
+            return True
         if not self.in_doubt.issuperset(self._settled_jobs()):
             return True
         return any(has_ended(self._group, timer) for timer in self.timers.values())
@@ -141,8 +151,10 @@ class Inquiry:
     async def refresh(self) -> None:
         """Bring all jobs up to date."""
         self.in_doubt.clear()
-        if timers := [index for index, job in self.unfinished.items() if job.offset < 0]:
+        if timers := [index for index, job in self.unfinished.items() if job.offset < 0 and job.timer]:
             await self._follow_timers(timers)
+        if self.to_locate:
+            await self._follow_tokens()
         await self._read_messages()
         settled = self._settled_jobs()
         self._seen_open |= self.unfinished.keys() - settled
@@ -184,7 +196,7 @@ class Inquiry:
 
     def _state_of(self, job: JobQuery) -> str:
         if job.offset < 0:
-            return "delayed"
+            return "delayed" if job.timer else "unknown"
         work = self._part.works.get(self._consumers)
         taker = None if work is None else work.dispatch.in_flight.taker_of(Offset(job.offset))
         if taker is not None and (not isinstance(taker, Worker) or job.offset in taker.started):
@@ -195,7 +207,7 @@ class Inquiry:
         job = self.unfinished.pop(index)
         if state == "result_expired" and job.scope != self._scope and job.scope.startswith(self._history):
             state, error = "deleted", ""  # it was in an earlier topic of this name
-        self._ended[index] = JobReport(index, state, None, value, error)
+        self._ended[index] = JobReport(index, state, None, value, error, offset=job.offset)
 
     # Finding the jobs
 
@@ -226,6 +238,29 @@ class Inquiry:
             ending = stored.get(index, Ending("result_expired", _NOT_RECORDED))
             self._end(index, ending.state, error=ending.text)
 
+    async def _follow_tokens(self) -> None:
+        """Find the jobs from an outbox by their recorded offsets (ADR 91). One without any record stays unknown."""
+        tokens, self.to_locate = self.to_locate, set()
+        missing = [index for index, job in self.unfinished.items() if job.offset < 0 and job.token in tokens]
+        missing = await self._follow_copies(missing)
+        results, now_ms = self._results, self._host.wall_ms()
+        if results.start:  # a job that has waited for longer than the results are kept has lost its record
+            first = results.find(results.start)
+            lost_until_ms = results.entry(first).max_timestamp if first < results.count else now_ms
+            missing = await self._find_messages(missing, now_ms, lost_until_ms + CLOCK_STEP_MS)
+        missing = await self._take_results(missing)
+        stored = await self._stored_endings(missing)
+        await self._find_messages([index for index in stored if stored[index].state != "dead"], now_ms)  # if still open
+        missing = [index for index in missing if self.unfinished[index].offset < 0]
+        over = [index for index in missing if index in stored or index in self._messages]
+        if over and self._holders.revoke_deleted():
+            self.in_doubt.update(over)
+            self.to_locate.update([self.unfinished[index].token for index in over])
+            return
+        for index in over:
+            ending = stored.get(index, Ending("result_expired"))
+            self._end(index, ending.state, error=ending.text)
+
     async def _follow_copies(self, indexes: list[int]) -> list[int]:
         """Move jobs to their newest open messages, or else their newest copies. Return the jobs that have not moved."""
         if not indexes:
@@ -254,7 +289,7 @@ class Inquiry:
             self.continued[index] = offset
         return True
 
-    async def _find_messages(self, indexes: list[int], since_ms: int) -> list[int]:
+    async def _find_messages(self, indexes: list[int], since_ms: int, until_ms: int = -1) -> list[int]:
         """Search for the newest messages of jobs, and return the jobs whose offsets remain as they were."""
         if not indexes:
             return []
@@ -262,7 +297,7 @@ class Inquiry:
         jobs = {index: self.unfinished[index] for index in indexes}
         tokens = [job.token for job in jobs.values()]
         first_open = self._settled().next_open(log.start)
-        offsets = await self._readers.history.find(self._group, log, tokens, first_open, since_ms)
+        offsets = await self._readers.history.find(self._group, log, tokens, first_open, since_ms, until_ms)
         return [index for index, job in jobs.items() if not self._continue_at(index, offsets.get(job.token, -1))]
 
     async def _is_pending(self, index: int) -> bool:

@@ -1,4 +1,4 @@
-"""The service that answers ``AwaitJobs``, ``CancelSubmittedJob`` and ``ContinueJob`` on the leader of a partition.
+"""The service that answers the requests about submitted jobs, on the leader of their partition.
 
 A job's token is random, and proves that the caller has submitted the job or was given its ID. So the right to publish
 is enough for these requests.
@@ -44,6 +44,8 @@ from corgi.wire.outcome_messages import (
     ContinueJobReply,
     JobQuery,
     JobReport,
+    RecordJobs,
+    RecordJobsReply,
 )
 from corgi.wire.steering_messages import CancelJob
 
@@ -55,6 +57,7 @@ EXPIRY_S = 1.0  # between checks of an expired job that a worker still holds
 DOUBT_PAUSES_S = (0.01, 0.03, 0.1, 0.3, 1.0)  # between checks of the jobs in doubt; a long poll repeats the last one
 _FEATURE = Feature(levels.JOB_RESULTS, "job results", at_leader=True)
 _CONTINUING = Feature(levels.CONTINUED_JOBS, "continuing a job", at_leader=True)
+_OUTBOX = Feature(levels.OUTBOX_JOBS, "jobs from an outbox", at_leader=True)
 
 Cancel = Callable[[ClientSession, CancelJob], Awaitable[object]]
 
@@ -77,7 +80,7 @@ def _audit_cancel(request: CancelSubmittedJob, name_of: NameOf) -> Entry:
 
 
 class JobOutcomes(Service):
-    """Serves AwaitJobs, CancelSubmittedJob and ContinueJob. ``cancel`` handles a ``CancelJob``."""
+    """Serves AwaitJobs, CancelSubmittedJob, ContinueJob and RecordJobs. ``cancel`` handles a ``CancelJob``."""
 
     def __init__(
         self,
@@ -101,6 +104,7 @@ class JobOutcomes(Service):
         self._watches: dict[GroupId, dict[Partition, Watch]] = {}
         self._deferred: set[Watch] = set()
         self._awaited = 0
+        self._expected: dict[bytes, set[Inquiry]] = {}  # by the token of a job without a position
         led.when_ended.append(self._ended)
 
     @handles(AwaitJobs, permission=_may_await, feature=_FEATURE, messaging=True)
@@ -110,7 +114,7 @@ class JobOutcomes(Service):
             inquiry = await self._inquiry(client, part, message)
             self._led.check_own_group(part, part.log.settings.results_group)
             is_known = all(0 <= job.offset < part.log.end for job in message.jobs)
-            with self._admitted(len(message.jobs) + REQUEST_WEIGHT):
+            with self._admitted(len(message.jobs) + REQUEST_WEIGHT), self._expecting(inquiry):
                 if not (is_known and message.wait_ms):
                     await self._barriers.current(client, part.group, BARRIER_S)
                 await inquiry.refresh()
@@ -176,12 +180,29 @@ class JobOutcomes(Service):
     async def continue_job(self, client: ClientSession, message: ContinueJob) -> ContinueJobReply:
         """Write the record for the caller, who may lack the right to write results."""
         async with self._led.leading(message.topic, message.partition) as part:
-            results = await self._results_of(client, part)
-            if results.settings.is_following:
-                raise CorgiError("topic-frozen")
-            await self._led.barrier(part)
-            await self._copies.record(part, results, message.job, message.offset)
+            await self._copies.record(part, await self._current_results(client, part), message.job, message.offset)
         return ContinueJobReply(OK)
+
+    @handles(RecordJobs, permission=manages, feature=_OUTBOX, messaging=True)
+    async def record_jobs(self, client: ClientSession, message: RecordJobs) -> RecordJobsReply:
+        """Write the records for a relay, and wake the requests that wait for these jobs."""
+        async with self._led.leading(message.topic, message.partition) as part:
+            await self._copies.record_first(part, await self._current_results(client, part), message.jobs)
+        awaited = self._expected.keys() & message.jobs
+        for token in awaited:
+            for inquiry in self._expected[token]:
+                inquiry.to_locate.add(token)
+        if awaited and (watch := self._watches.get(part.group, {}).get(part)) is not None:
+            watch.wake_all()
+        return RecordJobsReply(OK)
+
+    async def _current_results(self, client: ClientSession, part: Partition) -> PartitionLog:
+        """Return the partition's results for a write, after a barrier."""
+        results = await self._results_of(client, part)
+        if results.settings.is_following:
+            raise CorgiError("topic-frozen")
+        await self._led.barrier(part)
+        return results
 
     def values_applied(self, group: PaxosGroup) -> None:
         if group.id in self._watches:
@@ -274,6 +295,19 @@ class JobOutcomes(Service):
         if log is None:
             raise CorgiError("partition-not-open", f"the results topic {name!r} is not open yet")
         return log
+
+    @contextmanager
+    def _expecting(self, inquiry: Inquiry) -> Iterator[None]:
+        tokens = list(inquiry.to_locate)
+        for token in tokens:
+            self._expected.setdefault(token, set()).add(inquiry)
+        try:
+            yield
+        finally:
+            for token in tokens:
+                self._expected[token].remove(inquiry)
+                if not self._expected[token]:
+                    del self._expected[token]
 
     @contextmanager
     def _admitted(self, weight: int) -> Iterator[None]:

@@ -1,0 +1,29 @@
+"""The requests with which the relay of a stored outbox makes its jobs findable by their tokens (ADR 91)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from corgi.base import levels
+from corgi.base.errors import CorgiError
+from corgi.client.core.routing import TopicRoute
+from corgi.client.results.api import SubmitApi
+from corgi.client.results.watch import has_outbox_jobs
+from corgi.client.transport.requests import ask_for
+from corgi.wire.outcome_messages import RecordJobs, RecordJobsReply
+
+RECORD_S = 300.0  # after a relay's crash, the leader searches all messages that have arrived since
+
+
+async def check_outbox_jobs(mq: SubmitApi, route: TopicRoute) -> None:
+    """Raise CorgiError unless jobs that are sent to this topic can be recorded."""
+    if not route.settings.results_group:
+        raise CorgiError("invalid-argument", f"the topic {route.name!r} was created without results")
+    if not await has_outbox_jobs(mq._shell, route.name):
+        raise levels.not_active("jobs from an outbox", levels.OUTBOX_JOBS)
+
+
+async def record_outbox_jobs(mq: SubmitApi, route: TopicRoute, partition: int, tokens: Sequence[bytes]) -> None:
+    """Have the leader record the offsets of committed jobs. Repeating this changes nothing."""
+    request = RecordJobs(route.topic, partition, tuple(tokens))
+    await ask_for(mq._shell, request, RecordJobsReply, group=int(route.groups[partition]), timeout_s=RECORD_S)
