@@ -12,7 +12,6 @@ from corgi.client.admin.queues import checked_stats, count_messages
 from corgi.client.admin.topics import feature_level, history_of
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import has_login, may_connect_again, renew_login
-from corgi.client.app.app import wrap_submits
 from corgi.client.arguments import (
     Headers,
     as_bytes,
@@ -36,7 +35,7 @@ from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.core.routing import Routing, TopicRoute
-from corgi.client.corgi import connect_with_fallback, options_of, routing_of
+from corgi.client.corgi import connect_with_fallback, connect_with_memory, options_of, routing_of
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.first_values import publish_first
@@ -94,6 +93,7 @@ __all__ = [
     "checked_stats",
     "claim_renewal",
     "connect_with_fallback",
+    "connect_with_memory",
     "consumer_groups",
     "continuing",
     "count_messages",
@@ -139,6 +139,5 @@ __all__ = [
     "unlocated",
     "was_run_now",
     "with_current_trace",
-    "wrap_submits",
     "write_call",
 ]
