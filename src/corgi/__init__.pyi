@@ -21,6 +21,9 @@ from corgi.client.admin.schedules import Missed, Schedule
 from corgi.client.admin.stop_check import StopCheck
 from corgi.client.admin.topics import Fetched
 from corgi.client.admin.users import AuditEntry, Denial, Identity, Permission, Token, TokenInfo, UserInfo
+from corgi.client.app.app import App
+from corgi.client.app.context import Context, FinalError
+from corgi.client.app.function import AsyncFunction, BlockingFunction, Function, PlainFunction
 from corgi.client.arguments import Duration
 from corgi.client.blocking import corgi as sync
 from corgi.client.blocking.corgi import connect as connect_sync
@@ -56,16 +59,20 @@ __version__: str
 __all__ = [
     "RETRY_FOR_A_DAY",
     "TLS",
+    "App",
+    "AsyncFunction",
     "Atomic",
     "AtomicReceipt",
     "AuditEntry",
     "Backlog",
     "BatchResult",
+    "BlockingFunction",
     "Cancellation",
     "Check",
     "ClientCredentials",
     "ClusterNode",
     "Codec",
+    "Context",
     "Corgi",
     "CorgiError",
     "DeadLetter",
@@ -75,6 +82,8 @@ __all__ = [
     "Duration",
     "Endpoint",
     "Fetched",
+    "FinalError",
+    "Function",
     "GroupDelivery",
     "GroupDescription",
     "GroupMember",
@@ -106,6 +115,7 @@ __all__ = [
     "PendingReceipt",
     "Permission",
     "Placement",
+    "PlainFunction",
     "Plan",
     "Prepared",
     "QueueControls",

@@ -4,7 +4,7 @@
 """
 
 from corgi.base.job_headers import RETRY_OF
-from corgi.client.admin.dead_letters import replay_copies
+from corgi.client.admin.dead_letters import LetterIds, replay_copies
 from corgi.client.admin.job_fates import Fate, fates_of, is_replaced, was_run_now
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, retries_of
 from corgi.client.admin.mirrors import consumer_groups
@@ -12,6 +12,7 @@ from corgi.client.admin.queues import checked_stats, count_messages
 from corgi.client.admin.topics import feature_level, history_of
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import has_login, may_connect_again, renew_login
+from corgi.client.app.app import wrap_submits
 from corgi.client.arguments import (
     Headers,
     as_bytes,
@@ -22,7 +23,7 @@ from corgi.client.arguments import (
     seconds_in,
     topic_name,
 )
-from corgi.client.blocking import limits
+from corgi.client.blocking import green, limits
 from corgi.client.blocking.bridge import call_asynchronous
 from corgi.client.blocking.calls import Call, CallAbandonedError, Calls, ThreadWaiter, Waiter
 from corgi.client.consume.handlers.supervision import handler_pool
@@ -35,8 +36,9 @@ from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.core.routing import Routing, TopicRoute
-from corgi.client.corgi import connect_with_fallback, connect_with_memory, options_of, routing_of
+from corgi.client.corgi import connect_with_fallback, options_of, routing_of
 from corgi.client.decoding import DECODER_LOCK
+from corgi.client.lazy_client import LazyClient
 from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.first_values import publish_first
 from corgi.client.publish.job_options import Expiry, job_headers
@@ -44,7 +46,7 @@ from corgi.client.publish.prepared import Draft
 from corgi.client.publish.publishing import direct_publisher_of
 from corgi.client.publish.timers import same_timer
 from corgi.client.publish.transaction_api import prepared_messages_of
-from corgi.client.results.ids import unlocated
+from corgi.client.results.ids import is_job_id, unlocated
 from corgi.client.results.outbox_jobs import check_outbox_jobs, record_outbox_jobs
 from corgi.client.results.snapshots import JobSnapshot, await_snapshot, snapshot_of, submitted_id
 from corgi.client.trace.context import with_current_trace
@@ -72,8 +74,10 @@ __all__ = [
     "Handover",
     "Headers",
     "JobSnapshot",
+    "LazyClient",
     "LeaseTerms",
     "Lender",
+    "LetterIds",
     "Pause",
     "QueueClients",
     "Reason",
@@ -93,7 +97,6 @@ __all__ = [
     "checked_stats",
     "claim_renewal",
     "connect_with_fallback",
-    "connect_with_memory",
     "consumer_groups",
     "continuing",
     "count_messages",
@@ -102,10 +105,12 @@ __all__ = [
     "feature_level",
     "finish_running",
     "finish_with_result",
+    "green",
     "group_warnings_to",
     "handler_pool",
     "has_login",
     "history_of",
+    "is_job_id",
     "is_replaced",
     "job_by_id",
     "job_headers",
@@ -139,5 +144,6 @@ __all__ = [
     "unlocated",
     "was_run_now",
     "with_current_trace",
+    "wrap_submits",
     "write_call",
 ]

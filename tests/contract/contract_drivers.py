@@ -78,6 +78,7 @@ DRIVERS = (
         "worker", "worker", "corgi worker contract_worker:serve --cluster {url}", adapter=False, restarts=True,
         results=True, prefetches=False,
     ),
+    Driver("app", "app", "corgi worker contract_app:app", prefetches=False, results=True),
     Driver("receiver", "sdk", "contract_sdk receiver", adapter=False),
     Driver("http", "http", "contract_http", adapter=False, prefetches=False, timed_leases=True),
     Driver(

@@ -8,14 +8,15 @@ from typing import Literal, NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.topic_settings import PUBLIC, ParsedSettings
 
-TopicKind = Literal["events", "jobs", "inboxes", "table", "stream"]
+TopicKind = Literal["events", "jobs", "tasks", "inboxes", "table", "stream"]
 
 
 class Kind(NamedTuple):
-    """The purpose of a kind of topic, and its settings as text."""
+    """The purpose of a kind of topic, its settings as text, and how long it keeps results, if it has any."""
 
     purpose: str
     config: Mapping[str, str]
+    results: str | None = None
 
 
 KINDS: dict[str, Kind] = {
@@ -26,6 +27,18 @@ KINDS: dict[str, Kind] = {
     "jobs": Kind(
         "Work that one pool of workers shares, with priorities from 0 to 9.",
         {"queues": "true", "keyless": "true", "priorities": "10"},
+    ),
+    "tasks": Kind(
+        "Jobs with results for a day. Finished ones are deleted once they are an hour old.",
+        {
+            "queues": "true",
+            "keyless": "true",
+            "priorities": "10",
+            "cleanup": "settled",
+            "cleanup_groups": '["workers"]',
+            "min_compaction_lag_ms": "3600000",
+        },
+        results="1d",
     ),
     "inboxes": Kind(
         "A queue for each user or object, which its key names.",

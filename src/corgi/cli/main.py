@@ -28,7 +28,7 @@ _BY_TASK = {
         "dev": ("corgi.cli.dev:dev", "Run a local cluster in the foreground."),
         "server": ("corgi.cli.server:server", "Run one node."),
         "gateway": ("corgi.cli.gateway:gateway", "Serve the HTTP API and the web console."),
-        "worker": ("corgi.cli.worker:app", "Run a function that handles jobs, in supervised processes."),
+        "worker": ("corgi.cli.worker:app", "Run the jobs of an app or a function, in supervised processes."),
     },
     "Publish and read": {
         "topic": ("corgi.cli.topic:app", "Create, list, describe, alter, trim and delete topics."),
@@ -40,6 +40,7 @@ _BY_TASK = {
         "tx": ("corgi.cli.tx:app", "List open transactions; commit or roll back prepared messages."),
     },
     "Manage jobs and consumers": {
+        "app": ("corgi.cli.apps:app", "Compare the cluster with an app's functions, and store what they declare."),
         "job": ("corgi.cli.job:app", "Submit jobs, wait for results, and list or steer jobs."),
         "queue": ("corgi.cli.queue:app", "Inspect and manage the queues of a topic."),
         "group": ("corgi.cli.group:app", "List, describe, filter, reset and delete consumer groups."),
@@ -80,6 +81,7 @@ COMMANDS = {name: command for commands in _BY_TASK.values() for name, command in
 _GROUPS = (
     "topic",
     "queue",
+    "app",
     "job",
     "timer",
     "schedule",

@@ -38,7 +38,7 @@ def create(
     name: str,
     /,
     *,
-    kind: Literal["events", "jobs", "inboxes", "table", "stream"] = "stream",
+    kind: Literal["events", "jobs", "tasks", "inboxes", "table", "stream"] = "stream",
     partitions: int = 1,
     replicas: int | None = None,
     cleanup: Cleanup = "",

@@ -20,7 +20,9 @@ from opentelemetry import trace
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from corgi import CorgiError, Message
+from corgi import App, Context, CorgiError, Message
+from corgi._internal import wrap_submits
+from corgi.base.job_results import GROUP_DEFAULT
 from corgi.integration import TraceHeaders, current_trace, follow_trace, trace_of
 
 H = TypeVar("H", bound=Callable[..., Any])
@@ -122,6 +124,22 @@ def traced(handler: H, *, group: str | None = None) -> H:
         return finish(span, result) if inspect.isawaitable(result) else result
 
     return cast("H", asynchronous if inspect.iscoroutinefunction(handler) else plain)
+
+
+def instrument(app: App) -> None:
+    """Give each submit of an app's functions a producer span, and each attempt a consumer span in the same trace.
+
+    Args:
+        app: The app. Call this once, in its module, so that submitters and workers both do.
+    """
+
+    def in_span(job: Context) -> Iterator[None]:
+        assert job.message is not None
+        with processing(job.message, group=GROUP_DEFAULT):
+            yield
+
+    wrap_submits(app, sending)
+    app.around(in_span)
 
 
 def _attributes(operation: str, topic: str) -> dict[str, str | int]:

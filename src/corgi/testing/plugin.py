@@ -13,7 +13,7 @@ new, empty broker. For Kafka clients, use ``corgi.testing.embedded.Broker``.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -21,7 +21,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
+    from corgi.client.app.app import App
     from corgi.client.blocking.corgi import Corgi as SyncCorgi
+    from corgi.client.consume.handlers.runner import RunStatistics
     from corgi.client.corgi import Connecting
 
 
@@ -43,10 +45,24 @@ class RunningBroker:
 
         return connect(self.servers, **options)
 
+    async def run_until_idle(self, app: App, *, only: Iterable[str] | None = None) -> RunStatistics:
+        """Run an app's jobs, and those that they submit, until none is left. A failed job is retried at once."""
+        from corgi.client.app.runner import AppRun
+
+        run = AppRun(await app.client(), app._selected(only), app._hooks, app._concurrency, None, skips_waits=True)
+        return await run.run(until_idle=True)
+
+    def run_until_idle_sync(self, app: App, *, only: Iterable[str] | None = None) -> RunStatistics:
+        """Like ``run_until_idle``, for a synchronous test."""
+        from corgi.client.blocking.limits import UNLIMITED
+
+        return app._link().thread().call(lambda: self.run_until_idle(app, only=only), UNLIMITED)
+
 
 @pytest.fixture
 def corgi_embedded() -> Iterator[RunningBroker]:
-    """Run a single-node Corgi broker in this process, listening on a loopback port."""
+    """Run a single-node Corgi broker in this process, listening on a loopback port. Every ``corgi.App`` uses it."""
+    from corgi.client.app.link import Link
     from corgi.client.blocking.loop_thread import LoopThread
     from corgi.testing.embedded import Broker
 
@@ -54,7 +70,13 @@ def corgi_embedded() -> Iterator[RunningBroker]:
     broker = Broker()
     try:
         thread.call(broker.start)
-        yield RunningBroker(broker.servers)
+        running = RunningBroker(broker.servers)
+        link = Link.forced = Link(running.connect)
+        try:
+            yield running
+        finally:
+            Link.forced = None
+            link.close()
         thread.call(broker.stop)
     finally:
         thread.close()

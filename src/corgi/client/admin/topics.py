@@ -17,7 +17,7 @@ from corgi.base.ids import RESERVED_NAMES, TopicId
 from corgi.base.job_results import source_of
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.queue_parts import TREATMENTS, parts_of_topic
-from corgi.base.topic_kinds import TopicKind, config_of, fixed_differences
+from corgi.base.topic_kinds import KINDS, TopicKind, config_of, fixed_differences
 from corgi.base.topic_settings import ParsedSettings
 from corgi.client.admin import result_topics
 from corgi.client.admin.generated_settings import TopicSettings
@@ -103,8 +103,8 @@ class Topics:
 
         Args:
             name: The topic's name.
-            kind: The topic's purpose, which selects its settings: `"events"`, `"jobs"`, `"inboxes"`, `"table"` or
-                `"stream"`. A setting that you also pass takes precedence.
+            kind: The topic's purpose, which selects its settings: `"events"`, `"jobs"`, `"tasks"`, `"inboxes"`,
+                `"table"` or `"stream"`. A setting that you also pass takes precedence.
             partitions: The number of partitions.
             colocate_with: A topic with the same partition count. Partitions with the same number then share a Paxos
                 group.
@@ -130,6 +130,8 @@ class Topics:
         stated = {key: text for key, text in _config_text(config).items() if text is not None}
         settings = {**config_of(kind), **stated}
         message = CreateTopic(name, partitions, settings, colocate_with, timeout_ms=int(timeout_s * 1000))
+        if results is None:
+            results = KINDS[kind].results
         if results is not None:
             topic = await self._create_with_results(message, result_topics.retention_ms(results), exist_ok=exist_ok)
         elif settings.get("results_group"):

@@ -43,6 +43,7 @@ class FailureHandler:
     """Applies a retry policy to the failed messages of one consumer.
 
     Attributes:
+        topic_policies: The policies of topics with queues that have their own.
         retried: Number of failed attempts that were scheduled for another attempt.
         dead: Number of messages that were dead-lettered.
         reject_at_leader: Has the leader dead-letter a message with a reason, and returns whether it could.
@@ -53,6 +54,7 @@ class FailureHandler:
         self, shell: Shell, group: str, policy: RetryPolicy, *, queues: bool = False, retry_topic: bool = False
     ) -> None:
         self.policy = policy
+        self.topic_policies: dict[str, RetryPolicy] = {}
         self.retried = 0
         self.dead = 0
         self.reject_at_leader: Callable[[Delivered[Any], str], Awaitable[bool]] | None = None
@@ -66,6 +68,9 @@ class FailureHandler:
         self._moves: dict[asyncio.Task[None], bool] = {}  # True while the task is backing off
         self._warned_at = -inf
         self._closing = False
+
+    def policy_of(self, topic: str) -> RetryPolicy:
+        return self.topic_policies.get(topic, self.policy)
 
     def fail(
         self,
@@ -85,7 +90,7 @@ class FailureHandler:
         if isinstance(error, Postponed) and self.postpone_at_leader is not None:
             self.postpone_at_leader(message, error.delay_s)
             return
-        delay_s = self.policy.decide(message.attempt, error)
+        delay_s = self.policy_of(message.topic).decide(message.attempt, error)
         reason = reason or error_text(error)
         if error.__traceback__ is not None and not logged:
             self._log_exception(message, error, last=delay_s is None)
@@ -127,7 +132,8 @@ class FailureHandler:
     def redeliver(self, leases: Leases, message: Delivered[Any], delay_s: float, reason: str) -> None:
         """Schedule another attempt in place, regardless of the number of attempts."""
         delay_s = min(delay_s, leases.delay_max_s)
-        logger.info("%s, attempt %d of %d: %s", location(message), message.attempt, self.policy.attempts, reason)
+        attempts = self.policy_of(message.topic).attempts
+        logger.info("%s, attempt %d of %d: %s", location(message), message.attempt, attempts, reason)
         self.retried += 1
         if not self._queues:
             self._reporter.failed(message, message.attempt, reason, delay_s)
@@ -209,7 +215,8 @@ class FailureHandler:
         """Log a traceback. The first and last attempts use the level at which error trackers report it."""
         level = logging.ERROR if last or message.attempt == 1 else logging.INFO
         text = "the handler of %s raised an exception in attempt %d of %d"
-        logger.log(level, text, location(message), message.attempt, self.policy.attempts, exc_info=error)
+        attempts = self.policy_of(message.topic).attempts
+        logger.log(level, text, location(message), message.attempt, attempts, exc_info=error)
 
     def _track(self, write: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._shell.loop.create_task(write)

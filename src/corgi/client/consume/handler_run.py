@@ -128,8 +128,13 @@ class HandlerRun:
         return runner, QueueSource(
             self._shell, routes, group, options.member.session_ms, failures, runner,
             concurrency=self._run_options.concurrency, batch=batch, prefetch_bytes=options.prefetch_bytes,
-            starts=starts, survivors=_survivors(self._run_options),
+            starts=starts, survivors=self._survivors(),
         )  # fmt: skip
+
+    def _survivors(self) -> Survivors | Mapping[str, Survivors]:
+        """A thread cannot be cancelled. At most once, a message that may have been redelivered must not start."""
+        options = self._run_options
+        return "none" if options.semantics == "at_most_once" else "all" if options.threads else "unordered"
 
     def _new_runner(
         self, failures: FailureHandler, targets: Mapping[str, TopicRoute], *, queues: bool
@@ -197,8 +202,3 @@ async def _start_offsets(
             offsets = await Topics(shell).offsets(route.name, start.number if start.kind == "time" else "latest")
         found |= {(route.name, partition): offset for partition, offset in offsets.items()}
     return found
-
-
-def _survivors(options: RunOptions) -> Survivors:
-    """A thread cannot be cancelled. At most once, a message that may have been redelivered must not start."""
-    return "none" if options.semantics == "at_most_once" else "all" if options.threads else "unordered"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -105,6 +105,16 @@ async def run_handler(
         results=results,
     )
     execute = run.on_patterns if has_patterns else partial(run.on_topics, start=start, waits=wait_for_topic)
+    return await run_supervised(run, execute, supervised, idle_runs)
+
+
+async def run_supervised(
+    run: HandlerRun,
+    execute: Callable[[asyncio.Event], Awaitable[RunStatistics]],
+    supervised: SupervisedRun,
+    idle_runs: IdleRuns | None,
+) -> RunStatistics:
+    """Call ``execute`` with the event that stops it."""
     async with supervised:
         if idle_runs is None:
             return await execute(supervised.stop)

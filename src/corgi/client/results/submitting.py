@@ -74,7 +74,7 @@ async def route_with_results(shell: Shell, topic: str, timeout_s: float = 0.0) -
     """Return a topic's route. Raises "unknown-topic", or "invalid-argument" if it has no results."""
     route = shell.core.routing.topics.get(topic_name(topic)) or await route_of(shell, topic, timeout_s)
     if not route.settings.results_group:
-        hint = 'create the topic with queues=True and results="1d"'
+        hint = 'create the topic with kind="tasks", which keeps results for a day'
         raise CorgiError("invalid-argument", f"the topic {topic!r} was created without results", hint=hint)
     return route
 

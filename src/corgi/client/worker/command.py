@@ -29,6 +29,8 @@ def worker(
     /,
     *,
     processes: int = 1,
+    only: str | None = None,
+    concurrency: int | None = None,
     grace: str = "30s",
     memory_limit: str | None = None,
     health: str | None = None,
@@ -41,20 +43,24 @@ def worker(
     cluster: str | None = None,
     connection_options: Mapping[str, str] | None = None,
 ) -> int:
-    """Run a function that handles jobs, in supervised processes.
+    """Run the jobs of an app, or a function that handles messages, in supervised processes.
 
-    Each process calls the function with a connected client, on which it calls mq.run. A plain function gets the
-    synchronous client. A process that fails is restarted. SIGTERM or Ctrl-C stops every run gracefully, and a second
-    signal kills the processes.
+    A function receives a connected client, on which it calls mq.run. A plain function gets the synchronous client. A
+    process that fails is restarted. SIGTERM or Ctrl-C stops every run gracefully, and a second signal kills the
+    processes.
 
-    Example: corgi worker shop.workers:serve --processes 4 --health 127.0.0.1:8081
+    Example: corgi worker shop.jobs:app --processes 4 --health 127.0.0.1:8081
 
     Parameters
     ----------
     function
-        The function, as MODULE:FUNCTION. The module is in the current folder, or installed.
+        The app or the function, as MODULE:NAME. The module is in the current folder, or installed.
     processes
         The number of processes.
+    only
+        Run only these functions of an app, separated by commas.
+    concurrency
+        How many jobs of an app run at once in each process, instead of the app's setting.
     grace
         How long running handlers may continue at a stop. Their jobs then return to the queue.
     memory_limit
@@ -77,16 +83,14 @@ def worker(
         HOST[:PORT],…, a URL or a profile name.
     """
     from corgi.client.arguments import between, seconds
+    from corgi.client.consume.run import CONCURRENCY_MAX
     from corgi.client.transport.endpoint import build_endpoint
     from corgi.client.worker.messages import Plan
     from corgi.client.worker.supervisor import supervise
 
     if os.name != "posix":
         raise CorgiError("invalid-argument", "corgi worker needs POSIX signals", hint="run it in WSL or a container")
-    module, _, name = function.partition(":")
-    if module.endswith(".py") or not all(map(str.isidentifier, [*module.split("."), *name.split(".")])):
-        hint = "for the function serve in shop/workers.py, write shop.workers:serve"
-        raise CorgiError("invalid-argument", f"{function!r} is not MODULE:FUNCTION", hint=hint)
+    check_path(function)
     connection = dict(connection_options or {})
     build_endpoint(selected_settings(cluster, connection, checks_hosts=False))  # reports a mistake before any start
     plan = Plan(
@@ -94,6 +98,8 @@ def worker(
         cluster=cluster,
         connection=connection,
         processes=between(processes, "--processes", 1, PROCESSES_MAX),
+        only=None if only is None else only.split(","),
+        concurrency=None if concurrency is None else between(concurrency, "--concurrency", 1, CONCURRENCY_MAX),
         grace_s=seconds(grace, "--grace", zero=True),
         memory_bytes_max=None if memory_limit is None else _size(memory_limit),
         stuck_s=seconds(stuck_after, "--stuck-after"),
@@ -104,6 +110,14 @@ def worker(
         reload=reload,
     )
     return supervise(plan, None if health is None else _listen_address(health))
+
+
+def check_path(path: str) -> None:
+    """Raise "invalid-argument" unless this names an object in a module."""
+    module, _, name = path.partition(":")
+    if module.endswith(".py") or not all(map(str.isidentifier, [*module.split("."), *name.split(".")])):
+        hint = "for app or serve in shop/workers.py, write shop.workers:app or shop.workers:serve"
+        raise CorgiError("invalid-argument", f"{path!r} is not MODULE:FUNCTION", hint=hint)
 
 
 def main(words: Sequence[str]) -> int:
@@ -151,7 +165,7 @@ def _parser() -> _Parser:
             parser.add_argument(flag, action="store_true", help=text)
         elif name != "connection_options":
             choices = [one for one in get_args(types[name]) if isinstance(one, str)] or None
-            kind = int if types[name] is int else str
+            kind = int if int in (types[name], *get_args(types[name])) else str
             parser.add_argument(flag, type=kind, choices=choices, default=default, help=text)
     return parser
 

@@ -9,24 +9,44 @@ import logging
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from corgi.base.errors import CorgiError
+from corgi.client.app.app import App
+from corgi.client.app.function import Function as AppFunction
+from corgi.client.app.link import Link
+from corgi.client.corgi import Corgi
 from corgi.client.worker import logs
+from corgi.client.worker.messages import Plan
 
 Function = Callable[[Any], Any]
 
 
-def load(path: str) -> Function:
-    """Import ``MODULE:FUNCTION``. Raises CorgiError "invalid-argument"."""
+def find(path: str) -> object:
+    """Import ``MODULE:NAME``. Raises CorgiError "invalid-argument"."""
     module, _, names = path.partition(":")
     found: Any = _import(module)
     for name in names.split("."):
         if not hasattr(found, name):
             near = difflib.get_close_matches(name, dir(found), n=1)
-            hint = f"did you mean {near[0]!r}?" if near else "name the function that calls mq.run"
+            hint = f"did you mean {near[0]!r}?" if near else "name a corgi.App, or a function that calls mq.run"
             raise CorgiError("invalid-argument", f"{found!r} has no attribute {name!r}", hint=hint)
         found = getattr(found, name)
+    return found
+
+
+def function_of(found: Any, plan: Plan) -> Function:
+    """Return what a process calls with its client. Raises CorgiError "invalid-argument"."""
+    path = plan.function
+    if isinstance(found, App):
+        found._selected(plan.only)
+        return partial(_run_app, found, plan)
+    if isinstance(found, AppFunction):
+        name = found.topic.partition(".")[2]
+        raise CorgiError("invalid-argument", f"{path} belongs to an app", hint=f"name the app, and add --only {name}")
+    if plan.only is not None or plan.concurrency is not None:
+        raise CorgiError("invalid-argument", f"--only and --concurrency need a corgi.App, which {path} is not")
     try:
         inspect.signature(found, follow_wrapped=False).bind("mq")
     except (TypeError, ValueError):
@@ -34,6 +54,12 @@ def load(path: str) -> Function:
         raise CorgiError("invalid-argument", text, hint="it receives the client: async def serve(mq): ...") from None
     function: Function = found
     return function
+
+
+async def _run_app(app: App, plan: Plan, mq: Corgi) -> None:
+    if app._connection is None:  # other such apps, whose functions its jobs may submit, mean the same cluster
+        Link.default = Link.lending(mq)
+    await app.run(mq, only=plan.only, concurrency=plan.concurrency)
 
 
 def is_async(function: Function) -> bool:

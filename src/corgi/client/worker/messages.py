@@ -21,6 +21,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     cluster: str | None
     connection: dict[str, str]
     processes: int
+    only: list[str] | None = None
+    concurrency: int | None = None
     grace_s: float
     memory_bytes_max: int | None
     stuck_s: float

@@ -34,6 +34,7 @@ import msgspec
 
 from corgi.base.errors import Code, CorgiError
 from corgi.base.exit_codes import Exit
+from corgi.client.app.app import App
 from corgi.client.blocking import corgi as blocking
 from corgi.client.blocking.limits import UNLIMITED
 from corgi.client.blocking.loop_thread import LoopThread
@@ -44,7 +45,7 @@ from corgi.client.corgi import Connecting, Corgi
 from corgi.client.transport.command_options import selected_settings
 from corgi.client.transport.endpoint import build_endpoint, with_saved_login
 from corgi.client.worker import logs
-from corgi.client.worker.loading import Function, is_async, load
+from corgi.client.worker.loading import Function, find, function_of, is_async
 from corgi.client.worker.messages import CLOSE_S, PLAN_DECODER, REPORT_S, Plan, Report
 from corgi.client.worker.runs import Runs
 
@@ -67,6 +68,7 @@ class Process:
         self._reports = reports
         self._requests = requests
         self._settings: dict[str, str] = {}
+        self._connecting: Connecting | None = None  # that of an app, unless the command names a cluster
         self._runs = Runs(plan)
         self._mq: Corgi | None = None
         self._aborting: asyncio.Task[None] | None = None
@@ -89,7 +91,10 @@ class Process:
         threading.Thread(target=self._watch, name="corgi-worker", daemon=True).start()
         try:
             self._settings = selected_settings(self._plan.cluster, self._plan.connection, checks_hosts=False)
-            function = load(self._plan.function)
+            found = find(self._plan.function)
+            function = function_of(found, self._plan)
+            if isinstance(found, App) and not (self._plan.cluster or self._plan.connection):
+                self._connecting = found._connection
             self._handle_signals()
             code = asyncio.run(self._call_async(function)) if is_async(function) else self._call_plain(function)
         except CorgiError as error:
@@ -145,10 +150,12 @@ class Process:
         """Wait for the cluster for as long as it takes. Raises permanent errors, such as a refused login."""
         self._loop = asyncio.get_running_loop()
         self._loop.set_default_executor(DaemonPool(EXECUTOR_THREADS, "asyncio"))
-        endpoint = with_saved_login(build_endpoint(self._settings), self._settings)
+        connecting = self._connecting
+        if connecting is None:
+            connecting = Connecting(ClientOptions(), with_saved_login(build_endpoint(self._settings), self._settings))
         while self._mq is None:
             try:
-                self._mq = await Connecting(ClientOptions(), endpoint)
+                self._mq = await connecting
             except CorgiError as error:
                 if not error.retryable:
                     raise
@@ -156,7 +163,7 @@ class Process:
                 logs.event(logging.WARNING, "waiting-for-cluster", reason=error.message)
                 await asyncio.sleep(RECONNECT_S)
         self._report()
-        logs.event(logging.INFO, "connected", cluster=endpoint.servers)
+        logs.event(logging.INFO, "connected", cluster=self._mq.servers)
         return self._mq
 
     async def _close(self, mq: Corgi) -> None:

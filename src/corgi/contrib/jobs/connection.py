@@ -1,8 +1,4 @@
-"""A client that connects on first use, and again when it can no longer work.
-
-The SDK reconnects to its own cluster, also to a new incarnation of it. It never moves to a cluster with another ID. A
-worker must, as a restarted process would, so `Connection` then replaces the client.
-"""
+"""The client of an adapter, which also waits through outages and has a second connection for retries."""
 
 from __future__ import annotations
 
@@ -14,11 +10,10 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, connect
-from corgi._internal import connect_with_memory, may_connect_again, options_of
+from corgi._internal import LazyClient, may_connect_again, options_of
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
-CHECK_S = 1.0  # how often to check for another cluster at the same addresses
 RETRY_S = 1.0
 SLOW_RETRY_MAX_S = 16.0  # the pause doubles up to this while the cluster is slow, as opposed to unavailable
 UNLIMITED_S = 365 * 86_400
@@ -37,7 +32,7 @@ def is_transient(error: BaseException) -> bool:
     return isinstance(error, CorgiError) and (error.retryable or error.code in _INTERRUPTED)
 
 
-class Connection:
+class Connection(LazyClient):
     """The client of one event loop. In a new event loop, it connects again.
 
     Args:
@@ -46,20 +41,12 @@ class Connection:
     """
 
     def __init__(self, url: str | None, options: dict[str, Any]) -> None:
+        super().__init__(connect(url, **options))
         self.options = options
-        self._connect = connect(url, **options)
         self.client_options = options_of(self._connect)
         self._url = url
         self._for_retries: Connection | None = None
         self._sole_client: Corgi | None = None  # a client that must also send the retries
-        self._dialing: asyncio.Task[Corgi] | None = None
-        self._aborting: asyncio.Task[None] | None = None
-
-    @property
-    def current(self) -> Corgi | None:
-        """The client, if it is connected. Any thread may read this."""
-        task = self._dialing
-        return _open_client(task) if task is not None and task.done() else None
 
     async def for_retries(self) -> Connection:
         """Return the connection for the retries of tasks that have no delay: a second one, if possible.
@@ -86,18 +73,6 @@ class Connection:
         self._sole_client = mq
         return self
 
-    async def client(self) -> Corgi:
-        """Return the connected client. Concurrent calls share one attempt; a call after a failure tries again."""
-        task, loop = self._dialing, asyncio.get_running_loop()
-        if task is None or task.get_loop() is not loop or (task.done() and _open_client(task) is None):
-            task = self._dialing = loop.create_task(self._dial())
-            task.add_done_callback(_open_client)  # retrieves the error, in case that every caller has gone
-        if not task.done():
-            await asyncio.wait((task,))
-        if task.cancelled():
-            raise CorgiError("closed", "the client was closed while it connected")
-        return task.result()
-
     async def persist(self, action: Callable[[Corgi], Awaitable[T]], what: str) -> T:
         """Repeat an action until the cluster is available. `what` describes it in the log, as in "store a result"."""
         reported = ""
@@ -119,29 +94,9 @@ class Connection:
 
     async def close(self) -> None:
         """Close the client gracefully. The next call of `client` connects again."""
-        dialing, self._dialing = self._dialing, None
-        if dialing is not None and dialing.get_loop() is asyncio.get_running_loop():
-            dialing.cancel()
-            await asyncio.wait((dialing,))
-            if (mq := _open_client(dialing)) is not None:
-                await mq.close()
+        await super().close()
         if self._for_retries is not None:
             await self._for_retries.close()
-
-    async def _dial(self) -> Corgi:
-        mq = await connect_with_memory(self._connect)
-        self._check(mq)
-        return mq
-
-    def _check(self, mq: Corgi) -> None:
-        """End a client's calls and receivers with "closed" once its addresses belong to another cluster."""
-        error, loop = mq.connection_error, asyncio.get_running_loop()
-        if error is not None and error.code == "wrong-cluster":
-            logger.warning("connecting again, because another cluster has taken the addresses: %s", error.message)
-            # Unlike close(), this does not wait for the old cluster.
-            self._aborting = loop.create_task(mq.__aexit__(type(error), error, None))
-        elif not mq.closed:
-            loop.call_later(CHECK_S, self._check, mq)
 
 
 async def _run_persisting(action: Callable[[Corgi], Awaitable[T]], mq: Corgi) -> T:
@@ -150,9 +105,3 @@ async def _run_persisting(action: Callable[[Corgi], Awaitable[T]], mq: Corgi) ->
         return await action(mq)
     finally:
         _persisting.reset(token)
-
-
-def _open_client(dialed: asyncio.Task[Corgi]) -> Corgi | None:
-    if dialed.cancelled() or dialed.exception() is not None or dialed.result().closed:
-        return None
-    return dialed.result()

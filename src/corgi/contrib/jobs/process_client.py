@@ -16,8 +16,17 @@ from contextlib import closing, suppress
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, Receipt
-from corgi._internal import Call, CallAbandonedError, Calls, Handover, ThreadWaiter, Waiter, direct_publisher_of, limits
-from corgi.contrib.jobs import threads
+from corgi._internal import (
+    Call,
+    CallAbandonedError,
+    Calls,
+    Handover,
+    ThreadWaiter,
+    Waiter,
+    direct_publisher_of,
+    green,
+    limits,
+)
 from corgi.contrib.jobs.connection import Connection
 from corgi.contrib.jobs.tokens import hashable_token
 
@@ -63,11 +72,11 @@ class ProcessClient:
     """
 
     def __init__(self, url: str | None, options: dict[str, Any]) -> None:
-        self.green = threads.uses_gevent()
+        self.green = green.uses_gevent()
         self.shared: dict[Hashable, Any] = {}
         self.connection = Connection(url, options)
         self._is_closing = False
-        self._new_waiter: Callable[[], Waiter] = threads.GreenletWaiter if self.green else ThreadWaiter
+        self._new_waiter: Callable[[], Waiter] = green.GreenletWaiter if self.green else ThreadWaiter
         self._tasks: set[asyncio.Task[Any]] = set()
         self._to_finish: set[asyncio.Task[Any]] = set()
         self._loop, self._calls = self._start_thread()
@@ -145,7 +154,7 @@ class ProcessClient:
     def _start_thread(self) -> tuple[asyncio.AbstractEventLoop, Calls]:
         started: Call[tuple[asyncio.AbstractEventLoop, Calls]] = Call(self._new_waiter())
         with closing(started.waiter):
-            threads.start_thread(lambda: self._run(started), green=self.green)
+            green.start_thread(lambda: self._run(started), green=self.green)
             if not started.waiter.wait(max(self.connection.client_options.connect_timeout_s, START_S_MIN)):
                 started.is_abandoned = True
                 raise CallAbandonedError(
@@ -169,7 +178,7 @@ class ProcessClient:
 
     def _run(self, started: Call[tuple[asyncio.AbstractEventLoop, Calls]]) -> None:
         try:
-            loop = threads.new_event_loop(green=self.green)
+            loop = green.new_event_loop(green=self.green)
         except Exception as error:  # noqa: BLE001 - raised in the caller
             started.finish(None, error)
             return

@@ -56,6 +56,7 @@ class Attempt:
         copies: The handler's copies of them.
         lease: What their copies refer to, or None once the handler has ended.
         timeout: The running handler timeout, if there is one.
+        timeout_s: The time limit of a handler, or 0.
         revoked: Whether the lease was lost during this attempt.
         checked_at: When the worker last resumed or finished a handler.
         progress: Stores a job's progress, in a run with results.
@@ -64,8 +65,8 @@ class Attempt:
     """
 
     __slots__ = (
-        "_at_most_once", "_delay_max_s", "_failures", "_loop", "_timeout_s", "batch", "checked_at", "copies",
-        "copy", "is_task_exposed", "keeper", "lease", "message", "progress", "revoked", "task", "timeout",
+        "_at_most_once", "_delay_max_s", "_failures", "_loop", "batch", "checked_at", "copies", "copy",
+        "is_task_exposed", "keeper", "lease", "message", "progress", "revoked", "task", "timeout", "timeout_s",
     )  # fmt: skip
 
     def __init__(
@@ -90,7 +91,7 @@ class Attempt:
         self.task: Any = None
         self.is_task_exposed = False
         self._loop: asyncio.AbstractEventLoop | None = loop
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s
         self._delay_max_s = delay_max_s
         self._failures: FailureHandler | None = failures
         self._at_most_once = at_most_once
@@ -140,8 +141,8 @@ class Attempt:
     def extend(self, message: Delivered[Any], by: Duration | None) -> None:
         if not self._at_most_once:
             self._check(message)
-        by_s = self._timeout_s if by is None else seconds(by, "by")
-        if self._timeout_s and self._is_current(message) and (loop := self._loop) is not None:
+        by_s = self.timeout_s if by is None else seconds(by, "by")
+        if self.timeout_s and self._is_current(message) and (loop := self._loop) is not None:
             loop.call_soon_threadsafe(self._reschedule, message, by_s)
 
     def report_progress(self, message: Delivered[Any], value: object) -> None:

@@ -85,7 +85,8 @@ class ResultRunner(HandlerRunner):
                 message.held.ack_with_result(message, result)
 
     def _fail(self, message: Delivered[Any], error: BaseException) -> None:
-        is_last = isinstance(error, Rejected) or not self._failures.policy.allows(message.attempt + 1)
+        policy = self._failures.policy_of(message.topic)
+        is_last = isinstance(error, Rejected) or not policy.allows(message.attempt + 1)
         is_stored_by_leader = self._shell.core.routing.level >= levels.LETTER_ENDINGS
         if is_last and not (is_stored_by_leader or isinstance(error, Postponed)) and self._source.holds(message):
             self._progress.report_error(message, error_text(error))
@@ -96,13 +97,18 @@ class ResultRunner(HandlerRunner):
         value = b""
         if returned is _NOT_STARTED:
             headers.append((job_results.KIND, job_results.NOT_STARTED))
-        elif returned is None:
+        elif (encoded := self._encode(message, returned)) is None:
             headers.append((job_results.KIND, job_results.NO_VALUE))
-        elif self._codec is None:
-            if not isinstance(returned, bytes | bytearray | memoryview | str):
-                text = f"the result is a {type(returned).__name__}, not bytes or text"
-                raise CorgiError("codec", f"{text}; run the handler with mq.topic(name).returning(type)")
-            value = as_bytes(returned, "job's result") or b""
         else:
-            value = as_bytes(self._codec.encode(returned), "encoded result") or b""
+            value = encoded
         return result_record(self._shell, self._targets[message.topic], message.partition, token, value, headers)
+
+    def _encode(self, message: Delivered[Any], returned: Any) -> bytes | None:
+        if returned is None:
+            return None
+        if self._codec is not None:
+            return as_bytes(self._codec.encode(returned), "encoded result") or b""
+        if not isinstance(returned, bytes | bytearray | memoryview | str):
+            text = f"the result is a {type(returned).__name__}, not bytes or text"
+            raise CorgiError("codec", f"{text}; run the handler with mq.topic(name).returning(type)")
+        return as_bytes(returned, "job's result") or b""

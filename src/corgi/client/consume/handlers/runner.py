@@ -180,8 +180,11 @@ class HandlerRunner:
         for attempt, task in self._workers.items():
             if id(attempt.message) in cancelled and attempt.copy is not None:
                 attempt.copy.cancelled = True
-                if self._threads is None:
+                if not self._is_in_thread(attempt.copy):
                     task.cancel()
+
+    def _is_in_thread(self, message: Delivered[Any]) -> bool:
+        return self._threads is not None
 
     def abort(self, fault: BaseException) -> None:
         """End the run, which raises ``fault``."""
@@ -468,12 +471,12 @@ class HandlerRunner:
         if self._report is not None:
             with JobReport(self._report, attempt, self._clock):
                 return await self._invoke_in_time(attempt, copy, more)
-        if not self._options.handler_timeout_s:
+        if not attempt.timeout_s:
             return await self._invoke(attempt, copy, more)
         return await self._invoke_in_time(attempt, copy, more)
 
     async def _invoke_in_time(self, attempt: Attempt, copy: object, more: tuple[object, ...]) -> object:
-        timeout = attempt.timeout = asyncio.timeout(self._options.handler_timeout_s or None)
+        timeout = attempt.timeout = asyncio.timeout(attempt.timeout_s or None)
         try:
             async with timeout:
                 return await self._invoke(attempt, copy, more)
@@ -530,7 +533,7 @@ class HandlerRunner:
             return None
         if lost.succeeded and not self._exactly_once:
             return ACKNOWLEDGED
-        if not self._failures.policy.allows(lost.attempt + 1):
+        if not self._failures.policy_of(message.topic).allows(lost.attempt + 1):
             message.attempt = lost.attempt
             return Rejected("the handler blocked the event loop until the consumer's session expired")
         message.attempt = max(message.attempt, lost.attempt + 1)

@@ -73,7 +73,7 @@ class QueueSource:
         starts: Mapping[tuple[str, int], int] | None = None,
         exact: bool = False,
         deliver_exhausted: bool = False,
-        survivors: Survivors = "all",
+        survivors: Survivors | Mapping[str, Survivors] = "all",
     ) -> None:
         """Attach to all partitions of ``routes``, or only to the one that stores ``queue``.
 
@@ -81,6 +81,7 @@ class QueueSource:
         With ``exact``, nothing is attached until ``select`` is called. With ``deliver_exhausted``, a message that has
         no attempts left is delivered instead of being dead-lettered. ``survivors`` selects the started messages that
         continue when their lease lapses: those of handlers that cannot be stopped, or that have no order to break.
+        It can differ by topic.
         """
         self.error = shell.core.refusal
         self.waits_for_space = True  # otherwise a commit raises "overloaded", as a full topic does
@@ -88,8 +89,8 @@ class QueueSource:
         self._group = group
         self._failures = failures
         self._listener = listener
-        self._suspects = Suspects(shell.loop, shell.core.queue_workers, failures.policy, self._offer_suspect)
-        self._rejections = Rejections(shell, failures.policy.attempts)
+        self._suspects = Suspects(shell.loop, shell.core.queue_workers, failures.policy_of, self._offer_suspect)
+        self._rejections = Rejections(shell, failures.policy_of)
         self._transactions = JobTransactions(shell)
         failures.reject_at_leader = self._reject
         failures.postpone_at_leader = lambda message, delay_s: message.held.retry(message, delay_s, "", postponed=True)
@@ -325,7 +326,7 @@ class QueueSource:
             partition.ready.extend(messages)
             messages = []
         for message in messages:
-            if message.attempt > 1 and not self._failures.policy.allows(message.attempt):
+            if message.attempt > 1 and not self._failures.policy_of(message.topic).allows(message.attempt):
                 if not self._deliver_exhausted:
                     message.state = REPORTED  # it stays here until its dead letter is stored
                     self._failures.fail(self, message, Rejected(NO_ATTEMPTS_LEFT))
@@ -368,7 +369,8 @@ class QueueSource:
             self._prefetch.fit_link(self._listener.running, self._ahead_bytes())
 
     def survives(self, message: QueueMessage) -> bool:
-        return self._survivors == "all" or (self._survivors == "unordered" and isinstance(message.lane, int))
+        survivors = self._survivors if isinstance(self._survivors, str) else self._survivors[message.topic]
+        return survivors == "all" or (survivors == "unordered" and isinstance(message.lane, int))
 
     def fail(self, error: CorgiError) -> None:
         if self.error is None and not (self._follows and error.code == "unknown-topic"):
@@ -380,7 +382,7 @@ class QueueSource:
     def _attach(
         self, route: TopicRoute, number: int, credit: int, queue: bytes | None = None, start: int = -1
     ) -> QueuePartition:
-        attempts_max = 0 if self._deliver_exhausted else self._failures.policy.attempts
+        attempts_max = 0 if self._deliver_exhausted else self._failures.policy_of(route.name).attempts
         spec = WorkerSpec(
             route.topic, number, int(route.groups[number]), self._group, self._worker, credit, queue, self._session_ms,
             Offset(start), sleeps=True, attempts_max=attempts_max,

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from corgi.base.errors import CorgiError
 from corgi.client.consume.leases.held_messages import QueueMessage
 from corgi.client.consume.leases.queue_partition import QueuePartition, is_passing
 from corgi.client.consume.leases.receipts import Verdict, receipt_of, settle
+from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.transport.shell import Shell
 
 _Batch = list[tuple[Verdict, "asyncio.Future[CorgiError | None]"]]
@@ -16,9 +18,9 @@ _Batch = list[tuple[Verdict, "asyncio.Future[CorgiError | None]"]]
 class Rejections:
     """Sends one request per partition at a time, so that the leader reads a stored batch once for many letters."""
 
-    def __init__(self, shell: Shell, attempts: int) -> None:
+    def __init__(self, shell: Shell, policy_of: Callable[[str], RetryPolicy]) -> None:
         self._shell = shell
-        self._attempts = attempts
+        self._policy_of = policy_of
         self._unsent: dict[QueuePartition, _Batch] = {}
         self._senders: dict[QueuePartition, asyncio.Task[None]] = {}
 
@@ -33,7 +35,8 @@ class Rejections:
         if work.has_outdated_leader:
             return False
         number, term = work.number, work.term
-        verdict = Verdict(str(receipt_of(message, self._attempts, work.resets)), "reject", None, reason)
+        attempts = self._policy_of(message.topic).attempts
+        verdict = Verdict(str(receipt_of(message, attempts, work.resets)), "reject", None, reason)
         outcome: asyncio.Future[CorgiError | None] = self._shell.loop.create_future()
         self._unsent.setdefault(partition, []).append((verdict, outcome))
         if partition not in self._senders:

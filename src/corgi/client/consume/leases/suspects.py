@@ -50,12 +50,12 @@ class Suspects:
         self,
         loop: asyncio.AbstractEventLoop,
         workers: QueueWorkers,
-        policy: RetryPolicy,
+        policy_of: Callable[[str], RetryPolicy],
         offer: Callable[[QueueMessage], None],
     ) -> None:
         self._loop = loop
         self._workers = workers
-        self._policy = policy
+        self._policy_of = policy_of
         self._offer = offer
         self._admitted: dict[int, QueueMessage] = {}  # by id()
         self._waiting: dict[int, QueueMessage] = {}
@@ -115,7 +115,7 @@ class Suspects:
         return message.crashes.times >= ALONE_FROM_CRASHES or self._is_last_attempt(message)
 
     def _is_last_attempt(self, message: QueueMessage) -> bool:
-        return not self._policy.allows(message.attempt + 1)
+        return not self._policy_of(message.topic).allows(message.attempt + 1)
 
     def _deadlines(self, message: QueueMessage) -> Deadlines:
         """Return the end of the isolation of a suspect that starts now."""

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from corgi import CorgiError
+from corgi.base.errors import CorgiError
 
 
 def uses_gevent() -> bool:

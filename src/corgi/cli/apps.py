@@ -1,0 +1,117 @@
+"""``corgi app``: compare the cluster with what the functions of an app declare, and store that."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from cyclopts import App
+
+from corgi.base.errors import CorgiError
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.terminal import say
+
+if TYPE_CHECKING:
+    from corgi.client.app.app import App as CorgiApp
+    from corgi.client.app.declarations import Difference
+
+FIELDS = ("topic", "subject", "state", "stored", "declared", "command")
+
+app = App(
+    name="app",
+    help="Compare the cluster with the functions of an app, and store what they declare.",
+    help_epilogue="""Examples:
+
+corgi app check shop.jobs:app
+
+corgi app apply shop.jobs:app""",
+    help_format="plaintext",
+)
+
+
+@app.command(help_epilogue="")
+def check(path: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Show what is missing, what differs, and what removed functions, limits and schedules have left behind.
+
+    Example: corgi app check shop.jobs:app
+
+    JSON: {"differences": [{"topic", "subject", "state", "stored", "declared", "command"}]}
+
+    Parameters
+    ----------
+    path
+        The app, as MODULE:NAME. The module is in the current folder, or installed.
+    """
+    _, differences = run(_compare(_load(path), cluster, applies=False))
+    if output == "json":
+        print_json({"differences": _documents(differences)})
+    else:
+        _print(differences)
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def apply(path: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Create the topics of an app's functions, and store their limits and schedules. It deletes nothing.
+
+    Unlike a worker, it replaces a limit or a schedule that differs, even if an operator has set it.
+
+    Example: corgi app apply shop.jobs:app
+
+    JSON: {"applied": [{"topic", "subject", "state", "stored", "declared", "command"}], "differences": [...]}
+
+    Parameters
+    ----------
+    path
+        The app, as MODULE:NAME. The module is in the current folder, or installed.
+    """
+    applied, differences = run(_compare(_load(path), cluster, applies=True))
+    if output == "json":
+        print_json({"applied": _documents(applied), "differences": _documents(differences)})
+        return Exit.OK
+    for one in applied:
+        say(f"stored the {one.subject} of {one.topic}: {one.declared}" + (f" (was {one.stored})" if one.stored else ""))
+    _print(differences)
+    return Exit.OK
+
+
+def _load(path: str) -> CorgiApp:
+    from corgi.client.app.app import App as CorgiApp
+    from corgi.client.worker.command import check_path
+    from corgi.client.worker.loading import find
+
+    check_path(path)
+    found = find(path)
+    if not isinstance(found, CorgiApp):
+        raise CorgiError("invalid-argument", f"{path} is not a corgi.App", hint="write MODULE:NAME, as shop.jobs:app")
+    return found
+
+
+async def _compare(found: CorgiApp, cluster: str | None, *, applies: bool) -> tuple[list[Difference], list[Difference]]:
+    """Return the differences that were resolved, and the others."""
+    from corgi.client.app.declarations import differences_of, resolve_all
+
+    declarations = [function._declaration for function in found.functions.values()]
+    async with connected(cluster) if cluster or found._connection is None else found._connection as mq:
+        differences = await differences_of(mq, declarations, app=found.name)
+        applied = [one for one in differences if applies and one.resolve is not None]
+        await resolve_all(applied)
+    return applied, [one for one in differences if not applies or one.resolve is None]
+
+
+def _documents(differences: Sequence[Difference]) -> list[dict[str, str]]:
+    return [{name: getattr(one, name) for name in FIELDS} for one in differences]
+
+
+def _print(differences: Sequence[Difference]) -> None:
+    if not differences:
+        say("the cluster has what the app declares, and nothing is left behind")
+        return
+    print_table(FIELDS[:-1], [[getattr(one, name) or "-" for name in FIELDS[:-1]] for one in differences])
+    for one in differences:
+        if one.state == "left":
+            say(f"to remove the {one.subject} of {one.topic}: {one.command}")
+    if any(one.resolve is not None for one in differences):
+        say("to store what the app declares: corgi app apply MODULE:NAME")

@@ -1,0 +1,220 @@
+"""What the functions of an app declare about the cluster, and how the cluster differs from that.
+
+Old and new workers run side by side, and an operator may have changed a limit. So a worker only adds what is missing,
+and reports any other difference. ``corgi app apply`` resolves those.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shlex
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, Literal, NamedTuple, TypeVar, cast
+
+from corgi.base.errors import CorgiError
+from corgi.base.job_results import GROUP_DEFAULT
+from corgi.base.part_names import batches_name, results_name
+from corgi.client.admin.queue_controls import QueueControls, QueueLimits
+from corgi.client.admin.schedules import Schedule
+from corgi.client.corgi import Corgi
+from corgi.client.messages import TopicDescription
+from corgi.client.transport.requests import ask_for
+from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
+
+logger = logging.getLogger("corgi.client")
+T = TypeVar("T")
+GROUP = GROUP_DEFAULT
+REQUESTS_AT_ONCE = 16
+_NO_CONTROLS = QueueControls(False, (), 1, None, None, None)
+
+
+class Cron(NamedTuple):
+    expression: str
+    zone: str
+    value: bytes
+
+
+class Declaration(NamedTuple):
+    """The queue of one function. Its schedule has the topic's name."""
+
+    topic: str
+    partitions: int
+    limits: QueueLimits
+    schedule: Cron | None
+
+
+class Difference(NamedTuple):
+    """One thing in which the cluster differs from an app.
+
+    Attributes:
+        state: "missing" can be added without overruling anybody, "different" cannot, and "left" is not declared.
+        command: The command that resolves it, if there is one.
+        resolve: Does the same. It is None for what would have to be deleted, or cannot be changed.
+    """
+
+    topic: str
+    subject: str
+    state: Literal["missing", "different", "left"]
+    stored: str
+    declared: str
+    command: str
+    resolve: Callable[[], Awaitable[object]] | None = None
+
+
+def missing_topic(mq: Corgi, declared: Declaration) -> Difference:
+    """Return the difference whose resolution creates a function's topics, or completes an interrupted creation."""
+    topic, partitions = declared.topic, declared.partitions
+    command = f"corgi topic create {topic} --kind tasks --partitions {partitions} --if-not-exists"
+    create = partial(mq.topics.create, topic, kind="tasks", partitions=partitions, exist_ok=True)
+    return Difference(topic, "topic", "missing", "", f"{partitions} partitions", command, create)
+
+
+async def resolve(difference: Difference) -> None:
+    """Make the change. If that is denied, the error has the command for an administrator."""
+    assert difference.resolve is not None
+    try:
+        await difference.resolve()
+    except CorgiError as error:
+        if error.code != "permission-denied":
+            raise
+        text = f"the {difference.subject} of {difference.topic} is {difference.state}, and {error.message}"
+        hint = f"an administrator must run: {difference.command} (or, for all functions: corgi app apply MODULE:APP)"
+        raise CorgiError(error.code, text, hint=hint, in_doubt=False) from None
+    logger.info("stored the %s of %s: %s", difference.subject, difference.topic, difference.declared)
+
+
+async def resolve_all(differences: Sequence[Difference]) -> None:
+    """Create the topics, and then store the rest."""
+    await _each(resolve, [one for one in differences if one.subject == "topic"])
+    await _each(resolve, [one for one in differences if one.subject != "topic"])
+
+
+async def prepare_worker(mq: Corgi, declarations: Sequence[Declaration]) -> None:
+    """Add what is missing before a worker attaches, and warn of what differs."""
+    differences = await differences_of(mq, declarations)
+    await resolve_all([one for one in differences if one.state == "missing"])
+    for one in [one for one in differences if one.state == "different"]:
+        remedy = f"to change it, run: {one.command}" if one.command else "it cannot be changed"
+        text = "the %s of %s stays at %s, although the function declares %s; %s"
+        logger.warning(text, one.subject, one.topic, one.stored, one.declared, remedy)
+
+
+async def differences_of(mq: Corgi, declarations: Sequence[Declaration], *, app: str = "") -> list[Difference]:
+    """Compare the cluster with some functions. With the name of their ``app``, also find what is left of others."""
+    topics = {topic.name: topic for topic in await mq.topics.list()}
+    is_raised = any(declared.limits.get("key_concurrency") for declared in declarations)
+    used = await _used_topics(mq) if is_raised else set()
+
+    async def compare(declared: Declaration) -> list[Difference]:
+        name = declared.topic
+        stored = topics.get(name)
+        found = list(_topic_differences(mq, declared, topics))
+        reads_controls = stored is not None and (app or declared.limits)
+        controls = await mq.queues.controls(name, group=GROUP) if reads_controls else _NO_CONTROLS
+        found += _limit_differences(mq, declared, controls, is_used=stored is not None and stored.id in used)
+        reads_schedules = stored is not None and (app or declared.schedule)
+        schedules = await mq.schedules.list(name) if reads_schedules else []
+        found += _schedule_differences(mq, declared, next((one for one in schedules if one.name == name), None))
+        return found
+
+    compared = await _each(compare, declarations)
+    if app:
+        names = {declared.topic for declared in declarations}
+        left = [name for name, topic in topics.items() if name not in names and is_function_of(app, topic)]
+        compared += await _each(partial(_left_behind, mq), left)
+    return [difference for found in compared for difference in found]
+
+
+def is_function_of(app: str, topic: TopicDescription) -> bool:
+    """Return whether a topic has the name and the results of a function of this app."""
+    owner, _, function = topic.name.partition(".")
+    return owner == app and bool(function) and "." not in function and topic.config.get("results_group") == GROUP
+
+
+def _topic_differences(mq: Corgi, declared: Declaration, topics: dict[str, TopicDescription]) -> Iterator[Difference]:
+    name = declared.topic
+    if not {name, results_name(name), batches_name(name)} <= topics.keys():
+        yield missing_topic(mq, declared)
+    elif (count := len(topics[name].partitions)) != declared.partitions:
+        yield Difference(name, "partition count", "different", str(count), str(declared.partitions), "")
+
+
+def _limit_differences(
+    mq: Corgi, declared: Declaration, controls: QueueControls, *, is_used: bool
+) -> Iterator[Difference]:
+    """A new limit only restricts, but ``key_concurrency`` lifts one: 1 may be an operator's choice."""
+    topic = declared.topic
+    for name in QueueLimits.__annotations__:
+        stored, wanted, default = getattr(controls, name), declared.limits.get(name), getattr(_NO_CONTROLS, name)
+        command = f"corgi queue configure {topic} --group {GROUP} --{name.replace('_', '-')} {wanted or 'none'}"
+        if wanted is None and stored != default:
+            yield Difference(topic, name, "left", str(stored), "", command)
+        elif wanted is not None and stored != wanted:
+            is_missing = stored == default and not (name == "key_concurrency" and is_used)
+            configure = partial(mq.queues.configure, topic, group=GROUP, **cast("Any", {name: wanted}))
+            state: Literal["missing", "different"] = "missing" if is_missing else "different"
+            yield Difference(topic, name, state, str(stored or ""), str(wanted), command, configure)
+
+
+def _schedule_differences(mq: Corgi, declared: Declaration, stored: Schedule | None) -> Iterator[Difference]:
+    topic, cron = declared.topic, declared.schedule
+    if cron is None:
+        yield from [] if stored is None else [_left_schedule(stored)]
+        return
+    options = ["--cron", cron.expression, "--zone", cron.zone]
+    command = shlex.join(["corgi", "schedule", "put", topic, topic, cron.value.decode(errors="replace"), *options])
+    put = partial(mq.schedules.put, topic, topic, cron.value, cron=cron.expression, zone=cron.zone)
+    wanted = f"{cron.expression} ({cron.zone})"
+    if stored is None:
+        yield Difference(topic, "schedule", "missing", "", wanted, command, put)
+    elif stored.suspended or cron != (stored.cron, stored.zone, cron.value if stored.truncated else stored.value):
+        yield Difference(topic, "schedule", "different", _described(stored), wanted, command, put)
+
+
+def _left_schedule(schedule: Schedule) -> Difference:
+    command = shlex.join(["corgi", "schedule", "delete", schedule.name, schedule.topic])
+    return Difference(schedule.topic, "schedule", "left", _described(schedule), "", command)
+
+
+def _described(schedule: Schedule) -> str:
+    return f"{schedule.cron} ({schedule.zone})" + (f", suspended: {schedule.suspended}" if schedule.suspended else "")
+
+
+async def _left_behind(mq: Corgi, topic: str) -> list[Difference]:
+    stats = await mq.queues.stats(topic, group=GROUP)
+    unfinished = stats.ready + stats.running + stats.retrying + stats.delayed
+    stored = f"unfinished jobs: {unfinished}, dead letters: {stats.dead}"
+    schedules = map(_left_schedule, await mq.schedules.list(topic))
+    return [Difference(topic, "topic", "left", stored, "", f"corgi topic delete {topic}"), *schedules]
+
+
+async def _used_topics(mq: Corgi) -> set[int]:
+    """Return the IDs of the topics in which a worker or an operator has started the consumer group."""
+    home = mq._shell.core.routing.home(GROUP)
+    try:
+        reply = await ask_for(mq._shell, DescribeGroup(GROUP), DescribeGroupReply, group=home)
+    except CorgiError as error:
+        if error.code != "unknown-group":
+            raise
+        return set()
+    return {one.topic for one in reply.settled}
+
+
+async def _each(function: Callable[[Any], Awaitable[T]], items: Iterable[Any]) -> list[T]:
+    """Call a function for each item, a few at a time. Raise the first error once no call is running."""
+    slots = asyncio.Semaphore(REQUESTS_AT_ONCE)
+    errors: list[CorgiError] = []
+
+    async def call(item: Any) -> Any:
+        async with slots:
+            try:
+                return None if errors else await function(item)
+            except CorgiError as error:
+                errors.append(error)
+
+    results = await asyncio.gather(*map(call, items))
+    if errors:
+        raise errors[0]
+    return results

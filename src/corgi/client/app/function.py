@@ -1,0 +1,263 @@
+"""``Function``: a job's function with the calls that submit it, for asynchronous and for blocking code."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from contextlib import AbstractContextManager
+from functools import update_wrapper
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Unpack, cast
+
+from corgi.base.errors import CorgiError
+from corgi.client.app.declarations import Declaration, missing_topic, resolve
+from corgi.client.app.link import Link
+from corgi.client.app.signature import Signature
+from corgi.client.arguments import Duration, as_bytes, seconds
+from corgi.client.blocking import limits
+from corgi.client.blocking.generated.job_batch import JobBatch as BlockingBatch
+from corgi.client.blocking.generated.submitted_job import SubmittedJob as BlockingJob
+from corgi.client.consume.retry_policy import RetryPolicy
+from corgi.client.corgi import Corgi
+from corgi.client.messages import Message
+from corgi.client.publish.publishing import Item, Key, check_items, pair_of
+from corgi.client.results.batches import BatchOptions, JobBatch
+from corgi.client.results.ids import JobAddress, parse_id
+from corgi.client.results.job import JobStatus, SubmittedJob
+from corgi.client.results.submitting import RequestOptions, SubmitOptions
+
+A = TypeVarTuple("A")  # the type of the argument, if there is one
+V = TypeVar("V")
+R = TypeVar("R")
+T = TypeVar("T")
+LEFT_S_MIN = 0.001  # of a timeout that connecting has used up
+
+
+class Owner(Protocol):
+    """The app, as its functions need it."""
+
+    def _link(self) -> Link: ...
+
+    def _sending(self, topic: str) -> AbstractContextManager[object]: ...
+
+    def _declaration_of(self, topic: str) -> Declaration | None: ...
+
+
+class Execution(NamedTuple):
+    """How a worker runs a function. A ``timeout_s`` of 0 means no limit."""
+
+    call: Callable[..., Any]
+    in_thread: bool
+    policy: RetryPolicy
+    timeout_s: float
+
+
+class Function(Generic[*A, R]):
+    """A function that runs as a job. `App.job` returns one, whose type is `Function[Argument, Result]`.
+
+    Its first submit connects, and creates its topic if that is missing.
+
+    Attributes:
+        topic: The name of its job queue, `APP.FUNCTION`.
+        sync: The same calls for blocking code.
+    """
+
+    def __init__(self, app: Owner, signature: Signature, declaration: Declaration, execution: Execution) -> None:
+        update_wrapper(cast("Any", self), execution.call, updated=())
+        self.topic = declaration.topic
+        self.sync: BlockingFunction[*A, R] = BlockingFunction(self)
+        self._app = app
+        self._signature = signature
+        self._declaration = declaration
+        self._execution = execution
+
+    def __repr__(self) -> str:
+        return f"<corgi.Function {self.topic}>"
+
+    async def submit(self, *argument: *A, **options: Unpack[SubmitOptions]) -> SubmittedJob[R]:
+        """Store a job, and return its handle. The options are those of `Corgi.submit`.
+
+        Raises:
+            CorgiError: `codec` if the argument does not have the declared type, or as for `Corgi.submit`.
+        """
+        value, decode = self._signature.encode(argument), self._signature.result.decode
+
+        def submit(mq: Corgi, timeout: Duration | None) -> Awaitable[SubmittedJob[R]]:
+            if timeout is not None:
+                options["timeout"] = timeout
+            return mq._submitter.submit(self.topic, value, decode, options)
+
+        return await self._send(submit, options.get("timeout"))
+
+    async def request(self, *argument: *A, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
+        """Submit a job and return its result, like `Corgi.request`. The job is cancelled if this call fails."""
+        value, decode = self._signature.encode(argument), self._signature.result.decode
+        result: R = await self._send(
+            lambda mq, left: mq._submitter.request(self.topic, value, decode, left or timeout, options), timeout
+        )
+        return result
+
+    async def submit_batch(
+        self: Function[V, R],
+        items: Iterable[V | tuple[Key, V] | Message[V]],
+        *,
+        then: Message[bytes] | None = None,
+        priority: int | None = None,
+        dedup_id: str | None = None,
+        dedup_for: Duration | None = None,
+    ) -> JobBatch[R]:
+        """Submit a job for each item atomically, like `Corgi.submit_batch`. Another function's `message` suits `then`.
+
+        If the argument is itself a tuple, a tuple is not read as a key and a value. Give it a key with a `Message`.
+        """
+        check_items(items)
+        encoded = list(map(self._encode_item, items))
+        options, decode = BatchOptions(then, priority, dedup_id, dedup_for), self._signature.result.decode
+        callback = self._app._declaration_of(then.topic) if isinstance(then, Message) else None
+        return await self._send(lambda mq, _: mq._batches.submit(self.topic, encoded, decode, options), None, callback)
+
+    def job(self, id: str) -> SubmittedJob[R]:
+        """Resume a job of this function, in any process. This sends no request.
+
+        Raises:
+            CorgiError: `invalid-argument` if the ID is malformed, or belongs to another function.
+        """
+        address = parse_id(id)
+        if address.topic != self.topic:
+            raise CorgiError("invalid-argument", f"the job {id} belongs to {address.topic}, not to {self.topic}")
+        return _ResumedJob(self._app, address, self._signature.result.decode)
+
+    def message(self, *argument: *A, key: Key = None) -> Message[bytes]:
+        """Return a message that calls this function once it is published, such as the callback of a batch."""
+        return Message(topic=self.topic, key=as_bytes(key, "key"), value=self._signature.encode(argument))
+
+    def _encode_item(self, item: object) -> Item:
+        encode, declared = self._signature.encode, self._signature.argument
+        if isinstance(item, Message):
+            return Message("", item.partition, key=item.key, value=encode((item.value,)), headers=item.headers)
+        if type(item) is tuple and not (declared is not None and declared.is_tuple):
+            key, value = pair_of(item)
+            return key, encode((value,))
+        return encode((item,))
+
+    async def _send(
+        self,
+        send: Callable[[Corgi, Duration | None], Awaitable[T]],
+        timeout: Duration | None,
+        callback: Declaration | None = None,
+    ) -> T:
+        """Call ``send`` with the client and what is left of the timeout. Create the topics if they are missing."""
+        deadline = _Deadline(timeout)
+        with self._app._sending(self.topic):
+            mq = await deadline.before(self._app._link().client())
+            try:
+                return await send(mq, deadline.left())
+            except CorgiError as error:
+                if error.code != "unknown-topic" or error.in_doubt:
+                    raise
+            for declared in filter(None, (self._declaration, callback)):
+                await deadline.before(resolve(missing_topic(mq, declared)))
+            return await send(mq, deadline.left())
+
+
+class AsyncFunction(Function[*A, R]):
+    """A coroutine function that runs as a job. Calling it runs it here, without the cluster, hooks or retries."""
+
+    def __call__(self, *argument: *A, **keywords: Any) -> Coroutine[Any, Any, R]:
+        coroutine: Coroutine[Any, Any, R] = self._execution.call(*self._signature.completed(argument, keywords))
+        return coroutine
+
+
+class PlainFunction(Function[*A, R]):
+    """A plain function that runs as a job, in a thread. Calling it runs it here."""
+
+    def __call__(self, *argument: *A, **keywords: Any) -> R:
+        result: R = self._execution.call(*self._signature.completed(argument, keywords))
+        return result
+
+
+class BlockingFunction(Generic[*A, R]):
+    """The calls of a `Function` for blocking code, as `function.sync`. Any thread may use them, also after a fork."""
+
+    def __init__(self, function: Function[*A, R]) -> None:
+        self._function = function
+
+    def submit(self, *argument: *A, **options: Unpack[SubmitOptions]) -> BlockingJob[R]:
+        """Like `Function.submit`."""
+        thread, limit = self._function._app._link().thread(), limits.one_publish(options.get("timeout"))
+        return BlockingJob(thread, thread.call(lambda: self._function.submit(*argument, **options), limit))
+
+    def request(self, *argument: *A, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
+        """Like `Function.request`."""
+        thread, limit = self._function._app._link().thread(), limits.whole_call(timeout)
+        return thread.call(lambda: self._function.request(*argument, timeout=timeout, **options), limit)
+
+    def submit_batch(
+        self: BlockingFunction[V, R],
+        items: Iterable[V | tuple[Key, V] | Message[V]],
+        *,
+        then: Message[bytes] | None = None,
+        priority: int | None = None,
+        dedup_id: str | None = None,
+        dedup_for: Duration | None = None,
+    ) -> BlockingBatch[R]:
+        """Like `Function.submit_batch`. It iterates over `items` in the caller's thread, as a queryset needs."""
+        check_items(items)
+        listed, function = list(items), self._function
+        thread = function._app._link().thread()
+        batch = thread.call(
+            lambda: function.submit_batch(listed, then=then, priority=priority, dedup_id=dedup_id, dedup_for=dedup_for),
+            limits.PUBLISHES._replace(runs_callers_code=True),
+        )
+        return BlockingBatch(thread, batch)
+
+    def job(self, id: str) -> BlockingJob[R]:
+        """Like `Function.job`."""
+        return BlockingJob(self._function._app._link().thread(), self._function.job(id))
+
+
+class _Deadline:
+    """A call's timeout, which also covers connecting and creating topics."""
+
+    def __init__(self, timeout: Duration | None) -> None:
+        self._timeout = timeout
+        self._at = None if timeout is None else asyncio.get_running_loop().time() + seconds(timeout, "timeout")
+
+    def left(self) -> float | None:
+        return None if self._at is None else max(self._at - asyncio.get_running_loop().time(), LEFT_S_MIN)
+
+    async def before(self, preparation: Awaitable[T]) -> T:
+        """Wait for something that precedes the call, and stores no job."""
+        if self._at is None:
+            return await preparation
+        try:
+            async with asyncio.timeout_at(self._at):
+                return await preparation
+        except TimeoutError:
+            text = f"the cluster did not answer within the timeout of {self._timeout}"
+            raise CorgiError("timeout", text, hint="see: corgi status", in_doubt=False) from None
+
+
+class _ResumedJob(SubmittedJob[R]):
+    """A handle that connects when it is used."""
+
+    def __init__(self, app: Owner, address: JobAddress, decode: Callable[[bytes], R]) -> None:
+        super().__init__(cast("Any", None), address, decode)
+        self._app = app
+
+    async def result(self, timeout: Duration | None = "1m") -> R:
+        deadline = _Deadline(timeout)
+        return await (await deadline.before(self._connected())).result(deadline.left())
+
+    async def status(self) -> JobStatus:
+        return await (await self._connected()).status()
+
+    async def follow(self, timeout: Duration | None = "1m") -> AsyncIterator[JobStatus]:
+        async for status in (await self._connected()).follow(timeout):
+            yield status
+
+    async def cancel(self) -> bool:
+        return await (await self._connected()).cancel()
+
+    async def _connected(self) -> SubmittedJob[R]:
+        mq = await self._app._link().client()
+        return SubmittedJob(mq._submitter.watch, self._address, self._decode)
