@@ -15,7 +15,7 @@ import pytest
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.utils import timezone
 
 import corgi
@@ -122,6 +122,24 @@ def check_other_database():
     eventually_sync(lambda: not unsent("other"))
 
 
+def check_submitted_jobs():
+    """The relay leaves the creation of a job's topic to its application."""
+    topic = f"{PREFIX}-jobs"
+    offline, online = (tasks.task_backends[alias].stored_outbox for alias in ("down", "default"))
+    with pytest.raises(corgi.CorgiError, match="default"):
+        offline.submit(connections["other"], topic, "in another database")
+    with transaction.atomic():
+        committed = offline.submit(connection, topic, "committed", key="k")
+        with transaction.atomic():
+            rolled_back = offline.submit(connection, topic, "rolled back")
+            transaction.set_rollback(True)
+    eventually_sync(lambda: online.relay().flush(PATIENCE_S) and online.status().refused)
+    with corgi.connect_sync(request_timeout=PATIENCE_S) as mq:
+        mq.topics.create(topic, kind="jobs", results="1h")
+        eventually_sync(lambda: not online.status().unsent)
+        assert [mq.job(one).status().state for one in (committed, rolled_back)] == ["ready", "unknown"]
+
+
 def check():
     call_command("migrate", verbosity=0)
     call_command("makemigrations", "corgi_stored_outbox", check=True, verbosity=0)
@@ -158,5 +176,6 @@ def check():
     if connection.settings_dict["OPTIONS"].get("pool"):
         check_closed_pool()
         check_pool_credentials()
+    check_submitted_jobs()
     check_other_database()
     connection.close()

@@ -24,6 +24,7 @@ from corgi.testing.embedded import Broker
 from databases.django_databases import database_settings
 from databases.outbox_kinds import KINDS, Order, Shop
 from databases.sql_servers import case
+from server.release_sources import RELEASES, source_of
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
@@ -53,6 +54,54 @@ def down(monkeypatch):
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
+async def submit_asynchronously(shop, servers, topic):
+    engine = create_async_engine(shop.url.set(drivername="sqlite+aiosqlite"))
+    async with (
+        AsyncStoredOutbox(engine, TABLE, producer=shop.topic, servers=servers) as outbox,
+        engine.begin() as connection,
+    ):
+        job_id = await outbox.submit(connection, topic, "pear")
+    await engine.dispose()
+    return job_id
+
+
+def test_jobs_of_an_outage_get_their_results(shop, down, servers):
+    engine, topic = shop.engine(), f"{shop.topic}-jobs"
+    with StoredOutbox(engine, TABLE, producer=shop.topic, servers=down) as outbox, Session(engine) as session:
+        rolled_back = outbox.submit(session, topic, "plum")
+        session.rollback()
+        ids = [outbox.submit(session, topic, "apple", key="ada")]
+        session.commit()
+    ids.append(asyncio.run(submit_asynchronously(shop, down, topic)))
+    shop.mq.topics.create(topic, kind="jobs", results="1h", partitions=2)
+    with StoredOutbox(engine, TABLE, producer=shop.topic, servers=servers) as outbox:
+        eventually_sync(lambda: not outbox.status().unsent)
+    shop.mq.run(lambda message: message.value, topic, group="workers", results=True, until_idle=True)
+    assert [shop.mq.job(job_id).result(PATIENCE_S) for job_id in ids] == [b"apple", b"pear"]
+    assert shop.mq.job(rolled_back).status().state == "unknown"
+
+
+@pytest.mark.integration("git-history")
+def test_relay_of_0_8_leaves_jobs_to_a_newer_one(shop, servers, tmp_path):
+    engine, topic = shop.engine(), f"{shop.topic}-jobs"
+    shop.mq.topics.create(topic, kind="jobs", results="1h")
+    with StoredOutbox(engine, TABLE, producer=shop.topic, relay=False) as outbox, engine.begin() as connection:
+        job_id = outbox.submit(connection, topic, "job")
+        outbox.publish(connection, topic, "message")
+    source = source_of(RELEASES["0.8.0"][0], tmp_path)
+    environment = os.environ | {"CORGI_CLUSTER": servers, "DATABASE_URL": str(shop.url), "PYTHONPATH": str(source)}
+    command = [sys.executable, "-m", "corgi.contrib.sqlalchemy", "--producer", shop.topic, "relay"]
+    with subprocess.Popen(command, env=environment) as process:
+        try:
+            eventually_sync(lambda: outbox.status().unsent < 2)
+        finally:
+            process.terminate()
+    assert [message.value for message in shop.mq.replay(topic)] == [b"message"]
+    with StoredOutbox(engine, TABLE, producer=shop.topic, servers=servers):
+        eventually_sync(lambda: not outbox.status().unsent)
+    assert shop.mq.job(job_id).status().state == "ready"
 
 
 def test_order_during_an_outage_is_sent_by_a_relay_process(shop, down, servers):
@@ -101,7 +150,11 @@ async def test_relay_needs_only_the_rights_in_the_guide(url):
         with StoredOutbox(engine, TABLE, producer="shop", servers=servers, connect=login) as outbox:
             with engine.begin() as connection:
                 outbox.publish(connection, "orders", "apple")
+                job_id = outbox.submit(connection, "mail", "receipt")
             eventually_sync(lambda: not outbox.status().unsent, outbox.status)
+        with corgi.connect_sync(servers, **login) as own:
+            assert own.job(job_id).cancel()
+            assert own.job(job_id).status().state == "cancelled"
 
     engine = sa.create_engine(url, poolclass=sa.NullPool)
     TABLE.create(engine)
@@ -111,7 +164,8 @@ async def test_relay_needs_only_the_rights_in_the_guide(url):
         corgi.connect(broker.servers, user="admin", password="secret") as mq,
     ):
         await mq.topics.create("orders")
-        rights = {"publish": ["orders", journal], "consume": [journal], "transactional_ids": ["shop"]}
+        await mq.topics.create("mail", kind="jobs", results="1h")
+        rights = {"publish": ["orders", "mail", journal], "consume": [journal], "transactional_ids": ["shop"]}
         await mq.users.add("shop", password=login["password"], **rights)
         await asyncio.to_thread(order, broker.servers)
         assert [message.value async for message in mq.replay("orders")] == [b"apple"]

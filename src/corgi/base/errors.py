@@ -217,7 +217,7 @@ _ROWS: tuple[ErrorKind, ...] = (
               "use the promoted cluster; if the promotion was abandoned, run: corgi mirror unfreeze"),
     ErrorKind(170, "store-moving", False, "Objects are still in another location, because a move is unfinished or was cancelled.",
               "delete nothing yet; to start or watch the move, run: corgi store move LOCATION"),
-    ErrorKind(185, "job-failed", False, "The job has ended without a result.", "the error's state says how; for the job's history, see: corgi trace"),
+    ErrorKind(185, "job-failed", False, "The job has ended without a result.", "the error's state says how; for the job's history, see: corgi trace JOB_ID"),
     ErrorKind(186, "result-expired", False, "The job has ended, but its outcome is no longer stored.",
               "collect results sooner, or raise retention_ms of the topic TOPIC.results"),
     ErrorKind(187, "no-worker", True, "No worker is attached to the topic of a request, so the request was withdrawn.",

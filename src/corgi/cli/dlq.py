@@ -60,16 +60,19 @@ class _Filter:
     """Selects the letters that match all of --id, --kind and --error, and remembers the IDs that it has seen."""
 
     def __init__(self, ids: list[str] | None, kind: str | None, error: str | None) -> None:
+        from corgi.client.admin.dead_letters import LetterIds
+
         if error == "":
             raise CorgiError("invalid-argument", "--error is empty", hint="omit it to select all dead letters")
-        self._ids, self._kind, self._error = set(ids or ()), kind, error
-        self._unseen = set(self._ids)
+        self._ids, self._kind, self._error = LetterIds(ids) if ids else None, kind, error
+        self._unseen = set(ids or ())
         self.select = self.matches if ids or kind is not None or error else None
 
     def matches(self, letter: DeadLetter) -> bool:
-        self._unseen.discard(letter.id)
+        names = [] if self._ids is None else self._ids.naming(letter)
+        self._unseen.difference_update(names)
         return (
-            (not self._ids or letter.id in self._ids)
+            (self._ids is None or bool(names))
             and (self._kind is None or letter.error_kind == self._kind)
             and (self._error is None or self._error in letter.error)
         )
@@ -144,7 +147,7 @@ def show(
     group
         The consumer group that failed to handle the messages.
     id_
-        The letter's ID, from corgi dlq list or corgi dlq errors.
+        The letter's ID, from corgi dlq list or corgi dlq errors, or that of its submitted job.
     """
     chosen = _Filter([id_], None, None)
 
@@ -204,7 +207,7 @@ def list_(
     group
         The consumer group that failed to handle the messages.
     ids
-        Only the letter with this ID, from corgi dlq list. Can be repeated.
+        Only the letter with this ID, from corgi dlq list, or of this submitted job. Can be repeated.
     kind
         Only the letters with this kind of error, from corgi dlq errors.
     error
@@ -260,7 +263,7 @@ def replay(
     group
         The consumer group that failed to handle the messages.
     ids
-        Only the letter with this ID, from corgi dlq list. Can be repeated.
+        Only the letter with this ID, from corgi dlq list, or of this submitted job. Can be repeated.
     kind
         Only the letters with this kind of error, from corgi dlq errors.
     error
@@ -311,7 +314,7 @@ def retry(
     group
         The consumer group that failed to handle the messages.
     ids
-        Only the letter with this ID, from corgi dlq list. Can be repeated.
+        Only the letter with this ID, from corgi dlq list, or of this submitted job. Can be repeated.
     kind
         Only the letters with this kind of error, from corgi dlq errors.
     error
@@ -357,7 +360,7 @@ def drop(
     group
         The consumer group that failed to handle the messages.
     ids
-        Only the letter with this ID, from corgi dlq list. Can be repeated.
+        Only the letter with this ID, from corgi dlq list, or of this submitted job. Can be repeated.
     kind
         Only the letters with this kind of error, from corgi dlq errors.
     error

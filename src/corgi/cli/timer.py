@@ -76,7 +76,8 @@ def cancel(
     Parameters
     ----------
     timer
-        The timer's id, as shown by corgi timer list. With --topic, the timer ID that it was published with.
+        The timer's id, as shown by corgi timer list, or the ID of a submitted job.
+        With --topic, the timer ID that it was published with.
     topic
         The topic of a message that was published with a timer ID.
     """

@@ -18,7 +18,12 @@ from corgi.cli.terminal import one_line, say
 if TYPE_CHECKING:
     from corgi.client.trace.model import MessageTrace, TraceEvent
 
-_NO_MESSAGE = "no matching message; --since looks further back, and --include-timers finds delayed messages"
+_NO_MESSAGE = (
+    "no matching message; --since looks further back, and --include-timers finds delayed messages. "
+    "A search misses messages that were deleted, such as finished jobs: trace those by a job's ID, "
+    "or with --at and --include-deleted"
+)
+_NO_JOB = "unknown: the job's message or its topic was deleted, and its history cannot be found; see: corgi job status"
 _NO_TIMER = "unknown: this timer is not pending, and no record of it is stored"
 
 
@@ -46,6 +51,8 @@ def trace(
 
     corgi trace orders --at 3@1042 -o json
 
+    corgi trace "$JOB"
+
     corgi trace orders --header traceparent=4bf92f3577b34da6a3ce929d0e0e4736
 
     JSON has one line per message: {"message": as printed by `corgi sub -o json`,
@@ -56,7 +63,7 @@ def trace(
     Parameters
     ----------
     topic
-        The topic of the messages.
+        The topic of the messages, or the ID of a submitted job.
     key
         Only messages with this key.
     header
@@ -98,7 +105,8 @@ def trace(
         else:
             sys.stdout.write("\n" * bool(number) + _formatted(one))
     if not found:
-        say(_NO_MESSAGE if timer is None else _NO_TIMER)
+        nothing = _NO_MESSAGE if timer is None else _NO_TIMER
+        say(_NO_JOB if "~" in topic else nothing)
     return Exit.OK
 
 

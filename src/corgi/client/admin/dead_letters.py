@@ -17,7 +17,7 @@ The letters of a topic with a ``redrive_topic`` are stored there; see ``redriven
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
@@ -29,6 +29,7 @@ from corgi.base import levels, part_names
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import expiry_of
+from corgi.base.job_results import token_of
 from corgi.base.letter_topics import BOOKKEEPER_SLICES_MAX, resolved_ranges, slices_metadata
 from corgi.base.limits import TOPIC_NAME_MAX
 from corgi.base.records import RecordFields
@@ -48,6 +49,7 @@ from corgi.client.messages import Message
 from corgi.client.pages import Page, cursor_of, numbers_in
 from corgi.client.publish.atomic import Atomic, AtomicBlocks
 from corgi.client.publish.publishing import Publisher
+from corgi.client.results.ids import is_submitted, parse_id
 from corgi.client.trace.model import TracePlace
 from corgi.client.transport.letter_cursors import LetterCursors, letter_cursors, letter_route, read_slices
 from corgi.client.transport.requests import info_of, route_of
@@ -115,6 +117,19 @@ class DeadLetter(Message[bytes], gc=False):
         topic = (self.header(letters.TOPIC) or b"")[:TOPIC_NAME_MAX].decode(errors="replace")
         partition, offset = number_in(self, letters.PARTITION), number_in(self, letters.OFFSET)
         return TracePlace(topic, partition, offset) if topic and min(partition, offset) >= 0 else None
+
+
+class LetterIds:
+    """The IDs with which an operator selects letters: their own, or those of their submitted jobs."""
+
+    def __init__(self, ids: Iterable[str]) -> None:
+        self._ids: dict[str | bytes | None, list[str]] = {}
+        for id_ in ids:
+            self._ids.setdefault(parse_id(id_).query.token if is_submitted(id_) else id_, []).append(id_)
+
+    def naming(self, letter: DeadLetter) -> list[str]:
+        """Return those that name this letter."""
+        return self._ids.get(letter.id, []) + self._ids.get(token_of(letter.headers), [])
 
 
 Selection = Callable[[DeadLetter], bool]

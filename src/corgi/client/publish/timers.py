@@ -213,7 +213,7 @@ class Timers:
         """Cancel a delayed message. The call may be repeated for a minute, unless the message has a `timer_id`.
 
         Args:
-            id: The `id` of the message's timer or, with `topic`, the `timer_id` that it was published with.
+            id: The `id` of a timer or of a submitted job or, with `topic`, the `timer_id` that it was published with.
                 That cancels every pending message with the name, whatever its key.
             topic: The topic of a message that was published with a `timer_id`.
 
@@ -224,7 +224,11 @@ class Timers:
         if topic is not None:
             await self._cancel_named(topic_name(topic), short_id(id, "timer_id", TIMER_NAME_BYTES_MAX))
             return
-        await cancel_timer(self._shell, id)
+        await cancel_timer(self._shell, *await self._find(id))
+
+    async def _find(self, id_: str) -> tuple[str, int]:
+        """Return the ID of the timer that an ID names, and its offset in `__delay` or -1."""
+        return id_, -1
 
     async def _cancel_named(self, topic: str, name: bytes) -> None:
         """Try each Paxos group of the topic, because the message's key may have chosen any partition."""
@@ -250,8 +254,9 @@ class Timers:
                 "outcome-unknown" if a reply was lost and the leader has no record that this call published it.
         """
         if topic is None:
-            topic, partition, id_ = timer_parts(id)
-            await fire_timer(self._shell, await _route_with(self._shell, topic, partition), partition, id_)
+            timer, offset = await self._find(id)
+            topic, partition, id_ = timer_parts(timer)
+            await fire_timer(self._shell, await _route_with(self._shell, topic, partition), partition, id_, offset)
             return
         name = short_id(id, "timer_id", TIMER_NAME_BYTES_MAX)
         route = await route_of(self._shell, topic_name(topic))

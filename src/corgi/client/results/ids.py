@@ -71,6 +71,11 @@ def is_submitted(id_: object) -> bool:
     return isinstance(id_, str) and "~" in id_
 
 
+def is_job_id(text: str) -> bool:
+    """Return whether this is the valid ID of a submitted job."""
+    return any(form.fullmatch(text) for form in (_STORED, _DELAYED, _UNLOCATED))
+
+
 def parse_id(id_: object) -> JobAddress:
     """Return the address in an ID. Raises "invalid-argument"."""
     text = id_ if isinstance(id_, str) else ""

@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import cast
 
 from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.job_results import FIRST_OFFSET, TOKEN, offset_in, token_of
 from corgi.client.arguments import OFFSET_MAX, Duration, between, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.pages import Page
 from corgi.client.publish.timers import timer_id, timer_parts
+from corgi.client.results.ids import JobAddress, is_submitted, parse_id
+from corgi.client.results.job import known_address
+from corgi.client.results.watch import ask_about
 from corgi.client.trace.finder import Finder, Hit, ask_leader, bounded, check_partition, parse_cursor, requests_for
 from corgi.client.trace.model import Kind, MessageTrace, TraceEvent, TracePlace
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.trace_bounds import FOUND_MAX, TRACED_MAX
 from corgi.wire.trace_messages import FindMessages, FindMessagesReply, TraceInfo, TraceMessages, TraceMessagesReply
+
+_EVER = datetime.fromtimestamp(0, UTC)
 
 
 class Traces:
@@ -46,7 +52,13 @@ class Traces:
         between(limit, "limit", 1, FOUND_MAX)
         if at is not None and timer is not None:
             raise CorgiError("invalid-argument", "pass either at or timer, not both")
+        if is_submitted(topic):
+            if (at, key, header, timer) != (None, None, None, None):
+                raise CorgiError("invalid-argument", "a job's ID cannot be combined with at, key, header or timer")
+            return await self._job(await known_address(self._shell, parse_id(topic)))
         route = await route_of(self._shell, topic_name(topic))
+        if timer is not None and is_submitted(timer):
+            return [trace for trace in await self.find(timer) if trace.message.topic == route.name]
         if at is not None:
             return [await self._at(route, *at, include_deleted=include_deleted)]
         if timer is not None:
@@ -118,6 +130,42 @@ class Traces:
             hint = "include_deleted=True (corgi trace --include-deleted) shows what is still recorded about it"
             raise CorgiError("offset-out-of-range", f"{missing}: it is not stored any more", hint=hint)
         return trace
+
+    async def _job(self, address: JobAddress) -> list[MessageTrace]:
+        """Return the traces of a submitted job's first and current messages, even deleted ones, or of its timer."""
+        topic, partition, query = address
+        route = await route_of(self._shell, topic)
+        check_partition(route, partition)
+        offsets = await self._offsets_of(address)
+        if offsets is None:
+            return []
+        traces = await self._traces(route, partition, sorted(offsets))
+        originals = {Offset(offset_in(one.message.header(FIRST_OFFSET), one.message.offset)) for one in traces}
+        traces[:0] = await self._traces(route, partition, sorted(originals - offsets))
+        if not traces and query.timer:
+            traces = await self._timer(route, timer_id(topic, partition, query.timer), FOUND_MAX)
+        own = [one for one in traces if not one.stored or token_of(one.message.headers) == query.token]
+        if offsets or (own and own[-1].events[-1].kind != "released"):
+            return own
+        # It has a result, and the leader has not looked for its offset.
+        search = self._requests(route, None, (TOKEN, query.token), _EVER, None)[partition]
+        hits = await self._newest(route, [search], parse_cursor(None), 1)
+        return await self._traces_of(route, hits.items) or own
+
+    async def _offsets_of(self, address: JobAddress) -> set[Offset] | None:
+        """Return the known offsets of a job's messages, or None if they belong to a topic that was deleted."""
+        offsets = [address.query.offset]
+        try:
+            reply = await ask_about(self._shell, address.topic, address.partition, [address.query], 0, values=False)
+        except CorgiError as error:
+            if error.code != "permission-denied":  # the right to read is enough for the rest
+                raise
+        else:
+            [report] = reply.reports
+            if report.state == "deleted":
+                return None
+            offsets.append((report.query or report).offset)
+        return {Offset(offset) for offset in offsets if offset >= 0}
 
     async def _timer(self, route: TopicRoute, id_: str, limit: int) -> list[MessageTrace]:
         topic, partition, name = timer_parts(id_)

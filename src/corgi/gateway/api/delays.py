@@ -112,7 +112,7 @@ async def list_timers(mq: Client, topic: OnlyTopic = None, after: After = None, 
 
 @delete("/timers/{timer:str}")
 async def cancel_timer(
-    mq: Client, timer: Annotated[str, PathParameter(description="The timer's ID, with its slashes escaped.")]
+    mq: Client, timer: Annotated[str, PathParameter(description="A timer's or job's ID, with its slashes escaped.")]
 ) -> None:
     """Cancel a delayed message"""
     await mq.timers.cancel(timer)

@@ -12,6 +12,7 @@ from msgspec import Meta
 
 import corgi
 from corgi import TraceEvent
+from corgi._internal import LetterIds
 from corgi.base.errors import CorgiError
 from corgi.gateway.api.common import (
     DURATION_PATTERN,
@@ -55,7 +56,7 @@ class Resolution(msgspec.Struct, forbid_unknown_fields=True):
     Attributes:
         action: `retry` redelivers the original message to this consumer group only. `replay` publishes it again.
             `drop` discards it.
-        ids: Select only the dead letters with these IDs.
+        ids: Select only the dead letters with these IDs, or of these submitted jobs.
         error: Select only the dead letters whose error contains this text.
         unverified: For `replay`, trust a dead letter with the header `corgi-unverified` whose original is gone.
         error_kind: Select only the dead letters with this kind of error.
@@ -109,11 +110,11 @@ async def list_dead_letters(
 @post("/topics/{topic:str}/dead-letters/resolve", status_code=200)
 async def resolve_dead_letters(mq: Client, topic: TopicPath, group: Group, data: JSONBody[Resolution]) -> Resolved:
     """Retry, replay or drop dead letters"""
-    ids = None if data.ids is None else set(data.ids)
+    ids = None if data.ids is None else LetterIds(data.ids)
 
     def selected(letter: corgi.DeadLetter) -> bool:
         return (
-            (ids is None or letter.id in ids)
+            (ids is None or bool(ids.naming(letter)))
             and (data.error is None or data.error in letter.error)
             and (data.error_kind is None or data.error_kind == letter.error_kind)
         )
@@ -133,6 +134,7 @@ async def find_traces(
     at: Annotated[
         str | None, QueryParameter(description="One message, as `PARTITION-OFFSET`.", pattern=_POSITION)
     ] = None,
+    job: Annotated[str | None, QueryParameter(description="One submitted job, by its ID.", max_length=1_000)] = None,
     key: Key = None,
     key_base64: KeyBase64 = None,
     header: Annotated[str | None, QueryParameter(description="`NAME:TEXT`: a header that contains the text.")] = None,
@@ -149,7 +151,10 @@ async def find_traces(
     name, _, text = (header or "").partition(":")
     try:
         async with asyncio.timeout(3 * gateway.options.timeout_s):
-            if at is not None:
+            if job is not None:
+                traces = await mq.trace(mq.job(job).id)
+                found = corgi.Page([one for one in reversed(traces) if one.message.topic == topic], None)
+            elif at is not None:
                 partition, _, offset = at.partition("-")
                 found = corgi.Page(await mq.trace(topic, at=(int(partition), int(offset))), None)
             else:

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from corgi import Page
+from corgi._internal import is_job_id
 from corgi.gateway.console.formats import count, url
 from corgi.gateway.console.visit import ROWS, Redirect, Result, View, Visit, confirm, page
 
@@ -17,6 +18,8 @@ async def jobs(visit: Visit) -> Result:
     topic, group, after = visit.query["topic"], visit.query["group"], visit.query["after"] or None
     state: Any = visit.query["state"] or STATES[0]
     task = visit.query["task"].strip() or None
+    if task is not None and is_job_id(task):
+        return Redirect(url("/job", id=task))
     listing = partial(visit.mq.jobs.list, topic, group=group, limit=ROWS)
     by_id = [] if task is None or after else (await listing(state=None, task_id=task)).items
     if by_id:  # show the state that the task is in
@@ -35,7 +38,7 @@ async def cancel(visit: Visit) -> Result:
     if visit.form is None:
         effects = [f"{group} will not receive it again. Other consumer groups are not affected."]
         effects += ["If it is running, its handler is asked to stop. The next job of its key waits until it has."]
-        if "@" not in job:
+        if _is_timer(job):
             effects = ["It will never be published, so no consumer group receives it."]
         return confirm(f"Cancel the job {job}?", effects, "Cancel job", _back(visit))
     result = await visit.mq.jobs.cancel(job, group=group)
@@ -48,7 +51,7 @@ async def run_now(visit: Visit) -> Result:
     job, topic, group = visit.query["job"], visit.query["topic"], visit.query["group"]
     state: Any = visit.query["state"]
     if visit.form is None:
-        delayed = "@" not in job if job else state == "delayed"
+        delayed = _is_timer(job) if job else state == "delayed"
         effect = "Delayed jobs are published at once, for all consumer groups." if delayed else "Attempts are kept."
         title = f"Run the job {job} now?" if job else f"Run all {state} jobs of {topic} now?"
         effects = [effect, "Earlier jobs of the same key, pauses and limits still apply."]
@@ -58,6 +61,10 @@ async def run_now(visit: Visit) -> Result:
         return Redirect(_back(visit), "The job is due now.")
     ended = await visit.mq.jobs.run_all_now(topic, group=group, state=state)
     return Redirect(_back(visit), f"Ended the wait of {count(ended, 'job')}.")
+
+
+def _is_timer(job: str) -> bool:
+    return "@" not in job and not is_job_id(job)
 
 
 def _back(visit: Visit) -> str:

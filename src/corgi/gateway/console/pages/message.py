@@ -61,6 +61,11 @@ async def value(visit: Visit) -> Result:
 
 async def _trace(visit: Visit) -> MessageTrace:
     query = visit.query
+    if query["job"]:
+        traces = await visit.mq.trace(visit.mq.job(query["job"]).id)
+        if not traces:
+            raise CorgiError("not-found", "this job's message was deleted", hint="its own page still has its outcome")
+        return traces[-1]
     if not query["timer"]:
         at = query.number("partition"), query.number("offset")
         return (await visit.mq.trace(query["topic"], at=at, include_deleted=True))[0]
