@@ -109,8 +109,7 @@ def test_removed_limit_blocks_nothing() -> None:
 
 def test_many_queues_are_counted_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.key_index.census.STEP_POSTINGS", 5)
-    monkeypatch.setattr(limits, "COMMAND_MESSAGES_MAX", 3)
-    monkeypatch.setattr(limits, "COMMANDS_MAX", 2)
+    monkeypatch.setattr(limits, "DROPPED_MAX", 6)
     world = QueueCluster(queue_messages_max="1")
     world.publish(b"done", *[b"%d" % (i % 10) for i in range(40)])
     world.done(0)
@@ -174,7 +173,6 @@ def test_limits_survive_a_snapshot() -> None:
         node.wall_ms,
         None,
         set,
-        node.services.end_notices,
     )
     assert fresh.next_deadline() is None
     fresh.leader_changed(node.groups[GROUP])

@@ -12,6 +12,7 @@ from corgi.base.command import CommandKind, encode_command, encode_data, encode_
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.records import encode_batch
 from corgi.broker.key_index.service import KeyIndexes
+from corgi.broker.queues.endings import Endings
 from corgi.broker.queues.heartbeat_barriers import PROMPT_PER_TICK
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.revocations import Revocations
@@ -79,8 +80,9 @@ class Host:
         self.queues = WorkerSessions(self, self.leading, revocations, leasing)
         receipts = Receipts(self, leasing)
         notices = EndNotices(self, lambda *_: None, self.leading.opened)
+        endings = Endings(self, self.leading, revocations, notices, letters)
         self.settling = Settling(
-            self, router, self.leading, receipts, letters, revocations, self.queues.heard, notices, lambda *_: None
+            self, router, self.leading, receipts, letters, endings, self.queues.heard, lambda *_: None
         )
 
     def later(self, call: Any) -> None:

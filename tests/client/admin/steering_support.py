@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from corgi.broker.queues.steering.cancellation import Cancellations
+from corgi.broker.queues.endings import Endings
 from corgi.broker.service.futures import Future
 from waiting import eventually
 
@@ -77,5 +77,5 @@ def hang_after_the_write(monkeypatch):
         written.append(True)
         await Future()
 
-    monkeypatch.setattr(Cancellations, "stop_workers", hang)
+    monkeypatch.setattr(Endings, "stop_workers", hang)
     return written

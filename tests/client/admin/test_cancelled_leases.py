@@ -13,7 +13,7 @@ import corgi
 from corgi import Verdict
 from corgi._internal import LeaseTerms, Lender, open_lender, settler_of
 from corgi.base import levels
-from corgi.broker.queues.steering.cancellation import Cancellations
+from corgi.broker.queues.endings import Endings
 from corgi.client.transport.requests import route_of
 from corgi.integration import PollTerms, poll_leases
 from corgi.state import dedup
@@ -144,7 +144,7 @@ async def test_stream_that_cannot_claim_its_job_keeps_it(mq, name):
 
 async def extend_during_cancel(monkeypatch, mq, topic, receipt):
     """Return the error of an extension that the leader receives after it has submitted the job's cancellation."""
-    settle, submitted = Cancellations._settle, []
+    settle, submitted = Endings._write, []
 
     async def slow_settle(self, *arguments):
         with pytest.MonkeyPatch.context() as patch:
@@ -153,7 +153,7 @@ async def extend_during_cancel(monkeypatch, mq, topic, receipt):
         submitted.append(True)
         return await settled
 
-    monkeypatch.setattr(Cancellations, "_settle", slow_settle)
+    monkeypatch.setattr(Endings, "_write", slow_settle)
     cancel = asyncio.create_task(mq.jobs.cancel(f"{topic}/0@0", **G))
     await eventually(lambda: submitted)
     assert not cancel.done()

@@ -11,8 +11,8 @@ from steering_support import G, Worker, fail_over, jobs_in, kinds_of, topic_with
 import corgi
 from corgi._internal import finish_running, keep_running
 from corgi.base import compression
+from corgi.broker.queues import endings
 from corgi.broker.queues.steering import bulk_cancellation
-from corgi.broker.service import end_notices
 from corgi.client.publish.timers import timer_parts
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.wire.delay_messages import CancelTimer, CancelTimerReply
@@ -107,7 +107,7 @@ async def test_each_way_to_end_a_job_writes_a_notice(mq, name):
 @pytest.mark.parametrize("dead_letters", [False, True])
 @pytest.mark.parametrize(("limit", "expired"), [({"queue_age_ms": 1_000}, 5), ({"queue_messages_max": 1}, 4)])
 async def test_expired_jobs_get_notices(mq, name, monkeypatch, limit, expired, dead_letters):
-    monkeypatch.setattr(end_notices, "PORTION_MESSAGES_MAX", 2)
+    monkeypatch.setattr(endings, "NOTICED_MAX", 2)
     await queue_with_notices(mq, name, *[("a", b"old")] * 5, queue_dead_letters=dead_letters, **limit)
     await mq.queues.resume(name, **G)  # creates the consumer group
     await asyncio.sleep(15)
@@ -117,7 +117,7 @@ async def test_expired_jobs_get_notices(mq, name, monkeypatch, limit, expired, d
 
 @pytest.mark.virtual_cluster(nodes=3)
 async def test_purge_across_a_failover_omits_no_notice(mq, name, virtual_cluster, monkeypatch):
-    monkeypatch.setattr(end_notices, "PORTION_MESSAGES_MAX", 3)
+    monkeypatch.setattr(endings, "NOTICED_MAX", 3)
     await queue_with_notices(mq, name, *[("a", b"job")] * 60)
     purge = asyncio.create_task(mq.queues.purge_all(name, **G))
     while (await mq.queues.stats(name, **G)).ready == 60:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 import corgi
 from corgi.base import records
+from corgi.broker.queues import endings as job_endings
 from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.steering import batch_cancellation
 from corgi.broker.service import end_notices
@@ -40,20 +41,23 @@ async def drain(mq):
 
 def during_notices(monkeypatch, action):
     """Call ``action(host)`` once, between the notices and the settlement of waiting jobs."""
-    write = EndNotices.write_for_submitted
+    write = EndNotices.write_for_messages
 
     async def write_and_act(notices, *arguments, **options):
-        await write(notices, *arguments, **options)
-        monkeypatch.setattr(EndNotices, "write_for_submitted", write)
+        tokens = await write(notices, *arguments, **options)
+        if not tokens:
+            return tokens
+        monkeypatch.setattr(EndNotices, "write_for_messages", write)
         await action(notices._host)
+        return tokens
 
-    monkeypatch.setattr(EndNotices, "write_for_submitted", write_and_act)
+    monkeypatch.setattr(EndNotices, "write_for_messages", write_and_act)
 
 
 @pytest.mark.parametrize("key", [None, "customer"])
 async def test_another_process_cancels_only_the_batch(virtual_cluster, monkeypatch, key):
     monkeypatch.setattr(batch_cancellation, "STEP_JOBS", 7)
-    monkeypatch.setattr(batch_cancellation, "RANGES_MAX", 5)
+    monkeypatch.setattr(job_endings, "RANGES_MAX", 5)
     mq = await with_exports(virtual_cluster, partitions=3, **SETTLED)
     await mq.submit(TOPIC, b"before", key=key)
     batch = await mq.submit_batch(TOPIC, [(key, b"page")] * 100, then=THEN)

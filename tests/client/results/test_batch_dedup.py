@@ -1,12 +1,11 @@
 """At most one batch is stored for each deduplication ID, and an interrupted submit does not use the ID up."""
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 
 import corgi
-from corgi.base.errors import DISK_FULL
 from corgi.broker.service import end_notices
 from corgi.client.publish.transactions import TwoPhases
 from corgi.client.results.batch_dedup import BatchClaim
@@ -74,7 +73,8 @@ async def test_id_outlasts_the_message_of_its_batch(virtual_cluster, monkeypatch
     elif ending == "trimmed":
         await mq.topics.trim(BATCHES, await mq.topics.offsets(BATCHES))
     elif ending == "cancelled on a full disk":
-        monkeypatch.setattr(end_notices, "submit", AsyncMock(return_value=Mock(error=DISK_FULL)))
+        monkeypatch.setattr(end_notices._Writer, "_store", AsyncMock())
+        monkeypatch.setattr(end_notices.EndNotices, "endings_of", AsyncMock(return_value=[]))
         await first.cancel()
     await mq.run(upper, TOPIC, group=GROUP, results=True, until_idle=True)
     await wait_for_cleanup(mq)

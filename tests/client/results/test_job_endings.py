@@ -1,15 +1,15 @@
 """Every ending of a submitted job wakes its caller, without a worker."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
 import corgi
 from corgi.base import levels
-from corgi.base.errors import NOT_LEADER
 from corgi.base.job_results import Ending
+from corgi.broker.queues.endings import Endings
 from corgi.broker.queues.lookup import Lookup
-from corgi.broker.queues.settlement.expiry import Expiry
 from corgi.broker.service.job_reader import JobReader
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
 
@@ -486,7 +486,7 @@ async def test_purge_of_jobs_that_are_slow_to_read_does_not_time_out(virtual_clu
 
 
 async def test_failed_expiry_is_forgotten_with_its_partition(virtual_cluster, monkeypatch):
-    monkeypatch.setattr(Expiry, "_drop", lambda expiry, work, offsets: expiry._written(work, offsets, NOT_LEADER))
+    monkeypatch.setattr(Endings, "_write", AsyncMock(side_effect=corgi.CorgiError("not-leader")))
     mq = await connected(virtual_cluster, partitions=1)
     job = await mq.submit(TOPIC, b"x", expires="100ms")
     await error_of(job.result("2s"))
@@ -494,4 +494,4 @@ async def test_failed_expiry_is_forgotten_with_its_partition(virtual_cluster, mo
     assert expiry._writing
     await mq.topics.delete(TOPIC)
     await asyncio.sleep(2)
-    assert (expiry._writing, expiry._failed, expiry._notified) == (set(), [], {})
+    assert (expiry._writing, expiry._failed) == (set(), [])

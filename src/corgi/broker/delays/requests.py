@@ -12,7 +12,7 @@ import msgspec
 
 from corgi.auth.access import Operation
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_append, encode_data
+from corgi.base.command import CommandKind, encode_append
 from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
@@ -32,7 +32,7 @@ from corgi.broker.delays import rules
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
 from corgi.broker.service.dates import required
-from corgi.broker.service.end_notices import EndNotices
+from corgi.broker.service.end_notices import Append, EndNotices, Notice
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -42,7 +42,6 @@ from corgi.broker.service.replies import answer
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_not_mirrored, check_plain_batch, check_writable
-from corgi.broker.service.waits import submit
 from corgi.state.commands import guard_timers_at
 from corgi.state.data_records import request_entry
 from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, DedupEntry
@@ -160,9 +159,15 @@ class DelayRequests(Service):
             timer = await self._queries.query_one(TIMER, group, message.id, wait_s)
             if timer is not None and timer.topic not in (None, message.topic):
                 raise CorgiError("timer-over")
-        await self._notices.write_for_timers(group, message.topic, [message.id], CANCELLED)
+        endings = await self._notices.write_for_timers(group, message.topic, [message.id], Notice(CANCELLED))
+        ended = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
         written: Future[None] = Future()
-        self._write(group, encode_ended([message.id], self._host.wall_ms(), cancelled=True), wait_s, written.finish)
+        if endings:
+            appends = [(DELAY, int(group), ended)]
+            outcome = await self._notices.submit_with(endings, group, appends, timeout_s=wait_s, fence=Unfenced.REQUEST)
+            written.finish(outcome.error, outcome.detail)
+        else:
+            self._write(group, ended, wait_s, written.finish)
         try:
             await written
         except CorgiError as error:
@@ -193,10 +198,12 @@ class DelayRequests(Service):
             return d.CancelTimerReply(OK, "", offset)
         timers = {holder: at for holder, at in pending.items() if at <= offset}
         timers = timers or {key: offset}  # its guard fails, and the ID shows whether the request is a repetition
-        await self._notices.write_for_timers(group, message.topic, timers, CANCELLED, before=offset + 1)
-        outcome = await self._end_named(message, group, timers, offset, remember=True)
+        endings = await self._notices.write_for_timers(
+            group, message.topic, timers, Notice(CANCELLED), before=offset + 1
+        )
+        outcome = await self._end_named(message, group, timers, offset, endings, remember=True)
         if outcome.error == _DEDUP_IDS_FULL:
-            outcome = await self._end_named(message, group, timers, offset, remember=False)
+            outcome = await self._end_named(message, group, timers, offset, endings, remember=False)
         if outcome.error == UNSETTLED and len(timers) > 1:
             raise CorgiError("unsettled", "one of the timers has just ended")
         if outcome.error == UNSETTLED:
@@ -212,16 +219,26 @@ class DelayRequests(Service):
             return {holder.key: holder.offset for holder in status.holders}
         return {} if status is None or status.offset is None else {key: status.offset}
 
-    def _end_named(
-        self, message: d.CancelTimer, group: GroupId, timers: dict[bytes, Offset], offset: Offset, *, remember: bool
-    ) -> Future[Outcome]:
+    async def _end_named(
+        self,
+        message: d.CancelTimer,
+        group: GroupId,
+        timers: dict[bytes, Offset],
+        offset: Offset,
+        endings: list[Append],
+        *,
+        remember: bool,
+    ) -> Outcome:
         ended = encode_ended(timers, self._host.wall_ms(), cancelled=True)
         dedup_id = blake2b(b"cancel/%d/%b" % (offset, message.id), digest_size=ID_BYTES).digest()
         level = self._host.groups[group].level
         records = [request_entry(DedupEntry(dedup_id, bytes(TOKEN_BYTES), 0), level)] if remember else []
-        body = encode_data([(DELAY, int(group), ended)], [guard_timers_at(list(timers.items()))], records)
+        appends = [(DELAY, int(group), ended)]
+        guards = [guard_timers_at(list(timers.items()))]
         wait_s = timeout_s(message.timeout_ms)
-        return submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
+        return await self._notices.submit_with(
+            endings, group, appends, guards, records, timeout_s=wait_s, fence=Unfenced.REQUEST
+        )
 
     def _write(self, group: GroupId, batch: bytes, wait_s: float, then: Callable[[int, str], None]) -> None:
         """Append a batch to `__delay`. Small batches share a command."""

@@ -13,7 +13,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from corgi.base import levels
-from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.command import Buffer
 from corgi.base.end_notices import CANCELLED
 from corgi.base.errors import OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
@@ -24,14 +24,13 @@ from corgi.broker.delays.deduplication import DUPLICATE, PUBLISHED
 from corgi.broker.delays.requests import TIMER, NameHolder, check_repeatable
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.dates import required
-from corgi.broker.service.end_notices import EndNotices
+from corgi.broker.service.end_notices import Append, EndNotices, Notice
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_plain_batch, check_writable
-from corgi.broker.service.waits import submit
 from corgi.state.commands import guard_timers_at
 from corgi.state.data_records import data_record
 from corgi.state.dedup import ID_BYTES, DedupEntry
@@ -115,19 +114,23 @@ class PublishingTogether(Service):
         self, group: GroupId, parts: list[_Part], entry: DedupEntry, wait_s: float
     ) -> PublishTogetherReply:
         replaced = await self._replaced(group, parts, wait_s)
+        endings: list[Append] = []
         if noticed := [(topic, holder) for topic, holder in replaced if self._notices.are_wanted(topic)]:
             # A request that will be refused must write no notice, least of all for the timer of its earlier attempt.
             if (earlier := await self._earlier_result(group, parts, entry, wait_s)) is not None:
                 return earlier
             for topic, holder in noticed:
-                await self._notices.write_for_timers(group, topic, [holder.key], CANCELLED, before=holder.offset + 1)
+                endings += await self._notices.write_for_timers(
+                    group, topic, [holder.key], Notice(CANCELLED), before=holder.offset + 1
+                )
         ended = {holder.key: holder.offset for _, holder in replaced}
         now_ms = self._host.wall_ms()
         ends = [(DELAY, int(group), encode_ended(ended, now_ms, cancelled=True))] if ended else []
         appends = [_append(group, part, entry.due_ms, now_ms) for part in parts]
         guards = [guard_timers_at(list(ended.items()))] if ended else []
-        body = encode_data([*ends, *appends], guards, [data_record(entry)])
-        outcome = await submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
+        outcome = await self._notices.submit_with(
+            endings, group, [*ends, *appends], guards, [data_record(entry)], timeout_s=wait_s, fence=Unfenced.REQUEST
+        )
         if outcome.error in (DUPLICATE, UNSETTLED):
             if (earlier := await self._earlier_result(group, parts, entry, wait_s)) is not None:
                 return earlier

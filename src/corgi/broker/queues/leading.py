@@ -31,7 +31,7 @@ class Leading:
             refusal = await turn
             if refusal is not None:
                 raise refusal
-        if (refusal := self._refusal()) is not None:
+        if (refusal := part.refusal()) is not None:
             raise refusal
         self._block.__enter__()
         return part
@@ -41,11 +41,6 @@ class Leading:
     ) -> None:
         self._block.__exit__(kind, error, traceback)
 
-    def _refusal(self) -> CorgiError | None:
-        if self._part.ended:
-            return CorgiError("not-leader", "another node leads the partition")
-        return None
-
     @contextmanager
     def _in_scope(self) -> Iterator[None]:
         scopes = self._host.scopes
@@ -53,7 +48,7 @@ class Leading:
         _, client = outer
         scopes.current = (self._part.scope, client)
         try:
-            with self._host.driver.only_while(self._refusal):
+            with self._host.driver.only_while(self._part.refusal):
                 yield
         except Exception as error:
             if is_refusal(error):

@@ -6,47 +6,45 @@ work before the group has had a worker. A purge or a control then creates its se
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from itertools import islice
 
 import msgspec
 
 from corgi.base import levels
-from corgi.base.end_notices import PURGED
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
-from corgi.base.offset_ranges import difference
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import Controls, check_change
 from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
+from corgi.broker.queues.endings import Endings, Hold, Order, purging
 from corgi.broker.queues.job_counts import count_delayed, count_unsettled
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.leasing import Leasing, unlock_settled
-from corgi.broker.queues.settlement.purged_leases import purge_leased
 from corgi.broker.queues.timer_purge import purge_timers
 from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.settled import Settled
 from corgi.state.settlement_records import Settlement
 from corgi.wire import queue_messages as q
 
-PURGE_RANGES_MAX = 5_000  # of one request; each message in flight splits a range
 LISTED_RANGES_MAX = 1_000  # of one reply
 
 
 class Management(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations, notices: EndNotices) -> None:
+    def __init__(
+        self, host: ServiceHost, led: LedPartitions, revocations: Revocations, endings: Endings, notices: EndNotices
+    ) -> None:
+        self._endings = endings
         self._notices = notices
         self._host = host
         self._led = led
@@ -134,14 +132,7 @@ class Management(Service):
             consumers.require_reports()
             if self._notices.are_wanted(message.topic, message.group):  # filtered messages get no notice
                 consumers.require_examined(message.before)
-            with purging(consumers):
-                await self._revocations.revoke(consumers, None)
-                if message.leased:
-                    await self._end_cancelled_leases(consumers)
-                else:
-                    in_flight = consumers.dispatch.in_flight.before(message.before)
-                    await purge_leased(self._led, self._notices, consumers, in_flight, message.by)
-                return await self._purge_messages(consumers, message)
+            return await self._purge_messages(consumers, message)
 
     async def _end_cancelled_leases(self, consumers: GroupConsumers) -> None:
         cancelled = list(filter(consumers.dispatch.settled.has, consumers.timed.leases))
@@ -152,33 +143,21 @@ class Management(Service):
 
     async def _purge_messages(self, consumers: GroupConsumers, message: q.PurgeQueues) -> q.PurgeQueuesReply:
         """Settle the messages that wait. Those that workers run stay, so that their handlers may still retry them."""
-        part = consumers.part
-        dispatch = consumers.dispatch
-        settled = self._led.visible_set(part, consumers.name)
-        before = min(message.before, part.log.end)
-        timed = {*consumers.timed.leases, *consumers.timed.out} if message.leased else set()
-        staying = [offset for offset in dispatch.in_flight.before(before) if offset not in timed]
-        spans = _open_ranges_between(settled, part.log.start, (*staying, before))
-        ranges = [(Offset(first), Offset(end)) for first, end in difference(spans, self._led.undecided(part))]
-        more = len(ranges) > PURGE_RANGES_MAX
-        del ranges[PURGE_RANGES_MAX:]
-        if not ranges:
-            dispatch.rechecks.purged()
-            return q.PurgeQueuesReply(OK, before=before)
-        _, last_end = ranges[-1]
-        ranges = await self._notices.write_portion(part.group, part.log, consumers.name, ranges, settled, PURGED)
-        _, end = ranges[-1]
-        more = more or end < last_end
-        running = [offset for offset in staying if part.log.start <= offset < end and not settled.has(offset)]
-        count = settled.count_open(part.log.start, end) - len(running)
-        settlement = Settlement(tuple(ranges), by=message.by, cause=Cause.PURGE)
-        try:
-            await self._led.write(part, consumers.name, settlement)
-        finally:  # a write that has timed out may have been applied
-            if not part.ended:
-                Leasing.drop(consumers, list(filter(dispatch.settled.has, timed)))
-                dispatch.rechecks.purged()
-        return q.PurgeQueuesReply(OK, "", count, before, more)
+        jobs = range(consumers.part.log.start, min(message.before, consumers.part.log.end))
+        order = Order(Cause.PURGE, message.by, Hold.TIMED, ends_leases=message.leased, is_bulk=True)
+        if not message.leased:
+            ended = await self._endings.end(consumers, jobs, order)
+            return q.PurgeQueuesReply(OK, "", ended.waiting, jobs.stop, ended.more)
+        with purging(consumers):
+            await self._end_cancelled_leases(consumers)
+            try:
+                ended = await self._endings.end(consumers, jobs, order)
+            finally:  # a write that has timed out may have been applied
+                if not consumers.part.ended:
+                    timed = {*consumers.timed.leases, *consumers.timed.out}
+                    Leasing.drop(consumers, list(filter(consumers.dispatch.settled.has, timed)))
+                    consumers.dispatch.rechecks.purged()
+        return q.PurgeQueuesReply(OK, "", ended.waiting + len(ended.held), jobs.stop, ended.more)
 
 
 def end_of(host: ServiceHost, part: Partition, *, timers: bool) -> Offset:
@@ -186,27 +165,3 @@ def end_of(host: ServiceHost, part: Partition, *, timers: bool) -> Offset:
     if timers:
         return host.groups[part.group].machine.partitions[DELAY, int(part.group)].end
     return part.log.end
-
-
-@contextmanager
-def purging(consumers: GroupConsumers) -> Iterator[None]:
-    """Deliver nothing to a consumer group during the block."""
-    consumers.dispatch.delivery.purging += 1
-    try:
-        yield
-    finally:
-        consumers.dispatch.delivery.purging -= 1
-        if not consumers.part.ended:
-            consumers.schedule()
-
-
-def _open_ranges_between(settled: Settled, start: Offset, gaps: Iterable[Offset]) -> list[tuple[Offset, Offset]]:
-    """Return the ranges from an unsettled offset up to each of the ascending ``gaps``, which they leave out."""
-    ranges = []
-    first = settled.next_open(start)
-    for gap in gaps:
-        if first < gap:
-            ranges.append((first, gap))
-        if first <= gap:
-            first = settled.next_open(gap + 1)
-    return ranges

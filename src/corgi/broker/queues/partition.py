@@ -12,7 +12,7 @@ because an absent worker may still be running a message.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol, cast
 
@@ -83,6 +83,7 @@ class GroupConsumers:
         confirming: For each session, the requests that wait for the command that confirms it.
         crashes: The jobs that were running when a worker died.
         leaving: Sessions whose removal from the settled set is being written.
+        notified: By cause, the jobs that have end notices, but whose settlement has failed so far.
         sessions: The number of workers in each session.
         pooled: The number of workers that take from all queues.
         shares: Members that speak Kafka's share group protocol. Their type belongs to a module above this one.
@@ -97,8 +98,8 @@ class GroupConsumers:
 
     __slots__ = (
         "absent", "absent_from", "awaits_filter", "confirmed", "confirming", "crashes", "dispatch", "freed_after",
-        "grace_s", "idle", "leaving", "name", "part", "pooled", "reconfigured", "scope", "sessions", "shares", "timed",
-        "was_scanned", "workers",
+        "grace_s", "idle", "leaving", "name", "notified", "part", "pooled", "reconfigured", "scope", "sessions",
+        "shares", "timed", "was_scanned", "workers",
     )  # fmt: skip
 
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
@@ -114,6 +115,7 @@ class GroupConsumers:
         self.confirming: dict[str, list[Callable[[int, str, float], None]]] = {}
         self.crashes = CrashHistory()
         self.leaving: set[str] = set()
+        self.notified: dict[int, Container[int]] = {}
         self.sessions: Counter[str] = Counter()
         self.pooled = 0
         self.awaits_filter = False
@@ -329,6 +331,10 @@ class Partition:
         self._runs_with_holes: list[Run] | None = (
             None  # the runs of the index, if it had holes when readers last looked
         )
+
+    def refusal(self) -> CorgiError | None:
+        """Return the error for work in progress, once this node no longer dispatches the partition."""
+        return CorgiError("not-leader", "another node leads the partition") if self.ended else None
 
     @property
     def urgent(self) -> bool:

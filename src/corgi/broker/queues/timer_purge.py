@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from corgi.base.command import CommandKind, encode_data
 from corgi.base.end_notices import PURGED
 from corgi.base.errors import UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, Offset
 from corgi.base.origin_headers import is_named
 from corgi.broker.queues.partition import Partition
-from corgi.broker.queues.settlement.settlements import SUBMIT_S
-from corgi.broker.service.end_notices import EndNotices
+from corgi.broker.service.end_notices import EndNotices, Notice
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.waits import stepwise, submit
+from corgi.broker.service.waits import stepwise
 from corgi.state.commands import guard_timers_at
 from corgi.state.timers import encode_ended
 
@@ -40,18 +38,11 @@ async def purge_timers(host: ServiceHost, notices: EndNotices, part: Partition, 
     more = len(timers) >= CANCELLED_MAX
     cancelled = 0
     for first in range(0, len(timers), CANCELLED_TOGETHER):
-        group = host.groups[part.group]
-        if not group.is_serving:
-            raise CorgiError("not-leader", "another node leads the partition")
-        pending = group.machine.timers.by_id
-        batch = [timer for timer in timers[first : first + CANCELLED_TOGETHER] if timer.id in pending]
-        if not batch:
-            continue
-        await notices.write_for_timers(part.group, part.log.topic, [timer.id for timer in batch], PURGED, before=before)
-        if await cancel_timers(host, part, batch):
-            cancelled += len(batch)
-        else:
-            more = True  # the next request finds the others
+        count = await cancel_timers(
+            host, notices, part, timers[first : first + CANCELLED_TOGETHER], Notice(PURGED), before
+        )
+        cancelled += count or 0
+        more |= count is None  # the next request finds the others
     return cancelled, more
 
 
@@ -69,16 +60,26 @@ def _collect(host: ServiceHost, part: Partition, before: int, timers: list[Pendi
             yield
 
 
-async def cancel_timers(host: ServiceHost, part: Partition, timers: list[PendingTimer]) -> bool:
-    """Cancel these timers, and return True. If one of them has fired, none is cancelled."""
-    ended = encode_ended([timer.id for timer in timers], host.wall_ms(), cancelled=True)
+async def cancel_timers(
+    host: ServiceHost, notices: EndNotices, part: Partition, timers: list[PendingTimer], notice: Notice, before: int
+) -> int | None:
+    """Cancel the pending ones among these timers, and return their number. If one fires first, cancel none."""
+    group = host.groups[part.group]
+    if not group.is_serving:
+        raise CorgiError("not-leader", "another node leads the partition")
+    timers = [timer for timer in timers if timer.id in group.machine.timers.by_id]
+    if not timers:
+        return 0
+    ids = [timer.id for timer in timers]
+    endings = await notices.write_for_timers(part.group, part.log.topic, ids, notice, before=before)
+    ended = encode_ended(ids, host.wall_ms(), cancelled=True)
     named = [timer for timer in timers if is_named(timer.id)]
     guards = [guard_timers_at(named)] if named else []  # a name may have been used again
-    body = encode_data([(DELAY, int(part.group), ended)], guards)
-    outcome = await submit(host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot)
+    appends = [(DELAY, int(part.group), ended)]
+    outcome = await notices.submit_with(endings, part.group, appends, guards, fence=part.ballot)
     error = outcome.appends[0].error if outcome.appends else outcome.error
     if error and error != UNSETTLED:
         raise error_from_number(error, outcome.detail)
     if not error:
         host.driver.record_write()
-    return not error
+    return None if error else len(timers)

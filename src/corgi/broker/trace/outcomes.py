@@ -56,11 +56,11 @@ def outcomes_of(
     names = {origin.topic for origin in origins}
     dead = {part_names.dead_topic(name, record.key.group) for name in names}
     retry = {part_names.retry_topic(name, record.key.group) for name in names}
-    has_letters = isinstance(record.body, Settlement) and bool(record.body.why)
+    has_endings = isinstance(record.body, Settlement) and bool(record.body.why or record.body.cause)
     for result in command_of(batch).results:
         target = topics.by_id.get(result.topic)
-        if has_letters and target is not None and job_results.source_of(target.name, target.config):
-            continue  # the errors of submitted jobs, which are no results
+        if has_endings and target is not None and job_results.source_of(target.name, target.config):
+            continue  # the endings of submitted jobs, which are no results
         owners = dict(enumerate(sources_of(record, result) or ()))
         if target is None or target.name in dead or target.name in retry:  # a deleted topic may have held letters
             letters = yield from _letters(batch, result, origins)

@@ -12,43 +12,38 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator
-from functools import partial
 from itertools import filterfalse, islice
 
-from corgi.base.end_notices import EXPIRED as EXPIRED_NOTICE
-from corgi.base.errors import BY_CODE, BY_NUMBER, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.setting_values import UNLIMITED
 from corgi.base.settlements import Cause
 from corgi.broker.key_index.census import open_counts, open_offsets
 from corgi.broker.key_index.names import is_keyless
+from corgi.broker.queues.endings import Endings, Order
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
-from corgi.broker.queues.settlement.dead_letters import EXPIRED, DeadLetters, portion
+from corgi.broker.queues.settlement.dead_letters import EXPIRED, portion
 from corgi.broker.queues.settlement.expected_groups import ExpectedGroups, awaited_groups, has_limits, reads_by_offset
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.boundaries import Boundaries
-from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
-from corgi.broker.service.waits import error_number_of
+from corgi.broker.service.waits import result_or
 from corgi.state.index import PartitionLog
 from corgi.state.reclaim import decided_end
-from corgi.state.settled import Settled, ranges_of
-from corgi.state.settlement_records import SettledKey, Settlement
+from corgi.state.settled import Settled
+from corgi.state.settlement_records import SettledKey
 
 CHECK_S = 1.0
 READ_AHEAD_MS = 2_500  # a chunk's directory is requested this long before its first message is too old
 COUNTED_PER_S = 1_000_000  # after counting more messages than this, the next count waits longer: 5 % of a core
-COMMAND_MESSAGES_MAX = 5_000  # messages that one command settles
-COMMANDS_MAX = 10  # of one check
-HELD_MAX = 5_000  # gaps for messages in flight in one command
+DROPPED_MAX = 50_000  # surplus messages of one check
+HELD_MAX = 5_000  # messages in flight among the oldest of a queue
 LETTERS_MAX = 10_000  # messages of one group that wait to become dead letters
 LETTERS_APART_S = 0.02  # between two commands with dead letters
 RETENTION = b"expired: it was not handled within retention_ms or retention_bytes"
-_MOVED = BY_CODE["checkpoint-moved"].number
 
 
 class _Checks:
@@ -57,17 +52,15 @@ class _Checks:
     Attributes:
         at: When the next count may begin.
         letters: Messages that wait to become dead letters.
-        notified: Those of them that have their end notices.
         counted: The partition's end and the limit at the last count, if that found no queue too long.
     """
 
-    __slots__ = ("at", "busy", "counted", "letters", "notified")
+    __slots__ = ("at", "busy", "counted", "letters")
 
     def __init__(self) -> None:
         self.at = 0.0
         self.busy = False
         self.letters: deque[Offset] = deque()
-        self.notified: set[Offset] = set()
         self.counted: tuple[Offset, int] | None = None
 
 
@@ -79,17 +72,15 @@ class Limits(Service):
         host: ServiceHost,
         router: PartitionRouter,
         led: LedPartitions,
-        letters: DeadLetters,
+        endings: Endings,
         deletion_ms: Callable[[], int],
         boundaries: Boundaries,
         disk_full: Callable[[], Container[GroupId]],
-        notices: EndNotices,
     ) -> None:
-        self._notices = notices
         self._host = host
         self._router = router
         self._led = led
-        self._letters = letters
+        self._endings = endings
         self._deletion_ms = deletion_ms
         self._boundaries = boundaries
         self._disk_full = disk_full
@@ -212,7 +203,7 @@ class Limits(Service):
                 self._expire_before(work, max(young, overdue))
             decided = _expirable_end(work)
             if checks.letters:
-                self._bury(work, checks, young)
+                self._host.driver.spawn(self._bury(work, checks, young))
             elif length_max != UNLIMITED and checks.counted != (decided, length_max) and self._may_count(work, checks):
                 checks.busy = True
                 self._host.steps.run(part.guarded(self._count(work, checks, length_max)))
@@ -248,21 +239,12 @@ class Limits(Service):
         end = min(end, _expirable_end(work))
         if dispatch.settled.next_open(first) >= end:
             return
-        held = dispatch.in_flight.before(end)
         if work.part.log.settings.queue_dead_letters:
-            busy = frozenset(held)
+            busy = frozenset(dispatch.in_flight.before(end))
             old = (Offset(at) for at in dispatch.settled.open_in(first, end) if at not in busy)
             self._checks[work].letters.extend(islice(old, LETTERS_MAX))
-            return
-        ranges = []
-        for offset in (*held, end):
-            if first < offset and dispatch.settled.next_open(first) < offset:
-                ranges.append((first, offset))
-            if len(ranges) > HELD_MAX:  # the next check continues
-                break
-            first = Offset(max(first, offset + 1))
-        if count := sum(dispatch.settled.count_open(*one) for one in ranges):
-            self._settle(work, ranges, count)
+        else:
+            self._host.driver.spawn(self._drop(work, self._checks[work], range(first, end)))
 
     # -- length -------------------------------------------------------------------------------------------------------
 
@@ -274,7 +256,7 @@ class Limits(Service):
         checks.counted = end, length_max
         waiting = dispatch.settled.count_open(first, end)
         keep = log.settings.queue_dead_letters
-        budget = LETTERS_MAX if keep else COMMAND_MESSAGES_MAX * COMMANDS_MAX
+        budget = LETTERS_MAX if keep else DROPPED_MAX
         too_long = (yield from self._too_long(work, first, end, length_max, budget)) if waiting > length_max else []
         chosen: list[Offset] = []
         for name in too_long:
@@ -288,11 +270,8 @@ class Limits(Service):
         if keep and chosen:
             checks.letters.extend(sorted(chosen))
             self._check_soon()
-        elif self._checks.get(work) is checks:
-            for at in range(0, len(chosen), COMMAND_MESSAGES_MAX):
-                some = chosen[at : at + COMMAND_MESSAGES_MAX]
-                self._settle(work, ranges_of(some), len(some))
-                yield
+        elif chosen and self._checks.get(work) is checks:
+            self._host.driver.spawn(self._drop(work, checks, set(chosen)))
 
     @staticmethod
     def _too_long(
@@ -333,9 +312,9 @@ class Limits(Service):
     def _until_ms(self) -> int:
         return self._led.steady_ms() + int(SUBMIT_S * 1000)
 
-    # -- dead letters -------------------------------------------------------------------------------------------------
+    # -- ending -------------------------------------------------------------------------------------------------------
 
-    def _bury(self, work: GroupConsumers, checks: _Checks, young: Offset) -> None:
+    async def _bury(self, work: GroupConsumers, checks: _Checks, young: Offset) -> None:
         """Move the next messages to the dead letters. ``young`` is the first message within ``queue_age_ms``."""
         letters, dispatch = checks.letters, work.dispatch
         some = [letters.popleft() for _ in range(portion(work.part.log, letters))]
@@ -343,80 +322,33 @@ class Limits(Service):
         if not some:
             self._check_soon()
             return
-        checks.busy = True
-
-        def done(error: int) -> None:
-            checks.busy = False
-            if self._checks.get(work) is not checks:
-                return
-            if not error:
-                dispatch.settled = self._led.settled(work.part, work.name)
-                self._host.count("queue_messages_expired", len(some))
-                dispatch.returns.done(some)
-                work.wake_consumers()
-                self._check_soon()
-            elif error == _MOVED or BY_NUMBER[error].retryable:
-                letters.extendleft(reversed(some))
-                self._check_soon(CHECK_S / 10)
-            else:
-                self._host.note("dead-letters-refused", work.part.group, BY_NUMBER[error].meaning)
-                self._settle(work, ranges_of(some), len(some))
-
         by_retention = young <= some[0] < self._overdue.get(work.part.log, 0)
-        why = RETENTION if by_retention else EXPIRED
-        self._host.driver.spawn(self._notify_and_bury(work, checks, some, why, done))
-
-    async def _notify_and_bury(
-        self, work: GroupConsumers, checks: _Checks, offsets: list[Offset], why: bytes, done: Callable[[int], None]
-    ) -> None:
-        part = work.part
-        notices = self._notices.write_for_messages(
-            part.group, part.log, work.name, set(offsets) - checks.notified, EXPIRED_NOTICE, error=why
-        )
-        if error := await error_number_of(notices):
-            done(error)
+        if await self._end(work, checks, set(some), RETENTION if by_retention else EXPIRED):
+            self._check_soon()
         else:
-            checks.notified = set(offsets)
-            self._letters.bury(part, work.name, offsets, work.dispatch.settled.tries, done, why)
+            letters.extendleft(reversed(some))
+            self._check_soon(CHECK_S / 10)
+
+    async def _drop(self, work: GroupConsumers, checks: _Checks, jobs: range | set[Offset]) -> None:
+        """After an error, the messages are delivered or counted again."""
+        if await self._end(work, checks, jobs):
+            work.dispatch.rechecks.resume_waiting()
+            work.wake_consumers()
+
+    async def _end(self, work: GroupConsumers, checks: _Checks, jobs: range | set[Offset], letter: bytes = b"") -> bool:
+        """Expire these messages, and return whether that has succeeded."""
+        checks.busy = True
+        try:
+            ended = await result_or(self._endings.end(work, jobs, Order(Cause.LIMITS, letter=letter)), lambda _: None)
+        finally:
+            checks.busy = False
+        if ended is not None:
+            self._host.count("queue_messages_expired", ended.waiting)
+        return ended is not None
 
     def _check_soon(self, within_s: float = LETTERS_APART_S) -> None:
         self._check_at = min(self._check_at, self._host.clock.now() + within_s)
         self.wake()
-
-    # -- settling -----------------------------------------------------------------------------------------------------
-
-    def _settle(self, work: GroupConsumers, ranges: Iterable[tuple[int, int]], count: int) -> None:
-        if self._notices.are_wanted(work.part.log.topic, work.name):
-            self._host.driver.spawn(
-                self._notify_and_settle(work, [(Offset(first), Offset(end)) for first, end in ranges])
-            )
-        else:
-            self._write(work, ranges, count)
-
-    async def _notify_and_settle(self, work: GroupConsumers, ranges: list[tuple[Offset, Offset]]) -> None:
-        """Expire the first of these messages. A later check finds the others, and all of them after an error."""
-        part = work.part
-        checks = self._checks.get(work) or _Checks()
-        settled = work.dispatch.settled
-        checks.busy = True
-        try:
-            ranges = await self._notices.write_portion(part.group, part.log, work.name, ranges, settled, EXPIRED_NOTICE)
-        except CorgiError:
-            return
-        finally:
-            checks.busy = False
-        if self._checks.get(work) is checks:  # otherwise the partition has ended, or the group was reset
-            self._write(work, ranges, sum([settled.count_open(first, end) for first, end in ranges]))
-
-    def _write(self, work: GroupConsumers, ranges: Iterable[tuple[int, int]], count: int) -> None:
-        settlement = Settlement(tuple(ranges), cause=Cause.LIMITS)
-        self._led.write_settlement(work.part, work.name, settlement, partial(self._settled, work, count))
-
-    def _settled(self, work: GroupConsumers, count: int, error: int, _text: str) -> None:
-        if not error:  # otherwise the messages are delivered, or counted again
-            self._host.count("queue_messages_expired", count)
-            work.dispatch.rechecks.resume_waiting()
-            work.wake_consumers()
 
 
 def _expirable_end(work: GroupConsumers) -> Offset:

@@ -13,12 +13,10 @@ from functools import partial
 from itertools import islice
 
 from corgi.base.offset_ranges import Ranges
-from corgi.base.settlements import Cause
+from corgi.broker.queues.endings import Endings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
-from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.settlement.leasing import Leasing
-from corgi.broker.queues.settlement.settlements import submit_settlement
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
@@ -27,19 +25,17 @@ from corgi.state.outcomes import Outcome
 from corgi.state.retry_table import is_member
 from corgi.state.settled import RANGES_MAX
 from corgi.state.settled_sets import Overtaken
-from corgi.state.settlement_records import SettledKey, Settlement
+from corgi.state.settlement_records import SettledKey
 
 WARNING_INTERVAL_S = 60.0  # for one consumer group and topic
 
 
 class OvertakenGroups(Service):
-    def __init__(
-        self, host: ServiceHost, router: PartitionRouter, led: LedPartitions, revocations: Revocations
-    ) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, led: LedPartitions, endings: Endings) -> None:
         self._host = host
         self._router = router
         self._led = led
-        self._revocations = revocations
+        self._endings = endings
         self._warned_at: dict[tuple[str, int], float] = {}
 
     def leader_changed(self, group: PaxosGroup) -> None:
@@ -75,11 +71,8 @@ class OvertakenGroups(Service):
         ranges: Ranges = ((settled.next_open(first), end),)
         if key.group == log.settings.results_group:
             ranges = tuple(islice(settled.open_ranges(first, end), RANGES_MAX))  # the jobs in between did not expire
-            if (work := self._led.find_consumers(key)) is not None:
-                _ = self._revocations.revoke(work, frozenset(work.dispatch.in_flight.before(end)))
-        settlement = Settlement(ranges, cause=Cause.RETENTION)
         had_retries = next(iter(settled.tries), end) < end
-        submit_settlement(self._host, group.id, key, settlement, partial(self._settled, key, had_retries))
+        self._endings.end_deleted(group.id, key, ranges, partial(self._settled, key, had_retries))
 
     def _settled(self, key: SettledKey, had_retries: bool, _outcome: Outcome) -> None:
         work = self._led.find_consumers(key)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
-from typing import Any, Protocol, cast
+from typing import Protocol, cast
 
 import msgspec
 
@@ -22,7 +22,6 @@ from corgi.base import legacy_settlements, levels
 from corgi.base.batch import check_batch
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.dead_letters import COPY_WINDOW_MS
-from corgi.base.end_notices import PURGED
 from corgi.base.errors import (
     BY_CODE,
     BY_NUMBER,
@@ -40,12 +39,11 @@ from corgi.base.settlements import Cause, Mode, Verdict
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry
 from corgi.broker.queues import rules
+from corgi.broker.queues.endings import Ended, Endings, Hold, Order
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
-from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
-from corgi.broker.queues.settlement.purged_leases import purge_leased
 from corgi.broker.queues.settlement.receipts import Receipts, lacks_history
 from corgi.broker.queues.settlement.redrives import check_redrive
 from corgi.broker.queues.settlement.settlements import settlement_batch
@@ -54,12 +52,10 @@ from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.doubts import answer_in_doubt
 from corgi.broker.service.driver import Routine
-from corgi.broker.service.end_notices import EndNotices
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
-from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.validation import check_capacity, check_writable
 from corgi.broker.service.waits import error_number_of
 from corgi.state import dedup
@@ -110,9 +106,8 @@ class Settling(Service):
         led: LedPartitions,
         receipts: Receipts,
         letters: DeadLetters,
-        revocations: Revocations,
+        endings: Endings,
         heard: Callable[[ClientSession], None],
-        notices: EndNotices,
         audit: Callable[[ClientSession, Entry], None],
     ) -> None:
         self._host = host
@@ -120,9 +115,8 @@ class Settling(Service):
         self._led = led
         self._receipts = receipts
         self._letters = letters
-        self._revocations = revocations
+        self._endings = endings
         self._heard = heard
-        self._notices = notices
         self._audit = audit
         self._warn_at = 0.0
 
@@ -250,50 +244,18 @@ class Settling(Service):
 
         Of those, the ones with timed leases are settled and keep them, and the others stay.
         """
-        part = work.part
-        stale: set[int] = set()
-        steps: list[Routine[Any]] = []
+        _check_stored(*_valid_entries(message, work.dispatch.settled, work.part), work.part)
+        order = Order(Cause.PURGE, message.worker, Hold.STARTED | Hold.TIMED)
 
-        def ended(error: int, text: str = "", *_: object, **__: object) -> None:
-            work.dispatch.withheld.end_settling(message.done)
-            if error and any(step.has_written for step in steps):
-                error, text = answer_in_doubt(error, text)
-            reply(error, text, stale=tuple(sorted(stale)))
-
-        async def take_back() -> None:
-            steps.append(self._host.driver.current())
-            stale.update(await self._revocations.revoke(work, frozenset(message.done)))
-            if not part.ended:
-                await purge_leased(self._led, self._notices, work, message.done, message.worker)
-
-        def revoked(outcome: Future[int]) -> None:
-            if error := outcome.result():
-                ended(error)
-                return
-            purge = msgspec.structs.replace(message, done=tuple([at for at in message.done if at not in stale]))
-            if part.ended or not purge.done:
-                ended(NOT_LEADER if part.ended else OK)
+        def ended(purge: Future[Ended]) -> None:
+            if not isinstance(purge.error, CorgiError):
+                reply(OK, stale=tuple(sorted(purge.result().unconfirmed)))
+            elif cast("Routine[Ended]", purge).has_written:
+                reply(*answer_in_doubt(purge.error.kind.number, purge.error.message))
             else:
-                self._host.driver.spawn(settle(purge))
+                reply(purge.error.kind.number, purge.error.message)
 
-        async def settle(purge: SettleMessages) -> None:
-            steps.append(self._host.driver.current())
-            offsets = [offset for offset in purge.done if not work.dispatch.settled.has(offset)]
-            running = set(filter(work.dispatch.in_flight.taker_of, offsets))
-            notices = self._notices.write_for_messages(
-                part.group, part.log, work.name, offsets, PURGED, running=running
-            )
-            if error := await error_number_of(notices):
-                ended(error)
-            elif part.ended:
-                ended(NOT_LEADER)
-            else:  # not for the client's connection, whose own worker keeps the queue until its handler ends
-                write = partial(self._settle, client=NoClient(), message=purge, appends=[], reply=ended)
-                self._led.with_partition(message.topic, message.partition, write, ended)
-
-        work.require_reports()
-        work.dispatch.withheld.begin_settling(message.done)
-        self._host.driver.start(error_number_of(take_back())).when_done(revoked)
+        self._host.driver.start(self._endings.end(work, set(message.done), order)).when_done(ended)
 
     def _reopen(
         self, part: Partition, client: ClientSession, message: SettleMessages, appends: Appends, reply: Reply
@@ -344,10 +306,8 @@ class Settling(Service):
             reply(OK)
             return
         message, refused = _valid_entries(message, settled, part)
-        if refused and (appends or not (message.done or message.again or message.reopened)):
-            log = part.log
-            text = f"message {refused[0]} is not stored; the partition holds offsets {log.start} to {log.end}"
-            raise CorgiError("offset-out-of-range", text)
+        if refused:
+            _check_stored(message, refused, part, has_results=bool(appends))
         retrying = [(message.group, offset) for offset, _ in message.again]
         if not part.retrying.isdisjoint(retrying):
             raise CorgiError("unsettled", "another retry of the same message is being written")
@@ -362,7 +322,6 @@ class Settling(Service):
             by=message.worker,
             why=message.reasons,
             resets=message.resets,
-            cause=message.cause or Cause.CONSUMER,
             verdicts=_postponements(message) if message.postponed else (),
             tracebacks=_tracebacks(message) if message.retry_tracebacks else (),
             postponements=message.postponement_ids,
@@ -412,7 +371,6 @@ class Settling(Service):
             body,
             applied,
             timeout_s=timeout_s(message.timeout_ms),
-            frees_space=message.cause == Cause.PURGE and not appends,
             fence=part.ballot,
             wait_s=wait_s,
         )
@@ -577,6 +535,15 @@ def _entry_of(message: SettleMessages) -> DedupEntry | None:
 def _accepts_entries(machine: Machine) -> bool:
     """Return False also for a full table of deduplication IDs, which must not prevent reopening messages."""
     return machine.level >= levels.DATA_RECORDS and len(machine.dedup_ids) < dedup.IDS_MAX
+
+
+def _check_stored(
+    valid: SettleMessages, refused: tuple[int, ...], part: Partition, *, has_results: bool = False
+) -> None:
+    """Raise CorgiError "offset-out-of-range" if the rest of a request is empty, or cannot be applied by itself."""
+    if refused and (has_results or not (valid.done or valid.again or valid.reopened)):
+        text = f"message {refused[0]} is not stored; the partition holds offsets {part.log.start} to {part.log.end}"
+        raise CorgiError("offset-out-of-range", text)
 
 
 def _valid_entries(

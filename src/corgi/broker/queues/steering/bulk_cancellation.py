@@ -1,7 +1,6 @@
 """Cancelling all waiting tasks of one name, a bounded portion for each request.
 
-The leader reads the portion's jobs to find the name. It then proceeds like a purge: it takes prefetched jobs back from
-the workers, writes the end notices, and settles the jobs.
+The leader reads the portion's jobs to find the name. It then ends those that have it (``endings``).
 
 Invariant: a job that is counted never starts afterwards. One that a consumer holds is left alone.
 """
@@ -14,29 +13,27 @@ from itertools import islice
 from corgi.base import levels
 from corgi.base.dead_letters import size_of
 from corgi.base.end_notices import CANCELLED
-from corgi.base.errors import OK, CorgiError
+from corgi.base.errors import OK
 from corgi.base.ids import DELAY, Offset
 from corgi.base.job_headers import TASK_NAME
 from corgi.base.limits import MIB
-from corgi.base.offset_ranges import contains, ranges_of
 from corgi.base.ports import ClientSession
 from corgi.base.records import RecordFields
 from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.queues import rules
+from corgi.broker.queues.endings import Endings, Order
 from corgi.broker.queues.led_partitions import LedPartitions
-from corgi.broker.queues.management import end_of, purging
+from corgi.broker.queues.management import end_of
 from corgi.broker.queues.partition import GroupConsumers, Partition
-from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.timer_purge import CANCELLED_TOGETHER, TIMERS_PER_STEP, PendingTimer, cancel_timers
-from corgi.broker.service.end_notices import EndNotices
+from corgi.broker.service.end_notices import EndNotices, Notice
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.job_reader import JobReader, TimerReader
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import stepwise
 from corgi.delivery.ports import ReadValue
-from corgi.state.settlement_records import Settlement
 from corgi.wire.steering_messages import CancelTasks, CancelTasksReply
 
 EXAMINED_MAX = 2_000  # jobs or timers, in one request
@@ -47,11 +44,11 @@ class BulkCancellations(Service):
     """Serves CancelTasks."""
 
     def __init__(
-        self, host: ServiceHost, led: LedPartitions, revocations: Revocations, notices: EndNotices, read: ReadValue
+        self, host: ServiceHost, led: LedPartitions, endings: Endings, notices: EndNotices, read: ReadValue
     ) -> None:
         self._host = host
         self._led = led
-        self._revocations = revocations
+        self._endings = endings
         self._notices = notices
         self._read = read
 
@@ -95,32 +92,11 @@ class BulkCancellations(Service):
             if examined_bytes >= EXAMINED_BYTES:
                 break
         consumers = self._led.consumers_of(part, consumers.name)  # an unused dispatcher may have been removed meanwhile
-        count = await self._settle(consumers, named, message.by) if named else 0
+        count = 0
+        if named:
+            order = Order(Cause.CANCELLATION, message.by, is_bulk=True)
+            count = (await self._endings.end(consumers, set(named), order)).waiting
         return CancelTasksReply(OK, "", count, message.before, more=True, first=Offset(offset + 1))
-
-    async def _settle(self, consumers: GroupConsumers, offsets: list[Offset], by: str) -> int:
-        """Cancel those of these jobs that have not started, and return their number."""
-        part = consumers.part
-        dispatch = consumers.dispatch
-        with purging(consumers):
-            await self._revocations.revoke(consumers, frozenset(offsets))
-            undecided = self._led.undecided(part)
-            waiting = [
-                offset
-                for offset in offsets
-                if not (dispatch.is_gone(offset) or dispatch.in_flight.taker_of(offset) or contains(undecided, offset))
-            ]
-            if not waiting:
-                return 0
-            resets = dispatch.settled.resets
-            await self._notices.write_for_messages(part.group, part.log, consumers.name, waiting, CANCELLED, bulk=True)
-            settlement = Settlement(tuple(ranges_of(waiting)), by=by, cause=Cause.CANCELLATION, resets=resets)
-            try:
-                await self._led.write(part, consumers.name, settlement)
-            finally:  # a write that has timed out may have been applied
-                if not part.ended:
-                    dispatch.rechecks.purged()
-        return len(waiting)
 
     async def _cancel_delayed(self, part: Partition, message: CancelTasks) -> CancelTasksReply:
         timers: list[tuple[bytes, PendingTimer]] = []
@@ -140,7 +116,9 @@ class BulkCancellations(Service):
                 named.append(timer)
             if examined_bytes >= EXAMINED_BYTES or len(named) >= CANCELLED_TOGETHER:
                 break
-        count = await self._end_timers(part, named, message.before)
+        count = await cancel_timers(
+            self._host, self._notices, part, named, Notice(CANCELLED, is_bulk=True), message.before
+        )
         if count is None:
             return CancelTasksReply(OK, "", 0, message.before, more=True, after=message.after)
         return CancelTasksReply(OK, "", count, message.before, more=True, after=after)
@@ -159,18 +137,6 @@ class BulkCancellations(Service):
                 return
             if key is None or not seen % TIMERS_PER_STEP:
                 yield
-
-    async def _end_timers(self, part: Partition, timers: list[PendingTimer], before: int) -> int | None:
-        """Cancel the pending timers, and return their number. If one fires first, cancel none."""
-        group = self._host.groups[part.group]
-        if not group.is_serving:
-            raise CorgiError("not-leader", "another node leads the partition")
-        timers = [timer for timer in timers if timer.id in group.machine.timers.by_id]
-        if not timers:
-            return 0
-        ids = [timer.id for timer in timers]
-        await self._notices.write_for_timers(part.group, part.log.topic, ids, CANCELLED, before=before, bulk=True)
-        return len(timers) if await cancel_timers(self._host, part, timers) else None
 
 
 def _has_name(job: RecordFields, name: bytes) -> bool:

@@ -16,7 +16,7 @@ from corgi.base.ids import Offset
 from corgi.broker.queues.cancellation_marks import write_mark
 from corgi.broker.queues.dispatch.timed_leases import holder_number
 from corgi.broker.queues.partition import GroupConsumers
-from corgi.broker.queues.workers import Worker
+from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.state.settlement_records import Settlement
 
 
@@ -34,6 +34,20 @@ def record_leases(consumers: GroupConsumers, offsets: Iterable[Offset], cancella
         return cancellation
     leases = tuple([(offset, holder_number(worker.name)) for offset, worker in workers.items()])
     return replace(cancellation, cancelled=leases, cancelled_over=_ended_leases(consumers))
+
+
+def mark_cancelled(consumers: GroupConsumers, offset: Offset) -> bool:
+    """Release a settled job or mark it as cancelled, and return whether its worker must attach again to learn that."""
+    worker = consumers.dispatch.in_flight.taker_of(offset)
+    if worker is None:
+        consumers.dispatch.returns.done([offset], consumers.part.client)
+        consumers.schedule()
+        worker = continuing_jobs(consumers).get(offset)
+    if not isinstance(worker, Worker):
+        return False
+    worker.cancelled.add(offset)
+    # A lender cannot stop its consumer, and one with a token would lose the job by attaching again.
+    return not (worker.attachment.lends and offset in worker.started)
 
 
 def _ended_leases(consumers: GroupConsumers) -> tuple[int, ...]:

@@ -1,0 +1,108 @@
+"""The results topic gets a job's ending from the command that ends the job."""
+
+import asyncio
+
+import pytest
+
+from corgi.base import errors, levels
+from corgi.broker.queues.endings import Endings
+from corgi.broker.service import end_notices
+from corgi.broker.service.futures import Future
+from corgi.state.outcomes import Outcome
+from results_support import GROUP, TOPIC, connected, stored
+
+pytestmark = pytest.mark.long
+
+RESULTS = f"{TOPIC}.results"
+
+
+async def cancel(mq, job):
+    await job.cancel()
+
+
+async def purge(mq, job):
+    await mq.queues.purge_all(TOPIC, group=GROUP)
+
+
+async def purge_key(mq, job):
+    await mq.queues.purge(TOPIC, "key", group=GROUP)
+
+
+async def outlive(mq, job):
+    await mq.topics.alter(TOPIC, queue_age_ms=1_000)
+    await asyncio.sleep(4)
+
+
+def slots_of(cluster, topic):
+    """Return the slots of a topic's stored batches."""
+    node = cluster.nodes.process_of(1).node
+    wanted = node.meta.topics.get(topic)
+    group = node.groups[wanted.group_of(0)]
+    logs = {name: log for (name, _), log in group.machine.partitions.items()}
+    return {name: [log.entry(i).slot for i in range(log.count)] for name, log in logs.items()}, wanted.topic
+
+
+@pytest.mark.parametrize(
+    ("end", "delay", "state"),
+    [
+        (cancel, None, "cancelled"),
+        (cancel, "1h", "cancelled"),
+        (purge, None, "purged"),
+        (purge, "1h", "cancelled"),
+        (purge_key, None, "purged"),
+        (outlive, None, "expired"),
+    ],
+)
+@pytest.mark.parametrize("is_active", [True, False])
+async def test_ending_shares_a_command_from_level_9(virtual_cluster, monkeypatch, end, delay, state, is_active):
+    monkeypatch.setattr(levels, "ATOMIC_ENDINGS", levels.NEWEST + (not is_active))
+    mq = await connected(virtual_cluster, partitions=1)
+    job = await mq.submit(TOPIC, b"x", key="key", delay=delay)
+    await end(mq, job)
+    slots, results = slots_of(virtual_cluster, RESULTS)
+    [slot] = slots.pop(results)
+    assert any(slot in others for others in slots.values()) == is_active
+    assert (await job.status()).state == state
+
+
+async def test_trace_shows_no_ending_as_a_result(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1)
+    await cancel(mq, await mq.submit(TOPIC, b"x"))
+    [trace] = await mq.trace(TOPIC, at=(0, 0))
+    assert [(event.kind, event.places) for event in trace.events if event.group] == [("cancelled", ())]
+
+
+@pytest.mark.parametrize("end", [cancel, purge])
+async def test_job_ends_although_the_results_topic_refuses_its_ending(virtual_cluster, monkeypatch, end):
+    def refuse_endings(host, group, kind, body, **options):
+        if b"/ending" not in body:
+            return submit(host, group, kind, body, **options)
+        refused = Future()
+        refused.resolve(Outcome(0, 0, errors.DISK_FULL, (), 0))
+        return refused
+
+    submit = end_notices.submit
+    monkeypatch.setattr(end_notices, "submit", refuse_endings)
+    mq = await connected(virtual_cluster, partitions=1)
+    job = await mq.submit(TOPIC, b"x")
+    await end(mq, job)
+    assert (await job.status()).state in ("cancelled", "purged")
+    assert await stored(mq, RESULTS) == []
+
+
+async def test_purge_that_crosses_a_reset_stores_nothing(virtual_cluster, monkeypatch):
+    async def slow_write(endings, *arguments):
+        monkeypatch.setattr(Endings, "_write", write)
+        await endings._host.services.sleeps.sleep(2)
+        await write(endings, *arguments)
+
+    write = Endings._write
+    monkeypatch.setattr(Endings, "_write", slow_write)
+    mq = await connected(virtual_cluster, partitions=1)
+    await mq.queues.pause(TOPIC, group=GROUP)
+    job = await mq.submit(TOPIC, b"x")
+    purging = asyncio.create_task(purge(mq, job))
+    await asyncio.sleep(0.5)
+    await mq.groups.reset(GROUP, TOPIC, to="latest")
+    await purging
+    assert ((await job.status()).state, await stored(mq, RESULTS)) == ("skipped", [])
