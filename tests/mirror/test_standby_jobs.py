@@ -539,6 +539,19 @@ async def test_dead_letters_purges_and_resets_are_followed(world):
     assert len(await rows(world.target, "jobs.dead.workers")) == 1
 
 
+async def test_standby_does_not_copy_the_numbers_of_resets(world):
+    await world.source.topics.create("kept", partitions=1, queues=True)
+    await world.source.publish_many("kept", [("k", b"job")] * 2)
+    await take(world.source, 2, topic="kept")
+    for _ in range(5):  # so that the last number is above those that the standby will use
+        await world.source.groups.reset("workers", "kept", to=1)
+    async with world.mirror():
+        await world.caught_up("kept")
+    assert (await world.promote()).problems == []
+    await world.target.groups.reset("workers", "kept", to=0)
+    assert [job.offset for job in await take(world.target, 2, topic="kept")] == [0, 1]
+
+
 async def test_rejection_waits_for_the_dead_letter_topic_that_it_creates(world):
     await world.source.publish_many("jobs", [b"first", b"broken"])
     await take(world.source, 1)

@@ -2,8 +2,9 @@
 
 import pytest
 
+from corgi.broker.consumers import reset_writes
 from model import known_failures, shrinking
-from model.steps import During, Fault, Together
+from model.steps import During, DuringOutage, Fault, Outage, Together
 from model.streams.rules import OUTPUTS
 from model.streams.run import StreamRun
 from model.streams.steps import (
@@ -69,6 +70,22 @@ def test_partition_waits_for_its_holder_after_an_interrupted_reset():
         During(Reset(), Fault("kill", node=3), after_ms=3),
         seed=764640175,
         features=["transactions", "two_groups"],
+        partitions=3,
+    )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("after_ms", [5, 7, 9, 11, 13])
+def test_reset_that_its_client_gives_up_moves_all_partitions_or_none(monkeypatch, after_ms):
+    monkeypatch.setattr(reset_writes, "ROUND_UNITS_MAX", 1)
+    StreamRun.check(
+        *[Publish(number, partitions=(number - 1,)) for number in (1, 2, 3)],
+        StartWorker(4),
+        *map(Finish, (1, 2, 3)),
+        StopWorker(4),
+        DuringOutage(Reset(), Outage("long crash"), after_ms=after_ms),
+        StartWorker(5),
+        features=["three_nodes"],
         partitions=3,
     )
 

@@ -193,6 +193,56 @@ async def test_rolling_upgrade_keeps_delays_leases_and_backoffs(tmp_path: Path) 
         await asyncio.to_thread(cluster.stop)
 
 
+async def test_resets_stay_whole_through_the_upgrade_from_0_8_0(tmp_path: Path) -> None:
+    """One reset follows another without a pause, while each node is upgraded and while the level is activated."""
+    commit, old_level = RELEASES["0.8.0"]
+    cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
+    topics = {"events": False, "jobs": True}  # whether each has queues
+    partitions = 6
+    offsets: list[int] = []
+    stop = asyncio.Event()
+
+    async def reset_repeatedly(mq: Corgi) -> None:
+        while not stop.is_set():
+            offset = len(offsets) % 2
+            for topic in topics:
+                await mq.groups.reset(topic, topic, offset, timeout=PATIENCE_S)
+                units = (await mq.groups.describe(topic, timeout=PATIENCE_S)).units
+                assert [unit.checkpoint for unit in units] == [offset] * partitions
+            offsets.append(offset)
+
+    async def await_resets(resetting: asyncio.Task[None]) -> None:
+        wanted = len(offsets) + 2
+
+        async def has_continued() -> bool:
+            return resetting.done() or len(offsets) >= wanted
+
+        await eventually(has_continued)
+
+    await asyncio.to_thread(cluster.start)
+    try:
+        async with corgi.connect(cluster.native) as mq:
+            await status_when(mq, lambda told: told["feature_level"]["level"] == old_level)
+            for topic, queues in topics.items():
+                await mq.topics.create(topic, partitions=partitions, queues=queues)
+                (await mq.publish_many(topic, [(f"k{n}", b"") for n in range(20 * partitions)])).raise_first()
+                await mq.run(lambda _: None, topic, group=topic, start="earliest", until_idle=True)
+            resetting = asyncio.create_task(reset_repeatedly(mq))
+            for number, old in ((1, False), (2, False), (3, False), (1, True), (1, False)):  # node 1 is downgraded once
+                await asyncio.to_thread(cluster.change, number, old=old)
+                await status_when(mq, lambda told: bool(told["healthy"]))
+                await await_resets(resetting)
+            assert await mq.raise_level() == levels.NEWEST
+            await status_when(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
+            await await_resets(resetting)
+            stop.set()
+            await resetting
+            told = await status_when(mq, lambda told: bool(told["healthy"]))
+            assert [group["differing"] for group in told["groups"]] == [[]] * len(told["groups"])
+    finally:
+        await asyncio.to_thread(cluster.stop)
+
+
 OLD_WORKER = """
 import asyncio, sys
 sys.path.insert(0, sys.argv[1])

@@ -7,6 +7,7 @@ from transaction_commands import KEY, code, owned
 from corgi.backup.old_clients import fence_old_clients
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS
+from corgi.broker.consumers.records import StoredReset, encode_record
 from corgi.state import settled_sets
 from corgi.state.commands import (
     CoordinatorTerm,
@@ -16,6 +17,7 @@ from corgi.state.commands import (
     encode_owner,
     encode_partition_close,
 )
+from corgi.state.consumer_groups import StoredGroup, reset_key
 from corgi.state.cursors import CheckpointRecord, encode_checkpoint, read_checkpoint
 from corgi.state.data_records import data_record
 from corgi.state.fingerprint import fingerprint
@@ -108,10 +110,13 @@ def test_snapshot_keeps_the_number(key):
 
 
 @each_kind
-def test_restore_clears_the_number(key):
+def test_restore_clears_the_number_and_keeps_an_open_reset(key):
     driver = at_level()
     reset(driver, key, 7)
+    record = StoredGroup(7, encode_record(StoredReset(KEY.group, "token", 1000, 1, (), ())))
+    driver.machine.consumer_groups.commit({reset_key(KEY.group): record})
     fence_old_clients(driver.machine)
+    assert list(driver.machine.consumer_groups.open_resets.values()) == [record]
     assert reset(driver, key, 0) == "ok"
 
 

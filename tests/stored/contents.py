@@ -798,7 +798,24 @@ async def _check_protected_group(mq, topic):
     assert totals.handled == 0
 
 
+async def _write_resets(mq, group):
+    """Reset a cursor and a settled set, which then have the numbers of those resets."""
+    for topic, queues in ((f"{group}-events", False), (f"{group}-jobs", True)):
+        await mq.topics.create(topic, partitions=1, queues=queues)
+        (await mq.publish_many(topic, [("key", b"first"), ("key", b"second")])).raise_first()
+        await mq.run(lambda _: None, topic, group=group, start="earliest", until_idle=True)
+        await mq.groups.reset(group, topic, 1)
+
+
+async def _check_resets(mq, group):
+    for topic in (f"{group}-events", f"{group}-jobs"):
+        assert (await mq.run(lambda _: None, topic, group=group, until_idle=True)).handled == 1
+        await mq.groups.reset(group, topic, 0)
+        assert (await mq.run(lambda _: None, topic, group=group, until_idle=True)).handled == 2
+
+
 async def write_level_9(mq, prefix):
+    await _write_resets(mq, f"{prefix}-reset")
     await _write_protected_group(mq, f"{prefix}-protected")
     await _write_group_with_member(mq, f"{prefix}-left")
     await _write_partitioned_topic(mq, f"{prefix}-crc32")
@@ -807,6 +824,7 @@ async def write_level_9(mq, prefix):
 
 
 async def check_level_9(mq, prefix):
+    await _check_resets(mq, f"{prefix}-reset")
     await _check_protected_group(mq, f"{prefix}-protected")
     await _check_group_with_member(mq, f"{prefix}-left")
     await _check_partitioned_topic(mq, f"{prefix}-crc32")
