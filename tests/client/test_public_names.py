@@ -27,6 +27,7 @@ HANDLES = {
     "Atomic", "Corgi", "DeadLetters", "Draft", "GroupSubscription", "Lender", "Pause", "PendingReceipt", "Prepared",
     "QueueClients", "QueueReader", "Receiver", "Settlement", "Store", "Subscription", "Topic",
     "JobBatch", "JobTopic", "SubmittedJob",
+    "App", "AsyncFunction", "BlockingFunction", "Context", "Function", "LazyClient", "PlainFunction",
     "Routing", "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter", "Handover",
 }  # fmt: skip
 NEED_A_CLIENT = {"Outcomes", "Timer", "TimerList"}  # tested below
@@ -91,7 +92,7 @@ def test_stub_declares_the_public_names() -> None:
     stub = ast.parse(Path(corgi.__file__).with_suffix(".pyi").read_text(encoding="utf-8")).body
     imports = [node for node in stub if isinstance(node, ast.ImportFrom)]
     declared = {alias.asname or alias.name: node.module for node in imports for alias in node.names}
-    assert {name: module for name, module in declared.items() if "sync" not in name} == vars(corgi)["_WHERE"]
+    assert {name: module for name, module in declared.items() if not name.endswith("sync")} == vars(corgi)["_WHERE"]
     assert sorted(ast.literal_eval(stub[-1].value)) == corgi.__all__ == sorted([*declared, "__version__"])
 
 

@@ -51,6 +51,7 @@ PRINTS = re.compile(r"<!-- prints: (.*?) -->")
 DEFAULT_CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 NAME = re.compile(r'"([A-Za-z][\w.-]*)"')
 GRANTED = re.compile(r"^corgi user grant .*--consume ([\w.-]+)$", re.MULTILINE)
+APP = re.compile(r'corgi\.App\("(\w+)"')
 CREATED = re.compile(r'topics\.create\(\s*"([\w-]+)"')
 FRAMEWORKS = {"celery", "django", "dramatiq", "taskiq"}  # their topics start with their name
 OWN_PROCESS = {
@@ -97,6 +98,7 @@ async def add_user(broker: Broker, page: Path, code: str) -> str:
     """Add a user with roles for the names in the code, except for retry and dead-letter topics. Return its login."""
     names = sorted({name for name in NAME.findall(code) if not re.search(r"\.(dead|retry)\.", name)})
     names += [f"{page.stem}*", "workers"] if page.stem in FRAMEWORKS else []
+    names += [one for app in APP.findall(code) for one in (f"{app}.*", "workers")]
     names += GRANTED.findall(page.read_text(encoding="utf-8"))  # the page asks for these rights
     async with corgi.connect(broker.servers) as mq:
         await mq.users.add("reader", password="pw", publish=names, consume=names, groups=names, transactional_ids=names)

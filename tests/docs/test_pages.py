@@ -137,7 +137,7 @@ def test_examples_give_each_topic_name_one_kind() -> None:
             assert "queues=" not in options, f"{page.name}: create {name} with a kind"
             kind = re.search(r'kind="(\w+)"', options)
             kinds.setdefault(name, set()).add(kind[1] if kind else "stream")
-    assert kinds["kitchen"] == {"jobs"}
+    assert kinds["signups"] == {"events"}
     assert {name: found for name, found in kinds.items() if len(found) > 1} == {}
 
 

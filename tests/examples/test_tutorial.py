@@ -77,8 +77,8 @@ def test_every_block_does_what_the_tutorial_says(cluster: ProcessCluster, tmp_pa
         output += done.stdout + done.stderr
     assert [node.node for node in cluster.nodes if not node.pid], "nothing was killed"
     for expected in (
-        "b'2 coffees, ready'",
-        "b'1 soup, ready'",
+        "2 coffees, ready",
+        "the soup took 2 attempts",
         "the unicorn is dead",
         "not on the menu",
         "attempt 1: ConnectionError: the database is restarting",

@@ -44,7 +44,7 @@ def sdk(installation: Installation, servers: str) -> None:
     save_first_program(installation, servers, "README.md", "kitchen.py")
     work, submit = commands(blocks("README.md", "sh", "## Run a job queue")[0])
     with installation.start("python", "-m", *work):  # the light client has no script
-        assert installation.run(*submit) == "b'2 coffees, ready'\n"
+        assert installation.run(*submit) == "2 coffees, ready\n"
 
 
 def dev_cluster(installation: Installation) -> None:

@@ -851,6 +851,8 @@ EXEMPT = {
     "open_receiver": "it implements receiver",
     "answer": "it watches in the background, and logs a denial: see test_a_denied_watch_is_logged",
     "nodes.join": "the join token authorizes it",
+    "corgi app check": "it needs a module: see test_missing_right_names_the_administrators_command",
+    "corgi app apply": "it needs a module: see test_missing_right_names_the_administrators_command",
     "corgi user recover": "access to the data folder authorizes it",
     "corgi node safe-to-delete": "it needs a data folder, and sends the requests of corgi status and safe-to-stop",
     "corgi cluster tls renew": "it works without the cluster",

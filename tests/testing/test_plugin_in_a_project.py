@@ -45,5 +45,7 @@ def test_corgis_assertions_are_not_rewritten(tmp_path: Path) -> None:
 
 def test_example_of_the_guide_passes_as_printed(tmp_path: Path) -> None:
     blocks = re.findall(r"^```python\n(.*?)^```$", GUIDE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-    [example] = [block for block in blocks if "corgi_embedded" in block]
+    example, of_app = [block for block in blocks if "corgi_embedded" in block]
     run_pytest(tmp_path, example, "asyncio", "corgi")
+    functions = GUIDE.with_name("functions.md").read_text(encoding="utf-8")
+    run_pytest(tmp_path, re.search(r"```python\n(.*?)```", functions, re.DOTALL)[1] + of_app, "corgi")

@@ -129,7 +129,7 @@ async def test_each_function_has_its_own_retries_and_timeout(virtual_cluster):
     assert errors[4] == "ValueError: slow"
 
 
-async def test_default_retries_outlast_an_hour(virtual_cluster):
+async def test_default_retries_last_for_about_a_day(virtual_cluster):
     policy = app_of(virtual_cluster).job()(bill)._execution.policy
     assert sum(map(policy.delay_s, range(1, policy.attempts))) > 20 * 3600
 
@@ -257,6 +257,7 @@ async def test_timeout_covers_connecting(virtual_cluster):
     assert (await billing.submit(Order("ada"))).id.startswith("shop.bill/0@0~")
 
 
+@pytest.mark.virtual_cluster(nodes=3)
 async def test_worker_that_starts_without_a_majority_waits(virtual_cluster):
     app = app_of(virtual_cluster)
     billing = app.job(rate="100/s")(bill)
@@ -272,6 +273,7 @@ async def test_worker_that_starts_without_a_majority_waits(virtual_cluster):
         assert await billing.request(Order("ada")) == Invoice(250)
 
 
+@pytest.mark.virtual_cluster(nodes=3)
 async def test_every_job_has_a_result_through_failovers(virtual_cluster):
     app = app_of(virtual_cluster)
     functions = [app.job(f"bill{number}", partitions=2)(bill) for number in range(3)]

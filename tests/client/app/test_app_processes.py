@@ -203,22 +203,28 @@ async def test_missing_right_names_the_administrators_command(tmp_path):
         command = [sys.executable, "-m", *words, "--cluster", f"corgi://admin:secret@{broker.servers}"]
         await asyncio.to_thread(subprocess.run, command, check=True)
 
+    async def exit_of(command, login):
+        (tmp_path / "jobs.py").write_text(JOBS)
+        words = ["app", command, "jobs:app", "--cluster", f"corgi://{login}@{broker.servers}"]
+        options = {"cwd": tmp_path, "env": os.environ | {"APP": "shop"}, "check": False}
+        return (await asyncio.to_thread(subprocess.run, [sys.executable, "-m", "corgi", *words], **options)).returncode
+
     def app_as(user):
         app = corgi.App("shop", connection=corgi.connect(broker.servers, user=user, password="pw"))
         app.job(rate="100/s", partitions=2)(bill)
         return app
 
-    async with Broker(tmp_path, admin_password="secret") as broker:
+    async with Broker(tmp_path / "data", admin_password="secret") as broker:
         async with corgi.connect(broker.servers, user="admin", password="secret") as admin:
             await admin.users.add("web", password="pw", publish=["shop.*"])
             await admin.users.add("worker", password="pw", consume=["shop.*"], groups=["workers"])
         web, worker = app_as("web"), app_as("worker")
         billing = web.functions["bill"]
-        assert "corgi topic create shop.bill" in (await error_of(billing.submit(Order("ada")))).hint
         await as_administrator(await error_of(worker.run(until_idle=True)))
         job = await billing.submit(Order("ada"))
         await worker.run(until_idle=True)
         assert await job.result() == Invoice(250)
+        assert (await exit_of("check", "worker:pw"), await exit_of("apply", "worker:pw")) == (0, 4)
         for app in (web, worker):
             await (await app.client()).close()
 

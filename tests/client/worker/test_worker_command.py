@@ -5,12 +5,13 @@ import os
 import sys
 
 import pytest
+from worker_plans import plan
 
 from corgi import CorgiError
 from corgi.cli.main import main
 from corgi.client.transport.command_options import selected_settings
 from corgi.client.worker import supervisor
-from corgi.client.worker.loading import is_async, load
+from corgi.client.worker.loading import find, function_of, is_async
 from corgi.client.worker.sources import SourceFiles
 
 APPLICATION = """
@@ -97,6 +98,10 @@ def test_invalid_option_starts_nothing(calls, capsys, words, expected):
     assert main(["worker", *words.split()]) == 2
     assert expected in capsys.readouterr().err
     assert not calls
+
+
+def load(path):
+    return function_of(find(path), plan(function=path))
 
 
 @pytest.mark.parametrize("path", ["worker_app:serve", "worker_app:app.serve"])
