@@ -6,6 +6,7 @@ import pytest
 from write_calls import RESULTS, G, jobs
 
 import corgi
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import OVERLOADED, CorgiError
 from corgi.broker.groups import proposals
@@ -70,6 +71,7 @@ async def cancel_batch(mq):
 )
 async def test_request_is_refused_only_before_its_first_portion(virtual_cluster, monkeypatch, scene, commands):
     monkeypatch.setattr(timer_purge, "CANCELLED_TOGETHER", 1)
+    monkeypatch.setattr(levels, "ATOMIC_ENDINGS", levels.NEWEST + 1)  # so that each ending takes two commands
     mq = await corgi.connect(virtual_cluster.servers, request_timeout=2)
     await mq.topics.create("t", partitions=1, **RESULTS)
     submitted, call = await scene(mq)
