@@ -41,13 +41,13 @@ from corgi.client.decoding import DECODER_LOCK
 from corgi.client.lazy_client import LazyClient
 from corgi.client.publish.direct import Handover, continuing
 from corgi.client.publish.first_values import publish_first
-from corgi.client.publish.job_options import Expiry, job_headers
+from corgi.client.publish.job_options import job_headers
 from corgi.client.publish.prepared import Draft
 from corgi.client.publish.publishing import direct_publisher_of
 from corgi.client.publish.timers import same_timer
 from corgi.client.publish.transaction_api import prepared_messages_of
 from corgi.client.results.ids import is_job_id, unlocated
-from corgi.client.results.outbox_jobs import check_outbox_jobs, record_outbox_jobs
+from corgi.client.results.outbox_jobs import OutboxJobOptions, check_outbox_jobs, record_outbox_jobs
 from corgi.client.results.snapshots import JobSnapshot, await_snapshot, snapshot_of, submitted_id
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport import oauth
@@ -69,7 +69,6 @@ __all__ = [
     "CallAbandonedError",
     "Calls",
     "Draft",
-    "Expiry",
     "Fate",
     "Handover",
     "Headers",
@@ -78,6 +77,7 @@ __all__ = [
     "LeaseTerms",
     "Lender",
     "LetterIds",
+    "OutboxJobOptions",
     "Pause",
     "QueueClients",
     "Reason",

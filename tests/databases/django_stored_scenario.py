@@ -23,6 +23,7 @@ from corgi.contrib.django.outbox.search_path import unpooled
 from corgi.contrib.jobs import process_client
 from corgi.contrib.jobs.workers import TIMEOUTS
 from corgi.contrib.stored_outbox import relay
+from corgi.testing.plugin import RunningBroker
 from waiting import PATIENCE_S, eventually_sync
 
 PREFIX = os.environ["OUTBOX_PREFIX"]
@@ -140,6 +141,20 @@ def check_submitted_jobs():
         assert [mq.job(one).status().state for one in (committed, rolled_back)] == ["ready", "unknown"]
 
 
+def check_function():
+    """A test of an app drains its outbox."""
+    app = corgi.App(PREFIX, outbox=tasks.task_backends["quiet"].stored_outbox)
+
+    @app.job()
+    def double(number: int) -> int:
+        return 2 * number
+
+    with transaction.atomic():
+        job_id = double.sync.submit_in(connection, 21)
+    RunningBroker(os.environ["CORGI_CLUSTER"]).run_until_idle_sync(app)
+    assert double.sync.job(job_id).result(PATIENCE_S) == 42
+
+
 def check():
     call_command("migrate", verbosity=0)
     call_command("makemigrations", "corgi_stored_outbox", check=True, verbosity=0)
@@ -178,4 +193,6 @@ def check():
         check_pool_credentials()
     check_submitted_jobs()
     check_other_database()
+    process_client.close_clients()
+    check_function()
     connection.close()

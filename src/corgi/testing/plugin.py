@@ -46,11 +46,28 @@ class RunningBroker:
         return connect(self.servers, **options)
 
     async def run_until_idle(self, app: App, *, only: Iterable[str] | None = None) -> RunStatistics:
-        """Run an app's jobs, and those that they submit, until none is left. A failed job is retried at once."""
-        from corgi.client.app.runner import AppRun
+        """Run an app's jobs, and those that they submit, until none is left. A failed job is retried at once.
 
-        run = AppRun(await app.client(), app._selected(only), app._hooks, app._concurrency, None, skips_waits=True)
-        return await run.run(until_idle=True)
+        This includes the committed rows of the app's outbox, whose own relay should be off.
+        """
+        from corgi.client.app.runner import AppRun
+        from corgi.client.consume.handlers.runner import RunStatistics
+
+        mq, functions = await app.client(), app._selected(only)
+
+        async def run() -> RunStatistics:
+            return await AppRun(mq, functions, app._hooks, app._concurrency, None, skips_waits=True).run(
+                until_idle=True
+            )
+
+        total = await run()  # this also creates the topics, for which the rows wait
+        while app.outbox is not None:
+            await app.outbox._drain(self.servers)
+            latest = await run()
+            if not (latest.handled or latest.failed):
+                break
+            total = RunStatistics(*map(sum, zip(total, latest, strict=True)))
+        return total
 
     def run_until_idle_sync(self, app: App, *, only: Iterable[str] | None = None) -> RunStatistics:
         """Like ``run_until_idle``, for a synchronous test."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import assert_type
 
 import corgi
+from corgi.contrib.sqlalchemy import AsyncStoredOutbox, StoredOutbox
 
 app = corgi.App("shop")
 
@@ -53,6 +54,10 @@ async def asynchronous_hook(job: corgi.Context) -> AsyncIterator[None]:
     yield
 
 
+def with_outboxes(blocking: StoredOutbox, asynchronous: AsyncStoredOutbox) -> None:
+    corgi.App("shop", outbox=blocking).outbox = asynchronous
+
+
 async def calls(order: Order) -> None:
     assert_type(await (await bill.submit(order, key="a")).result(), float)
     assert_type(await ship.request(order), str)
@@ -64,6 +69,10 @@ async def calls(order: Order) -> None:
     assert_type(resize("cat"), bytes)
     assert_type(render([1]), int)
     await sweep.submit()
+    assert_type(await bill.submit_in(object(), order, key="a"), str)
+    assert_type(resize.sync.submit_in(object(), "cat"), str)
+    await bill.submit_in(object(), "order")  # type: ignore[arg-type]
+    resize.sync.submit_in(object(), 7)  # type: ignore[arg-type]
     await bill.submit("order")  # type: ignore[arg-type]
     await bill.submit()  # type: ignore[call-arg]
     await bill.submit(order, kee="a")  # type: ignore[call-arg]

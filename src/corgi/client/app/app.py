@@ -21,6 +21,7 @@ from corgi.client.app.context import Context
 from corgi.client.app.declarations import Cron, Declaration
 from corgi.client.app.function import A, AsyncFunction, Execution, Function, PlainFunction, R
 from corgi.client.app.link import Link
+from corgi.client.app.outbox import Outbox
 from corgi.client.app.runner import AppRun, Functions, Hooks
 from corgi.client.app.signature import Signature
 from corgi.client.arguments import Duration, between, seconds
@@ -58,12 +59,16 @@ class App:
         connection: What `corgi.connect(...)` returns. By default, the cluster that the environment selects, or under
             `corgi worker` that of the command.
         concurrency: How many jobs run at once in each worker process, of all functions together.
+        outbox: A stored outbox of SQLAlchemy or Django, for `Function.submit_in`. You can also assign `app.outbox`.
 
     Raises:
         CorgiError: `invalid-argument`.
     """
 
-    def __init__(self, name: str, *, connection: Connecting | None = None, concurrency: int = 64) -> None:
+    def __init__(
+        self, name: str, *, connection: Connecting | None = None, concurrency: int = 64, outbox: Outbox | None = None
+    ) -> None:
+        self.outbox = outbox
         self.name = _checked_name(name, "an app")
         if connection is not None and type(connection) is not Connecting:
             text = f"connection must be the result of corgi.connect(...), not a {type(connection).__name__}"

@@ -11,6 +11,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Un
 from corgi.base.errors import CorgiError
 from corgi.client.app.declarations import Declaration, missing_topic, resolve
 from corgi.client.app.link import Link
+from corgi.client.app.outbox import Outbox, checked_outbox
 from corgi.client.app.signature import Signature
 from corgi.client.arguments import Duration, as_bytes, seconds
 from corgi.client.blocking import limits
@@ -23,6 +24,7 @@ from corgi.client.publish.publishing import Item, Key, check_items, pair_of
 from corgi.client.results.batches import BatchOptions, JobBatch
 from corgi.client.results.ids import JobAddress, parse_id
 from corgi.client.results.job import JobStatus, SubmittedJob
+from corgi.client.results.outbox_jobs import OutboxJobOptions
 from corgi.client.results.submitting import RequestOptions, SubmitOptions
 
 A = TypeVarTuple("A")  # the type of the argument, if there is one
@@ -34,6 +36,8 @@ LEFT_S_MIN = 0.001  # of a timeout that connecting has used up
 
 class Owner(Protocol):
     """The app, as its functions need it."""
+
+    outbox: Outbox | None
 
     def _link(self) -> Link: ...
 
@@ -87,6 +91,23 @@ class Function(Generic[*A, R]):
             return mq._submitter.submit(self.topic, value, decode, options)
 
         return await self._send(submit, options.get("timeout"))
+
+    async def submit_in(self, transaction: Any, /, *argument: *A, **options: Unpack[OutboxJobOptions]) -> str:
+        """Insert a job into the app's outbox, and return its ID for `job`. This needs no cluster.
+
+        The job is submitted if and when the transaction commits, and a worker has created the function's topic.
+
+        Args:
+            transaction: A session or connection of SQLAlchemy or, for `sync.submit_in`, also `django.db.connection`.
+            *argument: The function's argument.
+            **options: `key`, `headers`, `partition` and `expires`, as for `Corgi.submit`.
+
+        Raises:
+            CorgiError: `codec` as for `submit`, or `invalid-argument` unless the app has an `AsyncStoredOutbox`.
+        """
+        outbox, value = checked_outbox(self._app.outbox, is_async=True), self._signature.encode(argument)
+        with self._app._sending(self.topic):
+            return cast("str", await outbox.submit(transaction, self.topic, value, **options))
 
     async def request(self, *argument: *A, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
         """Submit a job and return its result, like `Corgi.request`. The job is cancelled if this call fails."""
@@ -185,6 +206,13 @@ class BlockingFunction(Generic[*A, R]):
         """Like `Function.submit`."""
         thread, limit = self._function._app._link().thread(), limits.one_publish(options.get("timeout"))
         return BlockingJob(thread, thread.call(lambda: self._function.submit(*argument, **options), limit))
+
+    def submit_in(self, transaction: Any, /, *argument: *A, **options: Unpack[OutboxJobOptions]) -> str:
+        """Like `Function.submit_in`, with a synchronous outbox."""
+        function = self._function
+        outbox, value = checked_outbox(function._app.outbox, is_async=False), function._signature.encode(argument)
+        with function._app._sending(function.topic):
+            return cast("str", outbox.submit(transaction, function.topic, value, **options))
 
     def request(self, *argument: *A, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
         """Like `Function.request`."""

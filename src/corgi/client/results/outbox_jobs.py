@@ -1,4 +1,4 @@
-"""The requests with which the relay of a stored outbox makes its jobs findable by their tokens (ADR 91)."""
+"""Jobs from a stored outbox: their options, and the requests that let callers find them by their tokens (ADR 91)."""
 
 from __future__ import annotations
 
@@ -7,12 +7,20 @@ from collections.abc import Sequence
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.client.core.routing import TopicRoute
+from corgi.client.publish.job_options import Expiry
 from corgi.client.results.api import SubmitApi
+from corgi.client.results.submitting import RequestOptions
 from corgi.client.results.watch import has_outbox_jobs
 from corgi.client.transport.requests import ask_for
 from corgi.wire.outcome_messages import RecordJobs, RecordJobsReply
 
 RECORD_S = 300.0  # after a relay's crash, the leader searches all messages that have arrived since
+
+
+class OutboxJobOptions(RequestOptions, total=False):
+    """The options of a job that is submitted through an outbox; see ``Corgi.publish``."""
+
+    expires: Expiry | None
 
 
 async def check_outbox_jobs(mq: SubmitApi, route: TopicRoute) -> None:

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
 import sqlalchemy as sa
 
 from corgi import CorgiError
+from corgi._internal import OutboxJobOptions
 from corgi.contrib.jobs import Connection, ProcessClient
 from corgi.contrib.sqlalchemy.connections import flushed_async_connection, flushed_connection
 from corgi.contrib.sqlalchemy.outbox import OutboxOptions, check_transaction
 from corgi.contrib.sqlalchemy.stored_table import StoredTable
-from corgi.contrib.stored_outbox.relay import Relay
-from corgi.contrib.stored_outbox.rows import OutboxJobOptions, OutboxStatus, columns_for, job_columns_for
+from corgi.contrib.stored_outbox.relay import Relay, drain
+from corgi.contrib.stored_outbox.rows import OutboxStatus, columns_for, job_columns_for
 from corgi.contrib.stored_outbox.statements import Statements
-from corgi.contrib.stored_outbox.threaded import ThreadedRelay
+from corgi.contrib.stored_outbox.threaded import ThreadedRelay, transact_in_thread
 
 if TYPE_CHECKING:  # SQLAlchemy's asyncio module needs greenlet, which is optional
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
@@ -142,6 +144,9 @@ class StoredOutbox:
         if relay := self._relay:
             relay.expect()
 
+    async def _drain(self, servers: str) -> None:
+        await drain(servers, partial(transact_in_thread, self._begin), self._table.producer)
+
     @contextmanager
     def _begin(self) -> Iterator[Statements]:
         with self._engine.connect() as connection, self._table.begin(connection) as statements:
@@ -236,6 +241,9 @@ class AsyncStoredOutbox:
         await connection.run_sync(self._table.add, columns)
         if self._relay is not None:
             self._relay.expected.set()
+
+    async def _drain(self, servers: str) -> None:
+        await drain(servers, self._transact, self._table.producer)
 
     async def _transact(self, work: Callable[[Statements], T]) -> T:
         def run(connection: sa.Connection) -> T:

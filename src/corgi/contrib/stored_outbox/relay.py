@@ -230,6 +230,16 @@ class Relay:
             logger.warning("the outbox %r will try again: %s", self._producer, error)
 
 
+async def drain(servers: str, transact: Transact, producer: str, ensure_topic: EnsureTopic | None = None) -> None:
+    """Run a relay until the committed rows are sent or blocked."""
+    if (await transact(Statements.status)).unsent:
+        relay = Relay(Connection(servers, {}), transact, producer, ensure_topic)
+        try:
+            await relay.flush()
+        finally:
+            await relay.close()
+
+
 async def _back_off(pause_s: float) -> float:
     """Sleep, and return the next pause."""
     await asyncio.sleep(pause_s * random.uniform(0.5, 1))

@@ -17,14 +17,14 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from secrets import randbits, token_hex
-from typing import Any, Final, NamedTuple, TypedDict, Unpack
+from typing import Any, Final, NamedTuple, Unpack
 
 import msgspec
 
 from corgi import CorgiError
 from corgi._internal import (
-    Expiry,
     Headers,
+    OutboxJobOptions,
     TopicRoute,
     as_bytes,
     between,
@@ -42,16 +42,6 @@ TABLE: Final = "corgi_stored_outbox"
 IDENTITY_ID = -1  # the row whose origin is the random part of the table's identity
 MESSAGE_BYTES_MAX = 8_000_000  # key, value and headers; it fits a prepared batch
 _decode_headers = msgspec.msgpack.Decoder(list[Header]).decode
-
-
-class OutboxJobOptions(TypedDict, total=False):
-    """Keyword arguments of a stored outbox's ``submit``, which mean the same as for ``Corgi.submit``."""
-
-    key: bytes | str | None
-    headers: Headers | None
-    partition: int | None
-    priority: int | None
-    expires: Expiry | None
 
 
 @dataclass(frozen=True)

@@ -99,6 +99,16 @@ class ThreadedRelay:
                     self._client.post(result.set_result, value)
 
 
+async def transact_in_thread(begin: Begin, work: Callable[[Statements], T]) -> T:
+    """Run a transaction of a synchronous database in any thread of the event loop's pool."""
+
+    def run() -> T:
+        with begin() as statements:
+            return work(statements)
+
+    return await asyncio.to_thread(run)
+
+
 def wait_for_signal() -> None:
     """Block the main thread of a relay's process until SIGTERM or Ctrl-C."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -17,16 +17,17 @@ from django.apps import apps
 from django.db import connections, transaction
 
 from corgi import Corgi, CorgiError
-from corgi._internal import feature_level, prepared_messages_of
+from corgi._internal import OutboxJobOptions, feature_level, prepared_messages_of
 from corgi.base import levels
 from corgi.contrib.django.outbox.delays import DUE_AT
 from corgi.contrib.django.outbox.search_path import check_relayed, oid_of, unpooled
 from corgi.contrib.jobs import ProcessClient, ResultStore, ensure_task_queue
 from corgi.contrib.jobs.results import EXPIRES_AT
 from corgi.contrib.jobs.topics import creating
-from corgi.contrib.stored_outbox.rows import TABLE, OutboxJobOptions, OutboxStatus, Row, job_columns_for, job_tokens
+from corgi.contrib.stored_outbox.relay import drain
+from corgi.contrib.stored_outbox.rows import TABLE, OutboxStatus, Row, job_columns_for, job_tokens
 from corgi.contrib.stored_outbox.statements import Result, Statements
-from corgi.contrib.stored_outbox.threaded import ThreadedRelay
+from corgi.contrib.stored_outbox.threaded import ThreadedRelay, transact_in_thread
 
 STORED_APP = "corgi.contrib.django.stored_outbox"
 
@@ -88,6 +89,14 @@ class StoredOutbox:
     def status(self) -> OutboxStatus:
         """Read the backlog, with the calling thread's connection."""
         return self._statements().status()
+
+    async def _drain(self, servers: str) -> None:
+        @contextmanager
+        def begin() -> Iterator[Statements]:
+            with closing(connections[self._alias]), self._begin() as statements:
+                yield statements
+
+        await drain(servers, partial(transact_in_thread, begin), self.producer, self._ensure_topic)
 
     def _statements(self) -> Statements:
         connection = connections[self._alias]

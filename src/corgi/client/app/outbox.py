@@ -1,0 +1,31 @@
+"""An app's stored outbox, through which its functions are submitted in database transactions."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any, Protocol, Unpack, runtime_checkable
+
+from corgi.base.errors import CorgiError
+from corgi.client.results.outbox_jobs import OutboxJobOptions
+
+
+@runtime_checkable
+class Outbox(Protocol):
+    """A stored outbox of SQLAlchemy or Django."""
+
+    def submit(self, transaction: Any, topic: str, value: bytes, /, **options: Unpack[OutboxJobOptions]) -> Any:
+        """Insert a job, and return its ID or a coroutine that does."""
+
+    async def _drain(self, servers: str) -> None:
+        """Send the committed rows to a test's cluster."""
+
+
+def checked_outbox(outbox: object, *, is_async: bool) -> Outbox:
+    """Return an app's outbox if it suits the call. Raises "invalid-argument"."""
+    if not isinstance(outbox, Outbox):
+        hint = "create the app with corgi.App(name, outbox=...)"
+        raise CorgiError("invalid-argument", f"submit_in needs a stored outbox, not {outbox!r:.100}", hint=hint)
+    if inspect.iscoroutinefunction(outbox.submit) != is_async:
+        hint = "call function.sync.submit_in(...)" if is_async else "call await function.submit_in(...)"
+        raise CorgiError("invalid-argument", f"this call does not suit a {type(outbox).__name__}", hint=hint)
+    return outbox
