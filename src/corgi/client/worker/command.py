@@ -116,7 +116,7 @@ def check_path(path: str) -> None:
     """Raise "invalid-argument" unless this names an object in a module."""
     module, _, name = path.partition(":")
     if module.endswith(".py") or not all(map(str.isidentifier, [*module.split("."), *name.split(".")])):
-        hint = "for app or serve in shop/workers.py, write shop.workers:app or shop.workers:serve"
+        hint = "for the app or function serve in shop/workers.py, write shop.workers:serve"
         raise CorgiError("invalid-argument", f"{path!r} is not MODULE:FUNCTION", hint=hint)
 
 
