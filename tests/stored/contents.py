@@ -27,6 +27,7 @@ NAMED_PARTITIONS = 9  # more than the Paxos groups
 FUTURE = datetime(2200, 1, 1, tzinfo=UTC)
 PASSWORD = "stored-password"
 GROUP = "workers"
+OUTBOX_TOKEN = "0123456789abcdef01234567"
 ISSUER = "https://login.invalid"  # never contacted, because the keys are in a file
 PATIENT = dict.fromkeys(("connect_timeout", "request_timeout", "publish_timeout"), PATIENCE_S)
 
@@ -814,7 +815,18 @@ async def _check_resets(mq, group):
         assert (await mq.run(lambda _: None, topic, group=group, until_idle=True)).handled == 2
 
 
+async def _write_outbox_job(mq, topic):
+    """Store a job and record its offset, as the relay of an outbox does."""
+    from corgi._internal import prepared_messages_of, record_outbox_jobs
+    from corgi.client.results.submitting import with_token
+
+    await mq.topics.create(topic, kind="jobs", results="3600d", partitions=2)
+    await mq.publish(topic, b"job", headers=with_token([], OUTBOX_TOKEN.encode()), partition=1)
+    await record_outbox_jobs(mq, await prepared_messages_of(mq).route(topic), 1, [OUTBOX_TOKEN.encode()])
+
+
 async def write_level_9(mq, prefix):
+    await _write_outbox_job(mq, f"{prefix}-outbox")
     await _write_resets(mq, f"{prefix}-reset")
     await _write_protected_group(mq, f"{prefix}-protected")
     await _write_group_with_member(mq, f"{prefix}-left")
@@ -824,6 +836,7 @@ async def write_level_9(mq, prefix):
 
 
 async def check_level_9(mq, prefix):
+    assert (await mq.job(f"{prefix}-outbox~{OUTBOX_TOKEN}").status()).state == "ready"
     await _check_resets(mq, f"{prefix}-reset")
     await _check_protected_group(mq, f"{prefix}-protected")
     await _check_group_with_member(mq, f"{prefix}-left")

@@ -153,6 +153,7 @@ class Timers:
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
+        self._find: Callable[[Shell, str], Awaitable[tuple[str, int]]] = _as_given  # ``SubmitApi`` replaces it
         self._lanes = Lanes()
         self._last_due_ms: dict[tuple[TopicId, int, int], int] = {}  # by topic, partition and delay
 
@@ -224,11 +225,7 @@ class Timers:
         if topic is not None:
             await self._cancel_named(topic_name(topic), short_id(id, "timer_id", TIMER_NAME_BYTES_MAX))
             return
-        await cancel_timer(self._shell, *await self._find(id))
-
-    async def _find(self, id_: str) -> tuple[str, int]:
-        """Return the ID of the timer that an ID names, and its offset in `__delay` or -1."""
-        return id_, -1
+        await cancel_timer(self._shell, *await self._find(self._shell, id))
 
     async def _cancel_named(self, topic: str, name: bytes) -> None:
         """Try each Paxos group of the topic, because the message's key may have chosen any partition."""
@@ -254,7 +251,7 @@ class Timers:
                 "outcome-unknown" if a reply was lost and the leader has no record that this call published it.
         """
         if topic is None:
-            timer, offset = await self._find(id)
+            timer, offset = await self._find(self._shell, id)
             topic, partition, id_ = timer_parts(timer)
             await fire_timer(self._shell, await _route_with(self._shell, topic, partition), partition, id_, offset)
             return
@@ -349,6 +346,11 @@ class Timers:
                     self._last_due_ms.clear()
                 self._last_due_ms[same_delay] = reply.due_ms
             return reply.due_ms
+
+
+async def _as_given(_: Shell, id_: str) -> tuple[str, int]:
+    """Return the ID of the timer that an ID names, and its offset in `__delay` or -1."""
+    return id_, -1
 
 
 async def cancel_timer(shell: Shell, id_: str, offset: int = -1) -> None:

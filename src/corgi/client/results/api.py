@@ -9,7 +9,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Item, Publisher, Value
-from corgi.client.publish.timers import Timers, timer_id
+from corgi.client.publish.timers import timer_id
 from corgi.client.results.batches import BatchOptions, BatchSubmitter, JobBatch
 from corgi.client.results.ids import is_submitted, parse_id
 from corgi.client.results.job import SubmittedJob, current_query, known_address
@@ -22,7 +22,7 @@ class SubmitApi(Publisher):
 
     def __init__(self, shell: Shell) -> None:
         super().__init__(shell)
-        self.timers = _JobTimers(shell)
+        self.timers._find = _timer_of
         self._submitter = Submitter(shell, self)
         self._batches = BatchSubmitter(self._submitter.watch)
 
@@ -114,14 +114,12 @@ class SubmitApi(Publisher):
         return self._batches.resume(id, bytes)
 
 
-class _JobTimers(Timers):
-    """Timers that also accept the ID of a submitted job."""
-
-    async def _find(self, id_: str) -> tuple[str, int]:
-        if not is_submitted(id_):
-            return id_, -1
-        address = await known_address(self._shell, parse_id(id_))
-        query = await current_query(self._shell, address)
-        if query is None or query.offset >= 0:
-            raise CorgiError("timer-over", f"the job {id_} is not delayed", hint=f"see: corgi job status {id_}")
-        return timer_id(address.topic, address.partition, query.timer), query.timer_offset
+async def _timer_of(shell: Shell, id_: str) -> tuple[str, int]:
+    """Implement ``Timers._find`` for the IDs of submitted jobs too."""
+    if not is_submitted(id_):
+        return id_, -1
+    address = await known_address(shell, parse_id(id_))
+    query = await current_query(shell, address)
+    if query is None or query.offset >= 0:
+        raise CorgiError("timer-over", f"the job {id_} is not delayed", hint=f"see: corgi job status {id_}")
+    return timer_id(address.topic, address.partition, query.timer), query.timer_offset

@@ -71,7 +71,7 @@ class CorgiForwarders:
         A trace contains only recorded events. If older history was deleted, it has an `unknown` event.
 
         Args:
-            topic: The topic of the messages.
+            topic: The topic of the messages, or the ID of a submitted job, whose message may have been deleted.
             at: The partition and offset of one message. The search arguments are ignored.
             key: Only messages with this key.
             header: A header name, and text that its value must contain.
@@ -88,7 +88,7 @@ class CorgiForwarders:
 
         Raises:
             CorgiError: `unknown-topic`; `offset-out-of-range` if there is no message at `at`; `unsupported-version` if
-                the partition's leader runs a release before 0.3.0.
+                the partition's leader runs a release before 0.3.0; `unknown-job`.
         """
         return self._thread.call(
             lambda: self._mq.trace(

@@ -57,5 +57,9 @@ class SubmittedJob(Generic[R]):
         return self._thread.iterate(self._job.follow(timeout), 1, limits.whole_call(timeout))
 
     def cancel(self) -> bool:
-        """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended."""
+        """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended.
+
+        Raises:
+            CorgiError: `unknown-job` while its state is "unknown". The job is not cancelled, and may still run.
+        """
         return self._thread.call(self._job.cancel)

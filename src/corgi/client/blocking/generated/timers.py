@@ -17,7 +17,7 @@ class TimersForwarders:
         """Cancel a delayed message. The call may be repeated for a minute, unless the message has a `timer_id`.
 
         Args:
-            id: The `id` of the message's timer or, with `topic`, the `timer_id` that it was published with.
+            id: The `id` of a timer or of a submitted job or, with `topic`, the `timer_id` that it was published with.
                 That cancels every pending message with the name, whatever its key.
             topic: The topic of a message that was published with a `timer_id`.
 

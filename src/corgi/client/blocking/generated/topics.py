@@ -38,8 +38,8 @@ class Topics:
 
         Args:
             name: The topic's name.
-            kind: The topic's purpose, which selects its settings: `"events"`, `"jobs"`, `"inboxes"`, `"table"` or
-                `"stream"`. A setting that you also pass takes precedence.
+            kind: The topic's purpose, which selects its settings: `"events"`, `"jobs"`, `"tasks"`, `"inboxes"`,
+                `"table"` or `"stream"`. A setting that you also pass takes precedence.
             partitions: The number of partitions.
             colocate_with: A topic with the same partition count. Partitions with the same number then share a Paxos
                 group.
