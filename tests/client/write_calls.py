@@ -369,6 +369,9 @@ WRITES = {
 FORMS = {
     "Corgi.publish": "Timers.start Topic.publish_nowait Topic.publish_many",
     "Corgi.submit": "JobTopic.submit JobTopic.request JobTopic.submit_batch",
+    "Corgi.request": " ".join(
+        f"{kind}Function.{call}" for kind in ("", "Async", "Plain") for call in ("submit", "request", "submit_batch")
+    ),
     "Received.ack": "Received.retry Received.postpone Received.release",
     "SubmittedJob.cancel": "JobBatch.cancel",
     "Nodes.invite": "Nodes.join",
@@ -376,6 +379,7 @@ FORMS = {
 
 # The public methods that store nothing, or whose writes the client repeats without reporting an error.
 NOT_WRITES = """
+App.client App.run Function.submit_in AsyncFunction.submit_in PlainFunction.submit_in
 Corgi.answer Corgi.batch Corgi.close Corgi.dead_letters Corgi.events Corgi.flush Corgi.get Corgi.health Corgi.history
 Corgi.job Corgi.lateness Corgi.mirrors Corgi.open_group_subscription Corgi.open_queue Corgi.open_receiver
 Corgi.open_subscription Corgi.queue Corgi.ready Corgi.receiver Corgi.replay Corgi.replay_batches Corgi.run

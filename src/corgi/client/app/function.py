@@ -255,14 +255,16 @@ class _Deadline:
 
     async def before(self, preparation: Awaitable[T]) -> T:
         """Wait for something that precedes the call, and stores no job."""
-        if self._at is None:
-            return await preparation
         try:
+            if self._at is None:
+                return await preparation
             async with asyncio.timeout_at(self._at):
                 return await preparation
         except TimeoutError:
             text = f"the cluster did not answer within the timeout of {self._timeout}"
             raise CorgiError("timeout", text, hint="see: corgi status", in_doubt=False) from None
+        except CorgiError as error:
+            raise CorgiError(error.code, error.message, hint=error.hint, in_doubt=False) from error.__cause__
 
 
 class _ResumedJob(SubmittedJob[R]):
