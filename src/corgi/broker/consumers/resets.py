@@ -109,7 +109,7 @@ class GroupResets:
                     await self._decide(term, reset)
                     await self._complete(term, reset)
 
-    def _resume_all(self, term: Term, _: Records) -> None:
+    def _resume_all(self, term: Term, _records: Records) -> None:
         for reset in self._open_resets(self._host.groups[term.group]):
             _ = self._start(term, reset.group, self._resume(term, reset))
 
