@@ -72,7 +72,7 @@ def headline(run: Run) -> list[str]:
     machine = run["machine"]
     notes = [_ranking(rows), *_incomplete_notes(run)]
     return [
-        f"{_label(run)}, with all nodes and the client on {machine['cores']} cores ({machine['processor']}):",
+        f"{_label(run)}, with all nodes and the client on {machine['cores']} cores and Python {machine['python']}:",
         aligned([["", CORGI, KAFKA, "Corgi's client"], *cells]),
         "\n".join(filter(None, notes)),
     ]

@@ -44,9 +44,7 @@ FIGURES = (
     Figure("replay_cached_cpu", "Broker CPU per replayed message, page cache", "µs"),
     Figure("replay_disk_cpu", "Broker CPU per replayed message, disk", "µs"),
     Figure("jobs", "Job rate without keys", "jobs/s", higher=True, sdk=True, headline="job rate"),
-    Figure(
-        "keyed_jobs", "Job rate, Corgi with 10,000 ordered keys", "jobs/s", higher=True, sdk=True, headline="job rate"
-    ),
+    Figure("keyed_jobs", "Job rate, Corgi with 10,000 ordered keys", "jobs/s", higher=True, sdk=True),
     Figure("batch_jobs", "Job rate, Corgi with a batch handler", "jobs/s", higher=True, sdk=True),
     Figure("job_cpu", "Broker CPU per job", "µs", sdk=True),
     Figure("keyed_job_cpu", "Broker CPU per job, Corgi with 10,000 ordered keys", "µs", sdk=True),

@@ -54,7 +54,7 @@ def page(run: Run) -> list[str]:
         if server in servers
     ]
     return [
-        f"{_label(run)} and Python {run['machine']['python']}:",
+        f"{_label(run)}:",
         aligned([["Client", "Server", *TITLES.values()], *figures]),
         RATIOS,
         aligned([["Client", "Server", *TITLES.values()], *ratios]),
@@ -63,8 +63,9 @@ def page(run: Run) -> list[str]:
 
 def _label(run: Run) -> str:
     versions, day, cores = run["versions"], run["began"][:10], run["machine"]["cores"]
+    python = run["machine"]["python"]
     sides = f"Corgi {versions[CORGI]} against Redis {versions[REDIS]}"
-    return f"{sides}, in one run on {day}, with the server and the clients on {cores} cores"
+    return f"{sides}, in one run on {day}, with the server and the clients on {cores} cores and Python {python}"
 
 
 def _on_corgi(run: Run) -> list[str]:

@@ -57,10 +57,17 @@ def test_every_page_is_in_the_navigation() -> None:
 
 
 def test_the_table_of_pages_lists_every_page() -> None:
-    page = ROOT / "README.md"
+    page = DOCS / "index.md"
     rows = "\n".join(line for line in prose(page).splitlines() if line.startswith("| "))
     listed = {page.parent / path for path in re.findall(r"\]\(([\w/-]+\.md)\)", rows)}
     assert not {*MANUAL[1:], DOCS / "adr/README.md"} - listed - {DOCS / "index.md"}
+
+
+def test_the_readme_is_short() -> None:
+    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    limits = text.partition("\n## Limits\n")[2].partition("\n## ")[0]
+    assert len(text.split()) <= 1000
+    assert 1 <= limits.count("\n- ") <= 6
 
 
 def test_the_upgrade_guide_has_every_feature_level() -> None:
