@@ -153,11 +153,11 @@ def start(tmp_path, servers, name):
 def test_program_of_the_guide_replaces_a_killed_process(start, client, tmp_path):
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop" / "workers.py").write_text(re.search(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1])
-    client.topics.create("resize", kind="jobs", results="1h")
-    client.topics.create("orders")
     worker = start("shop.workers:serve", "--log-jobs")
     os.kill(worker.wait_for("connected")["pid"], signal.SIGKILL)
     assert worker.wait_for("process-ended")["signal"] == signal.SIGKILL
+    client.topics.create("resize", kind="tasks")
+    client.topics.create("orders")
     assert client.submit("resize", b"image").result(timeout=PATIENCE_S) == b"5 bytes"
     assert worker.wait_for("job-ended")["outcome"] == "done"
     eventually_sync(lambda: worker.probe("/readyz")[0] == 200, worker.log)
