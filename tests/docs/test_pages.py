@@ -72,10 +72,10 @@ def test_the_readme_is_short() -> None:
 
 def test_the_upgrade_guide_has_every_feature_level() -> None:
     guide = read("guides/operations/upgrading.md")
-    rows = re.findall(r"^\| (\d+) \| ([\d.]+) \| \d+ \| (\d+)", guide, re.MULTILINE)
-    assert {int(level): int(version) for level, _, version in rows} == PEER_VERSIONS
-    origins = guide.partition("| Oldest release")[2].partition("\n\n")[0]
-    assert not [release for _, release, _ in rows[1:] if release not in origins]
+    rows = re.findall(r"^\| (\d+) \| ([\d.]+) \| \d+ \| (\d+).*? \| (.*?) ?\|$", guide, re.MULTILINE)
+    assert {int(level): int(version) for level, _, version, _ in rows} == PEER_VERSIONS
+    documented = re.findall(r"^## Level (\d+)$", read("reference/feature-levels.md"), re.MULTILINE)
+    assert not {level for level, _, _, enables in rows if enables} - set(documented)
 
 
 @pytest.mark.parametrize(
