@@ -2,20 +2,19 @@
 
 import sqlalchemy as sa
 
-import corgi
-from corgi.contrib.sqlalchemy import Outbox, outbox_table
+from corgi.contrib.sqlalchemy import StoredOutbox, stored_outbox_table
 
 metadata = sa.MetaData()
 customers = sa.Table("customers", metadata, sa.Column("name", sa.Text, primary_key=True))
-unsent = outbox_table(metadata)
+unsent = stored_outbox_table(metadata)
 
 
-def open_outbox(mq: corgi.sync.Corgi, engine: sa.Engine) -> Outbox:
+def open_outbox(engine: sa.Engine, servers: str | None = None) -> StoredOutbox:
     metadata.create_all(engine)
-    return Outbox(mq, engine, unsent, producer="accounts")
+    return StoredOutbox(engine, unsent, producer="accounts", servers=servers)
 
 
-def sign_up(engine: sa.Engine, outbox: Outbox, name: str) -> None:
+def sign_up(engine: sa.Engine, outbox: StoredOutbox, name: str) -> None:
     with engine.begin() as connection:
         outbox.publish(connection, "shop.inbox", f"welcome, {name}", key=name)
         connection.execute(sa.insert(customers).values(name=name))

@@ -39,21 +39,21 @@ class Shop:
     async def create_topics(self) -> None:
         topics = self.mq.topics
         await topics.create("shop.orders", kind="events", partitions=4, exist_ok=True)
-        await topics.create("shop.invoices", kind="jobs", results="1d", exist_ok=True)
-        await topics.create("shop.prices", kind="jobs", results="1m", exist_ok=True)
-        await topics.create("shop.exports", kind="jobs", exist_ok=True)
+        await topics.create("shop.invoices", kind="tasks", exist_ok=True)
+        await topics.create("shop.prices", kind="tasks", results="1m", exist_ok=True)
+        await topics.create("shop.exports", kind="tasks", exist_ok=True)
         await topics.create("shop.inbox", kind="inboxes", partitions=4, exist_ok=True)
         await self.mq.groups.set_filter("mail", "shop.orders", {"type": ["order.paid", "order.cancelled"]})
 
     async def work(self, **options) -> None:
-        """Run all services. The options are those of `mq.run`, such as `stop`."""
+        options |= corgi.RETRY_FOR_A_DAY  # beside other options of `mq.run`, such as `stop`
         await asyncio.gather(
             self.orders.run(self.checkout, group="checkout", semantics="exactly_once", **options),
             self.orders.run(self.warehouse, group="warehouse", **options),
             self.orders.run(self.mail, group="mail", **options),
             self.invoices.run(self.render, group="workers", concurrency=8, **options),
             self.prices.run(self.quote, group="workers", **options),
-            self.mq.run(self.export, "shop.exports", group="accounting", **options),
+            self.mq.run(self.export, "shop.exports", group="workers", results=True, **options),
         )
 
     # An order and its three services
@@ -114,7 +114,10 @@ class Shop:
     async def render(self, message: corgi.Delivered[Order]) -> str:
         order = message.value
         message.progress("looking up the price")
-        cents = await self.price_of(order.item)
+        try:
+            cents = await self.price_of(order.item)
+        except corgi.JobFailed as failure:
+            raise corgi.FinalError(str(failure)) from failure  # no retry can help
         return f"invoice for {order.id}: {order.item}, {cents} cents"
 
     async def start_invoice(self, order: Order) -> str:

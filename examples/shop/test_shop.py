@@ -77,7 +77,7 @@ async def test_urgent_invoice_comes_first(shop):
 
 async def test_only_a_committed_sign_up_is_welcomed(shop, corgi_embedded, tmp_path):
     engine = sa.create_engine(f"sqlite:///{tmp_path / 'shop.sqlite'}")
-    with corgi_embedded.connect_sync() as mq, open_outbox(mq, engine) as outbox:
+    with open_outbox(engine, corgi_embedded.servers) as outbox:
         sign_up(engine, outbox, "ada")
         with pytest.raises(sa.exc.IntegrityError):
             sign_up(engine, outbox, "ada")
