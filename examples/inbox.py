@@ -26,7 +26,7 @@ async def phone(mq: corgi.Corgi, user: str, count: int) -> None:
 
 async def main(servers: str) -> None:
     async with corgi.connect(servers) as mq:
-        await mq.topics.create("inbox", partitions=8, queues=True, exist_ok=True)  # each key is a queue
+        await mq.topics.create("inbox", kind="inboxes", partitions=8, exist_ok=True)  # each key is a queue
 
         post = "new song out now"
         stored = await mq.publish_many("inbox", [(f"fan-{n}", post) for n in range(FOLLOWERS)])

@@ -25,7 +25,7 @@ class Backend(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", port), Handler)
         self.mq = mq
         self.gateway = gateway
-        mq.topics.create(TOPIC, partitions=8, queues=True, exist_ok=True)
+        mq.topics.create(TOPIC, kind="inboxes", partitions=8, exist_ok=True)
 
 
 class Handler(BaseHTTPRequestHandler):

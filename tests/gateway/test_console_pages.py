@@ -40,7 +40,7 @@ async def test_each_empty_page_says_what_to_do_next(site: Site) -> None:
         "/": "corgi dev --demo",
         "/topics": "corgi topic create",
         "/groups": "--group NAME",
-        "/queues": "--queues",
+        "/queues": "--kind inboxes",
         "/dead-letters": "corgi dev --demo",
         "/mirrors": "corgi mirror run",
         "/cluster": "corgi node invite",

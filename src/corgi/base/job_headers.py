@@ -81,7 +81,7 @@ def check_job_options(topic: str, settings: ParsedSettings, priority: int | None
     if expires and not settings.queues:
         raise CorgiError("invalid-argument", f"expires needs a topic with queues, and {topic!r} has none")
     if priority and priorities == 1:
-        hint = "create the topic with queues=True and priorities=N"
+        hint = 'create the topic with kind="tasks" or kind="jobs", which have the priorities 0 to 9'
         raise CorgiError("invalid-argument", f"the topic {topic!r} has no priorities", hint=hint)
     if priority and priority >= priorities:
         text = f"the topic {topic!r} has the priorities 0 to {priorities - 1}, not {priority}"

@@ -29,7 +29,7 @@ app = App(
     help="Inspect, purge, pause and limit the queues of a topic.",
     help_epilogue="""Examples:
 
-corgi topic create inbox --partitions 8 --queues
+corgi topic create inbox --kind inboxes --partitions 8
 
 corgi queue list inbox --group app
 

@@ -498,6 +498,6 @@ def _resume(error: int, text: str, led_at: float, call: Callable[[int, str, floa
 def index_of(part: Partition) -> KeyIndex:
     """Return the partition's key index. Raises CorgiError "invalid-argument" if its topic has no queues."""
     if part.index is None:
-        hint = "create the topic with queues=True, or --config queues=true"
+        hint = "create the topic with the kind tasks, jobs, events or inboxes"
         raise CorgiError("invalid-argument", "the topic has no queues", hint=hint)
     return part.index

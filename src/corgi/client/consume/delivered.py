@@ -255,7 +255,7 @@ def not_delivered(message: Message[Any]) -> CorgiError:
 def cannot_postpone() -> CorgiError:
     text = "only a message of a topic with queues can be postponed"
     return CorgiError(
-        "invalid-argument", text, hint="use message.retry(after=...), or create the topic with queues=True"
+        "invalid-argument", text, hint='use message.retry(after=...), or create the topic with kind="events"'
     )
 
 

@@ -236,5 +236,5 @@ def _member_names(group: str, instance: str, mode: str) -> tuple[str, str]:
 def check_queues(config: dict[str, str], topic: str) -> None:
     """Raise "invalid-argument" unless the topic has queues."""
     if not ParsedSettings.of(config).queues:
-        hint = "queues can only be enabled when a topic is created: queues=True"
+        hint = 'queues can only be enabled when a topic is created, with a kind such as "tasks" or "inboxes"'
         raise CorgiError("invalid-argument", f"the topic {topic!r} has no queues", hint=hint)
