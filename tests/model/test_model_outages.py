@@ -10,7 +10,7 @@ from model.jobs.consuming import CutOffWorker, Finish, Poll, StartWorker, TimeOu
 from model.jobs.publishing import Publish, PublishMany
 from model.jobs.run import JobRun
 from model.states import Mismatch
-from model.steps import LONG_S, During, DuringOutage, Fault, Outage
+from model.steps import LONG_S, SHORT_S, During, DuringOutage, Fault, Outage
 from model.streams import steps as streams
 from model.streams.run import StreamRun
 
@@ -126,3 +126,8 @@ def test_retention_stops_at_a_timed_lease(features):
 def test_deleted_job_occupies_its_key(deletion):
     steps = Publish(1, submit=True), StartWorker(2, "results"), deletion, Publish(5), Finish(1), Finish(5)
     JobRun.check(*steps, features=["results"])
+
+
+def test_backoff_begins_after_the_outage_that_holds_up_its_verdict():
+    retry = DuringOutage(Finish(2, "retry", SHORT_S), Outage("lost majority"))
+    assert has_line(JobRun.check(StartWorker(1), Publish(2), retry), "worker 1 starts 2, attempt 2")

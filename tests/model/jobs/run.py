@@ -11,7 +11,7 @@ from model.jobs.observation import observe
 from model.jobs.records import ELSEWHERE, MAIN, OTHER, OUTPUTS, TOPIC
 from model.jobs.rules import JobModel
 from model.runs import Run
-from model.steps import COMMON_STEPS
+from model.steps import COMMON_STEPS, SHORT_S, DuringOutage
 
 LIMIT_CHECK_S = 1.2  # the nodes check the length and the age of queues once a second
 
@@ -82,6 +82,12 @@ class JobRun(Run):
         if kinds == {consuming.StartWorker} and first.key and (first.group, first.key) == (second.group, second.key):
             return False  # the newer reader fences the older one, which the model leaves out
         return super().can_race(first, second)
+
+    def delay_after(self, step):
+        """A backoff begins when its verdict is stored, which an outage puts off until its own end."""
+        if isinstance(step, DuringOutage) and isinstance(step.step, consuming.Finish) and step.step.wait_s == SHORT_S:
+            return SHORT_S
+        return super().delay_after(step)
 
     def report(self, text, event):
         self.report_abandoned_jobs()
