@@ -37,6 +37,7 @@ TESTS = {
     "corgi cluster gateway-keys remove": "test_the_commands_rotate_the_key_of_a_new_cluster",
     "corgi user remove": "test_the_last_administrator_stays_and_can_be_recovered",
     "corgi group delete": "test_a_group_is_listed_described_and_deleted",
+    "outbox.status()": "test_asyncio_application_starts_during_an_outage",
     "The guide's assertion": "test_outbox_check_fails_while_a_message_is_left",
     "corgi mirror promote": "test_promotion_is_refused_until_the_source_is_quiet_and_copied",
     "corgi mirror unfreeze": "test_checked_unfreeze_needs_the_standby_and_its_following_copy",
