@@ -234,7 +234,7 @@ def test_missing_module_is_detected(text: str, count: int) -> None:
 
 
 def test_referenced_modules_exist() -> None:
-    files = [*SOURCE.rglob("*.py"), *(ROOT / "docs").rglob("*.md"), ROOT / "CONTRIBUTING.md"]
+    files = [*SOURCE.rglob("*.py"), *(ROOT / "docs").rglob("*.md"), ROOT / "CONTRIBUTING.md", ROOT / "RELEASING.md"]
     files.remove(ROOT / "docs/guides/operations/kubernetes.md")  # its dotted names are the chart's values
     assert not [line for path in files for line in told(path, complaints_about_names(text_of(path)))]
 

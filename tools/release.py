@@ -1,4 +1,4 @@
-"""Start and finish a release (CONTRIBUTING.md, "Make a release"). It neither commits, tags nor uploads.
+"""Start and finish a release (RELEASING.md). It neither commits, tags nor uploads.
 
 `start VERSION` sets the version everywhere, and opens its section in the changelog. It also closes the released feature
 level, and opens the next one unless VERSION is a patch release.

@@ -1,4 +1,4 @@
-"""Run the checks that a release needs (CONTRIBUTING.md, "Make a release"), and print which have passed on which commit.
+"""Run the checks that a release needs (RELEASING.md), and print which have passed on which commit.
 
 Outcomes are recorded in build/release-checks, with a log of each check. The same command continues after an
 interruption or a failure. The exit code is 0 only if every selected check has passed.

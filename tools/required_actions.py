@@ -1,4 +1,4 @@
-"""The check that a release's required actions keep the compatibility policy (CONTRIBUTING.md, "Required actions").
+"""The check that a release's required actions keep the compatibility policy (RELEASING.md, "Required actions").
 
 Each action declares what it changes. Its wording is never interpreted.
 """

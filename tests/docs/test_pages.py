@@ -109,7 +109,7 @@ def test_every_finding_about_object_storage_is_explained(name: str) -> None:
     assert not [code for code in findings if f"`{code}`" not in read(name)]
 
 
-@pytest.mark.parametrize("name", ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"])
+@pytest.mark.parametrize("name", ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "RELEASING.md", "SECURITY.md"])
 def test_links_from_outside_the_site_lead_to_a_page_and_heading(name: str) -> None:
     links = re.findall(r"\]\(([\w./-]+)(?:#([\w-]+))?\)", (ROOT / name).read_text(encoding="utf-8"))
     assert links
