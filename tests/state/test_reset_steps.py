@@ -110,14 +110,14 @@ def test_snapshot_keeps_the_number(key):
 
 
 @each_kind
-def test_restore_clears_the_number_and_keeps_an_open_reset(key):
+def test_restore_keeps_the_number_and_an_open_reset(key):
     driver = at_level()
     reset(driver, key, 7)
-    record = StoredGroup(7, encode_record(StoredReset(KEY.group, "token", 1000, 1, (), ())))
+    record = StoredGroup(7, encode_record(StoredReset(KEY.group, 7, "token", 1000, 1, (), ())))
     driver.machine.consumer_groups.commit({reset_key(KEY.group): record})
     fence_old_clients(driver.machine)
     assert list(driver.machine.consumer_groups.open_resets.values()) == [record]
-    assert reset(driver, key, 0) == "ok"
+    assert reset(driver, key, 7) == "duplicate"
 
 
 def test_deletion_frees_the_number_unless_it_is_rolled_back():

@@ -12,11 +12,10 @@ from corgi.base.ids import LeaderEpoch
 from corgi.base.incarnation import LOST_EPOCHS_MAX
 from corgi.broker.consumers.records import StoredClassic, StoredGroup, StoredRoster, decode_record, encode_record
 from corgi.state.machine import Machine
-from corgi.state.reset_steps import forget_reset_numbers
 
 
 def fence_old_clients(machine: Machine) -> None:
-    """Skip the leader epochs that were lost, and remove all members and reset numbers of consumer groups.
+    """Skip the leader epochs that were lost, and remove all members of consumer groups.
 
     A consumer that sees a higher leader epoch asks where its own has ended, and so finds the truncation (KIP-320). A
     removed member cannot commit. It joins again, and starts at the committed offsets.
@@ -26,7 +25,6 @@ def fence_old_clients(machine: Machine) -> None:
         if cursor.member:
             machine.cursors.put(key, cursor._replace(owner_epoch=cursor.owner_epoch + 1, member=""))
     machine.restart_idle_times()
-    forget_reset_numbers(machine)
     groups = machine.consumer_groups.by_name
     machine.consumer_groups.commit({name: one._replace(body=_emptied(one.body)) for name, one in groups.items()})
 

@@ -1,7 +1,7 @@
 """The steps of a consumer group's reset, each of which changes one cursor or settled set at most once (ADR 90).
 
-A reset's number is the offset of its record in the consumer group's home, so it is higher than that of every earlier
-one. A cursor or set stores the number of its last reset. That is freed with it, so the step's term is checked too:
+A cursor or set stores the number of its last reset, and the coordinator gives the next reset a higher one. A number is
+freed with its cursor or set, so the step's term is checked too:
 
 1. A coordinator is cut off just after it has sent a step.
 2. Its successor completes the reset. Later, the consumer group is deleted.
@@ -50,14 +50,6 @@ def stage_step(state: GroupState, step: ResetStep) -> Callable[[], None]:
     elif state.settled.is_full(key, state.level):  # the append's "overloaded" would be retried for ever
         raise CorgiError("too-many-groups", f"a partition has too many consumer groups; {DELETE_IDLE_GROUPS}")
     return lambda: _number_set(state, key, step.number)
-
-
-def forget_reset_numbers(state: GroupState) -> None:
-    """Clear all numbers, because a new history of the cluster may use the offsets of a home again."""
-    state.cursors.reset_numbers.clear()
-    for key, settled in list(state.settled.items()):
-        if settled.reset_number != NO_RESET:
-            _number_set(state, key, NO_RESET)
 
 
 def _check_order(step: ResetStep, last_number: int) -> None:

@@ -11,6 +11,7 @@ from corgi.base.ports import Hole
 from corgi.broker.consumers.terms import Term
 from corgi.wire import group_messages as g
 from fake_connection import Connection
+from one_node import a_batch, produce_of
 
 pytestmark = pytest.mark.long
 
@@ -133,3 +134,30 @@ def test_coordinator_overtakes_the_terms_of_lost_ballots(lost_ballots: int) -> N
     rounds(2 + lost_ballots, two)
     assert len(two.held) == PARTITIONS
     assert not any(two.commit(partition) for partition in two.held)
+
+
+def test_reset_takes_effect_after_the_loss_of_earlier_resets_records() -> None:
+    """The coordinating Paxos group uses its offsets again, but the other groups keep the numbers of the lost resets."""
+    world = ConsumerFixture(newest_level=True, nodes=1)
+    cluster, node = world.cluster, world.any()
+
+    def reset(offset: int) -> list[int]:
+        targets = tuple((world.topic, partition, offset) for partition in range(PARTITIONS))
+        assert not world.call(node, g.ResetGroup(GROUP, targets)).error
+        groups = cluster.nodes[node].groups
+        return [cursor.offset for group in groups for _, cursor in group.machine.cursors.of_group(GROUP)]
+
+    for partition in range(PARTITIONS):
+        cluster.ask(*produce_of(2, (world.topic, partition, a_batch(b"x"))))
+    rounds(2, Member(world, "one"))
+    kept = len(cluster.wals[node].durable)
+    for _ in range(5):
+        assert reset(1) == [1] * PARTITIONS
+    log = cluster.wals[node].durable
+    log[kept:] = [Hole(0, 0, 0, "damaged"), *(record for record in log[kept:] if record.group != world.home)]
+    cluster.accept_lost_votes = True
+    cluster.kill(node)
+    cluster.start(node)
+    cluster.run(1.0, 0.02)
+    rounds(3, Member(world, "one"))
+    assert reset(0) == [0] * PARTITIONS

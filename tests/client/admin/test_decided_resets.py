@@ -198,3 +198,18 @@ def test_level_is_activated_during_a_reset(monkeypatch, topic, crashes):
     monkeypatch.setattr(reset_writes, "ROUND_UNITS_MAX", 1)
     monkeypatch.setattr(levels, "ORDERED_RESETS", levels.NEWEST + 1)
     after_each_write(used_group, lambda mq: send_reset(mq, topic, 0, "first"), check)
+
+
+def test_reset_that_loses_against_a_deletions_fence_is_repeated():
+    async def check(scene):
+        other = await scene.connect()
+        scene.allowed = 0
+        deletion = asyncio.create_task(code_of(other.groups.delete(GROUP)))
+        await asyncio.sleep(0.5)
+        reset = await scene.interrupt(partial(rewind, "events"), 0)
+        scene.release()  # the fence, and then the decision
+        assert await deletion is None
+        assert await reset in (None, "unknown-group")
+
+    with prepared(used_group) as scene:
+        scene.cluster.run(check(scene))

@@ -8,7 +8,7 @@ its cursor. A concurrent transfer makes that fail, so a unit is never left half 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -19,7 +19,7 @@ from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.owners import QUERY_S, SUBMIT_TIMEOUT_S, cursor_queries
-from corgi.broker.consumers.queries import CURSORS, SETTLED, GroupProgress, PartitionCursors, SettledIn
+from corgi.broker.consumers.queries import CURSORS, RESET_NUMBERS, SETTLED, GroupProgress, PartitionCursors, SettledIn
 from corgi.broker.consumers.records import Position, StoredReset, share_settings_key
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Term, Terms
@@ -34,7 +34,7 @@ from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.waits import barrier, stepwise, write
 from corgi.state.commands import Owner, guard_group_at
 from corgi.state.consumer_groups import ABSENT, fence_key
-from corgi.state.cursors import CursorKey, encode_checkpoint
+from corgi.state.cursors import NO_RESET, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
 from corgi.state.settled_sets import SESSION_PROBE
 from corgi.state.settlement_records import SettledKey, encode_settlement
@@ -143,6 +143,7 @@ class GroupChanges:
         which a partition would refuse it.
         """
         numbers = {(topic, partition): self._router.to_write(topic, partition).group for topic, partition, _ in wanted}
+        reset_number = await self._next_reset_number(name, set(numbers.values()), min(timeout_s, QUERY_S))
         asked = cursor_queries(self._router.topics, name, [(*place, 0) for place in numbers])
         partitions = await self._queries.query(None, CURSORS, asked, min(timeout_s, QUERY_S))
         partitions.check()
@@ -172,7 +173,20 @@ class GroupChanges:
         self._check_not_frozen([topic for topic, _ in numbers])
         _check_unlocked(partitions.all())
         _check_in_range(cursors, partitions.all())
-        return StoredReset(name, token, round(timeout_s * 1000), max(group.slices, 1), tuple(cursors), tuple(sets))
+        timeout_ms = round(timeout_s * 1000)
+        return StoredReset(name, reset_number, token, timeout_ms, max(group.slices, 1), tuple(cursors), tuple(sets))
+
+    async def _next_reset_number(self, name: str, groups: Collection[GroupId], timeout_s: float) -> int:
+        """Return a number above all that these Paxos groups have stored, or NO_RESET if a feature level is too low.
+
+        The home cannot count, because an accepted loss or a recovery may have removed its latest records.
+        """
+        home = self._terms.begun(name).group
+        if any(self._host.groups[number].level < levels.ORDERED_RESETS for number in (home, *groups)):
+            return NO_RESET
+        stored = await self._queries.query(None, RESET_NUMBERS, dict.fromkeys(sorted(groups), name), timeout_s)
+        stored.check()
+        return max(stored.all(), default=NO_RESET) + 1
 
     async def latest_start(self, key: SettledKey, end: Offset) -> Offset:
         """Return ``end``, or -1 if the partition was added after the share group started in partition 0."""

@@ -28,7 +28,7 @@ from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.queries import QueryResults
 from corgi.state.consumer_groups import SETTINGS_PREFIX
 from corgi.state.coordinators import kept_in
-from corgi.state.cursors import Cursor, CursorKey
+from corgi.state.cursors import NO_RESET, Cursor, CursorKey
 from corgi.state.settlement_records import SettledKey
 
 HELD_PER_ROW = 50
@@ -198,6 +198,14 @@ def _settled(group: PaxosGroup, name: str) -> Iterator[SettledIn | None]:
         yield SettledIn(*key, done_to, left, log.start, log.end, workers, epoch, settled.unstarted, settled.partitions)
 
 
+def _reset_numbers(group: PaxosGroup, name: str) -> Iterator[int]:
+    """Yield the numbers of a consumer group's resets that are stored here, each only once."""
+    cursors, sets = group.machine.cursors, group.machine.settled
+    numbers = {cursors.reset_numbers.get(key, NO_RESET) for key, _ in cursors.of_group(name)}
+    numbers.update([settled.reset_number for _, settled in sets.of_group(name)])
+    yield from sorted(numbers)
+
+
 def _names(group: PaxosGroup, asked: NamesOf) -> Iterator[Named | None]:
     machine, homes = group.machine, asked.homes
 
@@ -271,4 +279,5 @@ NAMES = QueryKind(3, NamesOf, Named, _names)
 HELD = QueryKind(5, NamesOf, Held, _held)
 OPEN = QueryKind(11, Partitions, Partitions, _open)
 SHARES = QueryKind(15, list[str], ShareRecord, _shares)
-KINDS = (CURSORS, SETTLED, NAMES, HELD, OPEN, SHARES)
+RESET_NUMBERS = QueryKind(20, str, int, _reset_numbers)  # since levels.ORDERED_RESETS
+KINDS = (CURSORS, SETTLED, NAMES, HELD, OPEN, SHARES, RESET_NUMBERS)

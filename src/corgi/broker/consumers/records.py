@@ -146,9 +146,11 @@ class StoredReset(msgspec.Struct, frozen=True, array_like=True, tag=8, tag_field
     """A reset that is decided and not complete, from feature level 9 on.
 
     It moves all ``slices`` of the ``cursors``, and the settled ``sets``. Its client waits for at most ``timeout_ms``.
+    Its ``number`` is higher than any that those have stored. Below that level it is NO_RESET, and nothing is stored.
     """
 
     group: str
+    number: int
     token: str
     timeout_ms: int
     slices: int

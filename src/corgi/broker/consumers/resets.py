@@ -3,7 +3,7 @@
 The coordinator runs one reset of a consumer group at a time, in the order of the requests:
 
 1. Check every reason for a refusal, and take the units out of the assignment.
-2. Decide, by writing a record with the targets in its own Paxos group. The record's offset is the reset's number.
+2. Decide, by writing a record with the targets in its own Paxos group. Its number is above any that they have.
 3. Write each target under that number (``state/reset_steps``), until it is applied or refused permanently.
 4. Delete the record, and store the request's token, by which a repetition is recognised.
 
@@ -14,13 +14,12 @@ Invariant: while the record exists, the consumer group's term has it in ``resets
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from typing import Any
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.ids import GROUPS, Ballot, GroupId
@@ -38,7 +37,7 @@ from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.waits import Deadline, failure_of, write
 from corgi.state.commands import guard_group_at
 from corgi.state.consumer_groups import ABSENT, encode_group, fence_key, reset_key
-from corgi.state.cursors import CursorKey, read_checkpoint
+from corgi.state.cursors import NO_RESET, CursorKey, read_checkpoint
 from corgi.state.data_records import data_record
 from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, ReservedEntry
 from corgi.state.reset_steps import ResetStep
@@ -103,7 +102,7 @@ class GroupResets:
             if deadline.passed:  # the client has given up, and may have changed the offsets since
                 raise CorgiError("timeout", f"the reset of {name!r} did not begin in time")
             with self._coordinator.barring(name, units_of(reset)):
-                if self._lowest_level(term, wanted) < levels.ORDERED_RESETS:
+                if reset.number == NO_RESET:
                     await self._legacy.write(term, reset)
                 else:
                     await self._decide(term, reset)
@@ -117,11 +116,6 @@ class GroupResets:
         with self._host.driver.only_while(term.refusal), self._coordinator.barring(reset.group, units_of(reset)):
             await self._complete(term, reset)
 
-    def _lowest_level(self, term: Term, wanted: Iterable[Position]) -> levels.Level:
-        topics = self._host.meta.topics
-        numbers = {topics.group_of(topic, partition) for topic, partition, _ in wanted if topic in topics.by_id}
-        return min(self._host.groups[number].level for number in numbers | {term.group})
-
     async def _decide(self, term: Term, reset: StoredReset) -> None:
         """Take step 2. If the outcome is unknown, end the term, because the next one begins after this write."""
         guards = [guard_group_at(key, ABSENT) for key in (reset_key(reset.group), fence_key(reset.group))]
@@ -133,13 +127,13 @@ class GroupResets:
 
     async def _complete(self, term: Term, reset: StoredReset) -> None:
         """Take steps 3 and 4. Raises a permanent error, as from a topic that was frozen just now, after both."""
-        number = self._terms.version(term, reset_key(reset.group))
+        version = self._terms.version(term, reset_key(reset.group))
         refusals: list[CorgiError] = []
         count = 0
         for targets in rounds_of(reset):
             count += len(targets)
-            refusals += await self._write_targets(term, number, targets)
-        await self._close(term, reset, number, is_whole=not refusals)
+            refusals += await self._write_targets(term, reset.number, targets)
+        await self._close(term, reset, version, is_whole=not refusals)
         if refusals:
             raise write_error(refusals[0], in_doubt=len(refusals) < count)
 
@@ -155,14 +149,14 @@ class GroupResets:
                 return refusals
             await self._sleeps.sleep(next(delays_s))
 
-    async def _close(self, term: Term, reset: StoredReset, number: int, *, is_whole: bool) -> None:
+    async def _close(self, term: Term, reset: StoredReset, version: int, *, is_whole: bool) -> None:
         """Take step 4. The repetition of a reset that is not whole is a new one."""
         key = reset_key(reset.group)
         entry = ReservedEntry(_dedup_id(reset.group, reset.token), bytes(TOKEN_BYTES), reset.timeout_ms)
         records = [data_record(entry)] if reset.token and is_whole else []
         delays_s = _backoff_s()
-        while self._terms.version(term, key) == number:
-            failure = await self._write_record(term, reset.group, None, [guard_group_at(key, number)], records)
+        while self._terms.version(term, key) == version:
+            failure = await self._write_record(term, reset.group, None, [guard_group_at(key, version)], records)
             if failure is not None:
                 records = records if failure.retryable else []  # the table of IDs is full
                 await self._sleeps.sleep(next(delays_s))
