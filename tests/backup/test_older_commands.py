@@ -38,6 +38,8 @@ async def test_earlier_release_takes_a_backup_of_feature_level_9(tmp_path, relea
     async with Broker() as broker, corgi.connect(broker.servers) as mq:
         await mq.nodes.configure(offset_expiry_ms=86_400_000, transactional_id_expiry_ms=86_400_000)
         await mq.topics.create("jobs", kind="jobs", partitioner="crc32")
+        await mq.topics.create("submitted", kind="jobs", results="1h")
+        await (await mq.submit("submitted", b"job")).cancel()
         await mq.topics.create("events", partitions=1)
         async with mq.atomic("name") as tx:
             tx.publish("jobs", b"job", key="key")

@@ -145,7 +145,36 @@ async def test_deleted_job_that_ran_in_the_primary_is_not_called_expired(world):
     await copy_all(world)
     await world.promote("jobs.*")
     await world.target.topics.trim(TOPIC, "latest")
-    assert (await world.target.job(job.id).status()).state == "result_expired"
+    assert (await world.target.job(job.id).status()).state == "no_result"
+
+
+async def test_standby_copies_why_jobs_have_ended(world):
+    source = world.source
+    jobs = [await source.submit(TOPIC, b"job") for _ in range(4)]
+    await source.topics.trim(TOPIC, before={0: 1})  # before the consumer group exists
+    async with world.mirror("jobs.*"):
+        await world.caught_up(TOPIC)
+        await source.queues.resume(TOPIC, group=GROUP)
+        await source.groups.reset(GROUP, TOPIC, 2)
+        await jobs[3].cancel()
+        await source.run(acknowledge, TOPIC, group=GROUP, until_idle=True)
+    await copy_all(world)
+    await world.promote("jobs.*")
+    states = [(await world.target.job(job.id).status()).state for job in jobs]
+    assert states == ["expired", "skipped", "no_result", "cancelled"]
+
+
+async def test_first_worker_on_a_promoted_standby_chooses_its_start(world):
+    await world.source.groups.set_filter(GROUP, TOPIC, {"type": "paid"})
+    await world.source.publish(TOPIC, b"old", headers={"type": "paid"})
+    await eventually(partial(false_on_error, partial(has_settled_set, world.source)))
+    await copy_all(world)
+    await world.promote("jobs.*")
+    assert (await world.target.run(acknowledge, TOPIC, group=GROUP, start="latest", until_idle=True)).handled == 0
+
+
+async def has_settled_set(mq):
+    return bool((await mq.groups.describe(GROUP)).units)
 
 
 async def test_lost_job_does_not_get_the_ending_of_another(world):

@@ -9,6 +9,8 @@ from random import Random
 import pytest
 
 import corgi
+from corgi.base.job_results import Ending
+from corgi.broker.trace.submitted_jobs import JobHistory
 from corgi.client.consume.handlers import threads
 from corgi.sim import limits
 from corgi.sim.deposing import Deposing
@@ -53,6 +55,7 @@ class VirtualSite(Site):
             patch.setattr(threads, "ThreadPoolExecutor", _VirtualThreads)
             patch.setattr(threads.HandlerThreads, "_run_next", _start_next_job)
             patch.setattr(threads.HandlerThreads, "_rest", lambda _: False)
+            patch.setattr(JobHistory, "endings", _without_history)
             self.cluster = VirtualCluster(self.program.seed, **options)
             self.nodes = self.cluster.nodes
             self.nodes.log_starts._asked = _EveryTrim()
@@ -197,6 +200,11 @@ class VirtualSite(Site):
 
     def _processes(self):
         return [self.nodes.process_of(node) for node in self.nodes.up()]
+
+
+async def _without_history(_history, _group, _log, _consumers, jobs):
+    """Answer as if all traces were gone, on which no job's state may depend."""
+    return dict.fromkeys(jobs, Ending("result_expired", is_recorded=False, is_certain=False))
 
 
 def _break_connections(shell):

@@ -243,6 +243,81 @@ async def test_resets_stay_whole_through_the_upgrade_from_0_8_0(tmp_path: Path) 
         await asyncio.to_thread(cluster.stop)
 
 
+async def test_jobs_and_batches_keep_their_outcomes_through_the_upgrade_from_0_8_0(tmp_path: Path) -> None:
+    """Batches follow each other without a pause, and one stays open from the old release until after the activation."""
+    commit, old_level = RELEASES["0.8.0"]
+    cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
+    states: dict[str, str] = {}
+    callbacks: list[bytes] = []
+    stop = asyncio.Event()
+
+    async def handle(job: corgi.Delivered[bytes]) -> None:
+        if job.value == b"bad":
+            job.reject("broken")
+
+    async def submit_batch(mq: Corgi) -> corgi.Batch[bytes]:
+        name = b"%d" % len(callbacks)
+        callbacks.append(name)
+        items = [("a", b"good"), ("b", b"bad"), ("paused", b"cancelled")]
+        return await mq.submit_batch("jobs", items, then=Message(topic="done", value=name))
+
+    async def finish(mq: Corgi, batch: corgi.Batch[bytes]) -> None:
+        assert await mq.job(batch.jobs[2]).cancel()
+        assert (await batch.result(PATIENCE_S)).failed == {1: "dead", 2: "cancelled"}
+        states.update(zip(batch.jobs, ("succeeded", "dead", "cancelled"), strict=True))
+
+    async def run_batches(mq: Corgi) -> None:
+        while not stop.is_set():
+            await finish(mq, await submit_batch(mq))
+
+    async def end_other_jobs(mq: Corgi, batches: asyncio.Task[None]) -> None:
+        acknowledged = await mq.submit("plain", b"")
+        await mq.run(handle, "plain", group="workers", until_idle=True)
+        purged = await mq.submit("plain", b"")
+        await mq.queues.purge_all("plain", group="workers")
+        states.update({acknowledged.id: "no_result", purged.id: "purged"})
+        wanted = len(callbacks) + 2
+
+        async def has_continued() -> bool:
+            return batches.done() or len(callbacks) >= wanted
+
+        await eventually(has_continued)
+
+    await asyncio.to_thread(cluster.start)
+    try:
+        async with corgi.connect(cluster.native) as mq:
+            await status_when(mq, lambda told: told["feature_level"]["level"] == old_level)
+            await mq.topics.create("done", partitions=1)
+            for topic in ("jobs", "plain"):
+                await mq.topics.create(topic, partitions=3, queues=True, keyless=True, results="1h")
+            await mq.queues.pause("jobs", group="workers", key="paused")
+            drained = asyncio.Event()
+            worker = asyncio.create_task(mq.run(handle, "jobs", group="workers", results=True, stop=drained))
+            open_batch = await submit_batch(mq)
+            batches = asyncio.create_task(run_batches(mq))
+            await end_other_jobs(mq, batches)
+            for number, old in ((1, False), (2, False), (3, False), (1, True), (1, False)):  # node 1 is downgraded once
+                await asyncio.to_thread(cluster.change, number, old=old)
+                await status_when(mq, lambda told: bool(told["healthy"]))
+                await end_other_jobs(mq, batches)
+            assert await mq.raise_level() == levels.NEWEST
+            await status_when(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
+            await end_other_jobs(mq, batches)
+            stop.set()
+            await batches
+            await finish(mq, open_batch)
+            drained.set()
+            await worker
+            statuses = await asyncio.gather(*[mq.job(id_).status() for id_ in states])
+            assert [status.state for status in statuses] == list(states.values())
+            assert {status.error for status in statuses if status.state == "dead"} == {"Rejected: broken"}
+            assert sorted([message.value async for message in mq.replay("done")]) == sorted(callbacks)
+            told = await status_when(mq, lambda told: bool(told["healthy"]))
+            assert [group["differing"] for group in told["groups"]] == [[]] * len(told["groups"])
+    finally:
+        await asyncio.to_thread(cluster.stop)
+
+
 OLD_WORKER = """
 import asyncio, sys
 sys.path.insert(0, sys.argv[1])

@@ -9,6 +9,7 @@ from corgi.state.cursors import Cursor
 from corgi.state.index import PartitionLog
 from corgi.state.machine import Machine
 from corgi.state.settled import Settled
+from corgi.state.settled_sets import SettledSets
 
 
 class StateTreatment(NamedTuple):
@@ -71,10 +72,15 @@ STATE_TREATMENTS: dict[type, dict[str, StateTreatment]] = {
         "mirror": NOT_COPIED._replace(standby="records the mirror's progress", promotion="removed"),
         "promoted_at": NOT_COPIED._replace(promotion="set"),
     },
+    SettledSets: {
+        "by_partition": PROGRESS,
+        "endings": COPIED._replace(standby="copied while the results_group has a settled set"),
+        "changed": LOCAL,
+    },
     Settled: {
         **dict.fromkeys(("floor", "pieces"), PROGRESS),
-        **dict.fromkeys(("tries", "controls", "examined"), COPIED._replace(deletion=PROGRESS.deletion)),
-        **dict.fromkeys(("workers", "resets", "cancelled", "created_ms", "unstarted", "partitions"), GROUP_NOT_COPIED),
+        **dict.fromkeys(("tries", "controls", "examined", "unstarted"), COPIED._replace(deletion=PROGRESS.deletion)),
+        **dict.fromkeys(("workers", "resets", "cancelled", "created_ms", "partitions"), GROUP_NOT_COPIED),
         "reset_number": GROUP_NOT_COPIED,
     },
     Cursor: {

@@ -825,7 +825,24 @@ async def _write_outbox_job(mq, topic):
     await record_outbox_jobs(mq, await prepared_messages_of(mq).route(topic), 1, [OUTBOX_TOKEN.encode()])
 
 
+async def _write_endings(mq, topic):
+    """End jobs in three ways, and publish their IDs to a second topic."""
+    await mq.topics.create(topic, partitions=1, queues=True, keyless=True, results="3600d", results_group=topic)
+    await mq.topics.create(f"{topic}-ids", partitions=1, retention_ms=-1)
+    jobs = [await mq.submit(topic, b"") for _ in range(3)]
+    await jobs[2].cancel()
+    await mq.topics.trim(topic, before={0: 1})
+    await mq.run(lambda _: None, topic, group=topic, until_idle=True)
+    await mq.publish(f"{topic}-ids", " ".join([job.id for job in jobs]))
+
+
+async def _check_endings(mq, topic):
+    [ids] = [message.value.decode().split() async for message in mq.replay(f"{topic}-ids")]
+    assert [(await mq.job(id_).status()).state for id_ in ids] == ["expired", "no_result", "cancelled"]
+
+
 async def write_level_9(mq, prefix):
+    await _write_endings(mq, f"{prefix}-endings")
     await _write_outbox_job(mq, f"{prefix}-outbox")
     await _write_resets(mq, f"{prefix}-reset")
     await _write_protected_group(mq, f"{prefix}-protected")
@@ -837,6 +854,7 @@ async def write_level_9(mq, prefix):
 
 async def check_level_9(mq, prefix):
     assert (await mq.job(f"{prefix}-outbox~{OUTBOX_TOKEN}").status()).state == "ready"
+    await _check_endings(mq, f"{prefix}-endings")
     await _check_resets(mq, f"{prefix}-reset")
     await _check_protected_group(mq, f"{prefix}-protected")
     await _check_group_with_member(mq, f"{prefix}-left")

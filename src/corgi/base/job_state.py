@@ -42,6 +42,10 @@ class Progress(_Item, frozen=True, tag=1):
 
     ``bits`` is little-endian, and bit 0 stands for ``first``. None means all of them.
     ``examined`` is that of the group's filter, or -1 to keep it. It is not stored below level 8.
+
+    From level 9 on, ``unstarted`` says whether the group still awaits its first consumer, or is None to keep that.
+    ``endings`` has the first offset and the three fields of each mark of ``state/ending_ranges``, in order. The last
+    one holds up to ``endings_end``.
     """
 
     group: _Name
@@ -49,6 +53,9 @@ class Progress(_Item, frozen=True, tag=1):
     end: _Offset
     bits: Annotated[bytes, Meta(max_length=8_192)] | None
     examined: Annotated[int, Meta(ge=-1, le=OFFSET_MAX)] = -1
+    unstarted: bool | None = None
+    endings: Annotated[tuple[tuple[_Natural, _Flags, _Natural, _Natural], ...], Meta(max_length=ROWS_MAX)] = ()
+    endings_end: _Natural = 0
 
 
 class Retries(_Item, frozen=True, tag=2, omit_defaults=True):
@@ -147,6 +154,8 @@ def weight(item: Item) -> int:
     """Return the work of applying an item, counted in rows."""
     if isinstance(item, Retries):
         return 1 + len(item.cleared) + len(item.rows) // RETRY.size
+    if isinstance(item, Progress):
+        return 1 + len(item.endings)
     if isinstance(item, DedupRows):
         return 1 + len(item.rows) // DEDUP_ID.size
     return 1

@@ -11,6 +11,8 @@ NEVER_ACKNOWLEDGED = "not acknowledged within the delivery limit"  # the same, i
 NOT_RECEIVED_IN_TIME = "no worker received it before its expiry time"
 NOT_STARTED_IN_TIME = "no worker started it before its expiry time"
 EXPIRED_LETTER = f"expired: {NOT_RECEIVED_IN_TIME}"  # with ``queue_dead_letters``
+FILTERED = "it does not match the consumer group's filter"
+STARTED_LATER = "the consumer group started after the message"
 
 
 class Verdict(IntEnum):
@@ -58,6 +60,13 @@ BROKER_NAMES: dict[int, str] = {
     Cause.NOTHING_TO_DELIVER: "skipped",
     Cause.TIMED_LEASE: "timed lease",
     Cause.WAKE_UP: "the end of a job of the batch",
+}
+EXPLANATIONS: dict[int, str] = {
+    Cause.LIMITS: "its queue exceeded queue_messages_max or queue_age_ms",
+    Cause.RETENTION: "retention deleted it before it was acknowledged",
+    Cause.EXPIRY: NOT_RECEIVED_IN_TIME,
+    Cause.NOTHING_TO_DELIVER: "there was nothing to deliver",
+    Cause.RESET: "the consumer group was reset past the message",
 }
 _EVENT_KINDS: dict[int, str] = {
     Cause.PURGE: "purged",

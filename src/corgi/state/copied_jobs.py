@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from itertools import pairwise
 
 import msgspec
 
@@ -25,6 +26,7 @@ from corgi.base.job_state import CopiedSchedule, DedupRows, GroupControls, Item,
 from corgi.base.records import read_batch
 from corgi.state import early_progress, settled_sets, settlement_records, timers
 from corgi.state import settled as sets
+from corgi.state.ending_ranges import with_entries
 from corgi.state.group_state import GroupState
 from corgi.state.index import PartitionLog
 from corgi.state.mirror_state import EarlyJobs, MirrorState
@@ -49,10 +51,17 @@ def encode_copied_jobs(
 ) -> bytes:
     """Return the body of the command, without the fields that ``level`` lacks."""
     fields = None if level >= levels.EARLY_PROGRESS else _LEVEL_5_FIELDS
-    if level < levels.LEASE_FLAGS:
-        entries = [msgspec.structs.replace(entry, items=tuple(map(_level_7_form, entry.items))) for entry in entries]
+    if level < levels.RECORDED_ENDINGS:
+        form = _level_7_form if level < levels.LEASE_FLAGS else _level_8_form
+        entries = [msgspec.structs.replace(entry, items=tuple(map(form, entry.items))) for entry in entries]
     table = job_state.encode([msgspec.structs.astuple(entry)[:fields] for entry in entries])
     return b"".join((_LENGTH.pack(len(table)), table, *batches))
+
+
+def _level_8_form(item: Item) -> object:
+    if isinstance(item, Progress):
+        return item.__struct_config__.tag, item.group, item.first, item.end, item.bits, item.examined
+    return item
 
 
 def _level_7_form(item: Item) -> object:
@@ -155,6 +164,10 @@ def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:
         item = msgspec.structs.replace(item, postponements=())  # as the nodes of earlier releases do
     if isinstance(item, Retries) and state.level < levels.LEASE_FLAGS:
         item = msgspec.structs.replace(item, lease_flags=())
+    if isinstance(item, Progress) and state.level < levels.RECORDED_ENDINGS:
+        item = msgspec.structs.replace(item, unstarted=None, endings=())
+    if isinstance(item, Progress) and item.endings:
+        _copy_endings(state, log, item)
     if isinstance(item, Progress | Retries | GroupControls):
         key = SettledKey(item.group, log.topic, log.partition)
         present = state.settled.find(key)
@@ -173,6 +186,16 @@ def _copy_item(state: GroupState, log: PartitionLog, item: Item) -> None:
         raise CorgiError("invalid-argument")  # timers are in the entry's batch
 
 
+def _copy_endings(state: GroupState, log: PartitionLog, item: Progress) -> None:
+    bounds = [*[first for first, *_ in item.endings], item.endings_end]
+    if any(first >= end for first, end in pairwise(bounds)):
+        raise CorgiError("invalid-argument")
+    if any(reason and end > log.end for (_, reason, _, _), end in zip(item.endings, bounds[1:], strict=True)):
+        raise CorgiError("offset-out-of-range")
+    if item.group == log.settings.results_group:
+        state.settled.put_endings(log, with_entries(state.settled.endings_of(log), item.endings, item.endings_end))
+
+
 def copied_set(settled: Settled, item: Progress | Retries | GroupControls, end: int, elapsed_ms: int) -> Settled | None:
     """Return a set with the item, in a partition that ends at ``end``. Raises CorgiError."""
     if isinstance(item, GroupControls):
@@ -183,6 +206,8 @@ def copied_set(settled: Settled, item: Progress | Retries | GroupControls, end: 
             raise CorgiError("offset-out-of-range")
         if item.examined >= 0:
             settled = settled._replace(examined=min(item.examined, end))
+        if item.unstarted is not None:
+            settled = settled._replace(unstarted=item.unstarted)
         return sets.assigned(settled, item.first, item.end, bits)
     if len(item.rows) % job_state.RETRY.size:
         raise CorgiError("invalid-argument")

@@ -17,6 +17,7 @@ from corgi.base.directory import Directory
 from corgi.state.blocks import ChunkColumns
 from corgi.state.cursors import NO_RESET
 from corgi.state.dedup import DedupIds
+from corgi.state.ending_ranges import Chunk, EndingRanges
 from corgi.state.group_state import GroupState
 from corgi.state.nodes import View
 from corgi.state.schedules import Schedule
@@ -50,7 +51,9 @@ _DERIVED = frozenset(  # caches and indexes
 )
 _OMITTED = _PROCESS_LOCAL | _COMPARED_SEPARATELY | _DERIVED
 # So that the states of earlier releases keep their fingerprints.
-_OMITTED_IF_EMPTY = frozenset({"committed_ms", "deleted_names", "idle_from_ms", "reset_numbers", "written_ms"})
+_OMITTED_IF_EMPTY = frozenset(
+    {"committed_ms", "deleted_names", "endings", "idle_from_ms", "reset_numbers", "written_ms"}
+)
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
@@ -89,7 +92,7 @@ def _plain(thing: object) -> object:
             return sorted(thing.items()), sorted(thing.counts.items())
         case TimerHistory():
             return len(thing), list(thing.items())
-        case ChunkColumns():
+        case ChunkColumns() | EndingRanges() | Chunk() | (Chunk(), *_):
             return [_plain(column) for column in thing]
         case None | int() | str() | bytes() | memoryview() | tuple() | msgspec.Struct():
             return _as_released(thing)

@@ -38,12 +38,15 @@ from corgi.base.ids import (
     TopicId,
 )
 from corgi.base.limits import BATCH_BYTES_MAX, CLOCK_SKEW_MS_MAX
+from corgi.base.offset_ranges import Range
 from corgi.base.replica_sets import ReplicaSet
 from corgi.base.tuples import new
+from corgi.state import job_endings
 from corgi.state.backups import NO_BACKUPS
 from corgi.state.consumer_groups import ConsumerGroups, set_times
 from corgi.state.cursors import NO_RESET, SETTLEMENT, Cursors, read_checkpoint
 from corgi.state.dedup import DedupIds
+from corgi.state.ending_ranges import Reason
 from corgi.state.freeze import check_not_frozen
 from corgi.state.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
 from corgi.state.nodes import Nodes, has_node_records
@@ -56,7 +59,7 @@ from corgi.state.retry_horizon import RetryHorizon
 from corgi.state.schedules import Schedules
 from corgi.state.settled import Settled
 from corgi.state.settled_sets import SettledSets, check_no_join, is_standby
-from corgi.state.settlement_records import SettledKey
+from corgi.state.settlement_records import SettledKey, as_applied
 from corgi.state.store_ownership import NO_STORE_STATE
 from corgi.state.stored_objects import NO_OBJECTS
 from corgi.state.timeline import Timeline
@@ -426,6 +429,38 @@ class GroupState:
         """Like ``settled_set``, for counts and lists: the jobs of open transactions do not exist yet."""
         return self.queue_transactions.with_undecided(self.settled_set(group, log), log)
 
+    def ending_of(self, log: PartitionLog, offset: int) -> Reason | None:
+        """Return why the job at this offset has ended for the partition's ``results_group``, or None if it is open.
+
+        The reason is NONE or REOPENED_NONE if the job has ended before feature level 9, or the offset has no job.
+        """
+        if offset >= log.start and not self.settled_set(log.settings.results_group, log).has(offset):
+            return None
+        return self.settled.endings_of(log).at(offset).reason
+
+    def record_ending(self, key: SettledKey, offsets: Range, reason: Reason) -> None:
+        """Record why open jobs have ended without a settlement. It cannot be rolled back."""
+        log = self.partitions.get((key.topic, key.partition))
+        if log is not None and self._records_endings(log, key.group) and offsets[0] >= log.start:
+            self.settled.put_endings(log, job_endings.ended(self.settled.endings_of(log), log, [offsets], reason))
+
+    def trimmed(self, log: PartitionLog, first: Offset) -> None:
+        """Record that the log start has moved up from ``first``. A standby gets the endings from its primary."""
+        self.settled.trimmed(log, first)
+        group = log.settings.results_group
+        if self._records_endings(log, group) and (log.mirror is None or group in log.mirror.own):
+            settled = self.settled.find(SettledKey(group, log.topic, log.partition)) or Settled()
+            self.settled.put_endings(log, job_endings.after_deletion(self.settled.endings_of(log), log, settled, first))
+
+    def begin_recording_endings(self) -> None:
+        """Note that any job from before feature level 9 may have been reopened."""
+        for log in self.partitions.values():
+            if log.settings.results_group and log.end:
+                self.settled.put_endings(log, self.settled.endings_of(log)._replace(reopened_to=log.end))
+
+    def _records_endings(self, log: PartitionLog, group: str) -> bool:
+        return bool(group) and group == log.settings.results_group and self.level >= levels.RECORDED_ENDINGS
+
     def opened(self, topic: TopicId) -> None:
         """Record that a topic's partitions were opened, changed or closed."""
         self._opened[topic] = None
@@ -553,13 +588,20 @@ class GroupState:
         after = settled.stage(key, value, log, self.level, self.elapsed_ms, self.queue_transactions)
         before = settled.find(key)
         settled.put(key, after)
-        if log is None or (mirror := log.mirror) is None or self.level < levels.STANDBY_OWN_GROUPS:
+        if log is None or (log.mirror is None and key.group != log.settings.results_group):
             return lambda: settled.put(key, before)
-        self.touch(log)
-        log.mirror = mirror.without_own(key.group) if after is None else mirror.with_own(key.group)
+        mirror, endings = log.mirror, settled.endings_of(log)
+        if mirror is not None and self.level >= levels.STANDBY_OWN_GROUPS:
+            self.touch(log)
+            log.mirror = mirror.without_own(key.group) if after is None else mirror.with_own(key.group)
+        if self._records_endings(log, key.group):
+            earlier = before or self.queue_transactions.initial_set(log)._replace(unstarted=True)
+            settlement = None if value is None else as_applied(value, self.level)
+            settled.put_endings(log, job_endings.after_settlement(endings, log, earlier, after, settlement))
 
         def undo() -> None:
             settled.put(key, before)
+            settled.put_endings(log, endings)
             log.mirror = mirror
 
         return undo

@@ -30,6 +30,7 @@ from corgi.base.mirrors import OFFSET_MAX
 from corgi.base.offset_ranges import Range
 from corgi.base.origin_headers import timer_name
 from corgi.state.dedup import CapturedIds, DedupIds
+from corgi.state.ending_ranges import EndingRanges
 from corgi.state.group_state import GroupState
 from corgi.state.retry_table import Try, is_member
 from corgi.state.schedules import Schedule, ScheduleKey
@@ -39,10 +40,14 @@ from corgi.state.timer_table import FrozenTimers, Timer, TimerTable
 
 Place: TypeAlias = tuple[TopicId, int]
 T = TypeVar("T")
+_NO_OFFSETS = OFFSET_MAX - 1, OFFSET_MAX, b""  # the range of a ``Progress`` that settles and reopens nothing
 
 
 class JobVersion(NamedTuple):
-    """The job state at one slot. ``sets`` and ``reclaimed`` cover only the partitions that were asked for."""
+    """The job state at one slot. ``sets``, ``reclaimed`` and ``endings`` cover only the partitions that were asked for.
+
+    ``endings`` also names each ``results_group``, if that has a settled set. An item would create one.
+    """
 
     elapsed_ms: int
     sets: Mapping[Place, Mapping[str, Settled]]
@@ -50,6 +55,7 @@ class JobVersion(NamedTuple):
     timers: FrozenTimers
     schedules: Mapping[ScheduleKey, Schedule]
     ids: CapturedIds
+    endings: Mapping[Place, tuple[str, EndingRanges]] = {}
 
 
 class NewTimer(NamedTuple):
@@ -69,7 +75,12 @@ def capture(state: GroupState, places: Collection[Place]) -> JobVersion:
     logs = [(place, state.partitions[place]) for place in places]
     reclaimed = {place: Reclaimed(log.cleaned.to, log.start) for place, log in logs if log.settings.settling_groups}
     timers, schedules = state.timers.by_id.freeze(), state.schedules.by_key.copy()
-    return JobVersion(state.elapsed_ms, sets, reclaimed, timers, schedules, state.dedup_ids.freeze())
+    endings = {
+        place: (log.settings.results_group, state.settled.endings[place])
+        for place, log in logs
+        if place in state.settled.endings and log.settings.results_group in sets.get(place, ())
+    }
+    return JobVersion(state.elapsed_ms, sets, reclaimed, timers, schedules, state.dedup_ids.freeze(), endings)
 
 
 def changes(
@@ -98,11 +109,25 @@ def _partition_changes(old: JobVersion, new: JobVersion, place: Place) -> Iterat
     before, after = old.sets.get(place, {}), new.sets.get(place, {})
     for group in sorted(before.keys() - after.keys()):
         yield GroupControls(group, None)
+    if place in new.endings:  # first, so that no job is settled without its ending
+        group, endings = new.endings[place]
+        _, earlier = old.endings.get(place, (group, EndingRanges((), 0)))
+        yield from _ending_changes(group, earlier, endings)
     for group, settled in after.items():
         if settled is not before.get(group):
             yield from set_changes(group, before.get(group), settled, new.elapsed_ms)
     if (reclaimed := new.reclaimed.get(place)) != old.reclaimed.get(place):
         yield reclaimed
+
+
+def _ending_changes(group: str, old: EndingRanges, new: EndingRanges) -> Iterator[Progress]:
+    if old is new:
+        return
+    known = {chunk.firsts[0]: (chunk, old.end_of(index)) for index, chunk in enumerate(old.chunks)}
+    for index, chunk in enumerate(new.chunks):
+        earlier, end = known.get(chunk.firsts[0], (None, 0))
+        if earlier is not chunk or end != new.end_of(index):
+            yield Progress(group, *_NO_OFFSETS, endings=tuple(chunk.entries()), endings_end=new.end_of(index))
 
 
 def set_changes(group: str, old: Settled | None, new: Settled, elapsed_ms: int) -> Iterator[Item | None]:
@@ -119,8 +144,9 @@ def set_changes(group: str, old: Settled | None, new: Settled, elapsed_ms: int) 
         yield from _all_pieces(group, new)
     elif old.pieces is not new.pieces:
         yield from _piece_changes(group, old, new)
-    if old is None or old.examined != new.examined:  # it comes last, because it vouches for the settlements before it
-        yield Progress(group, OFFSET_MAX - 1, OFFSET_MAX, b"", new.examined)
+    # This comes last, because it vouches for the settlements before it.
+    if old is None or (old.examined, old.unstarted) != (new.examined, new.unstarted):
+        yield Progress(group, *_NO_OFFSETS, new.examined, new.unstarted)
 
 
 def _all_pieces(group: str, settled: Settled) -> Iterator[Progress]:

@@ -180,7 +180,7 @@ def follow_start(state: GroupState, log: PartitionLog, source_start: int) -> Non
     state.moved(log)
     state.dropped.extend(log.trim(start))
     log.start = start  # also in a gap, where a consumer group's offset may be
-    state.settled.trimmed(log, first)
+    state.trimmed(log, first)
 
 
 def _after(mirror: MirrorState, entry: MirrorEntry, end: Offset, now_ms: int) -> MirrorState:

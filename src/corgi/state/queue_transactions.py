@@ -132,16 +132,23 @@ class QueueTransactions:
         for one in acknowledgements:
             self._stagers.setdefault(one.key, {})[one.offset] = producer_id
 
-    def end(self, sets: SettledSets, producer_id: int, *, commit: bool) -> None:
-        """Apply or drop a transaction's acknowledgements. A reset since their staging counts as the later event."""
+    def end(self, sets: SettledSets, producer_id: int, *, commit: bool) -> list[tuple[SettledKey, Offset]]:
+        """Apply or drop a transaction's acknowledgements, and return the jobs that they have ended.
+
+        A reset since their staging counts as the later event.
+        """
+        ended = []
         for key, offset, resets, created_ms in self.staged.pop(producer_id, ()):
             del self._stagers[key][offset]
             if not self._stagers[key]:
                 del self._stagers[key]
             settled = sets.find(key)
             if commit and settled is not None and (settled.resets, settled.created_ms) == (resets, created_ms):
+                if not settled.has(offset):
+                    ended.append((key, offset))
                 sets.put(key, settle(settled, Settlement(((offset, offset + 1),)), Offset(offset + 1)))
                 sets.changed.unrecorded.append(Unrecorded(key, (offset, offset + 1), is_acknowledged=True))
+        return ended
 
     def close(self, partitions: Collection[Partition]) -> None:
         """Forget deleted partitions. Their staged acknowledgements end with their transactions."""

@@ -134,7 +134,7 @@ def apply_trim_settled(state: GroupState, body: Buffer) -> Verdict:
             state.moved(log)
             first = log.start
             state.dropped.extend(log.trim(start))
-            state.settled.trimmed(log, first)
+            state.trimmed(log, first)
     return _DONE
 
 

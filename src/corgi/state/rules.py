@@ -256,6 +256,8 @@ def _feature_level(state: GroupState, body: Buffer) -> Verdict:
     state.level = max(state.level, Level(wanted.level))
     if level_before < levels.IDLE_GROUPS:
         state.restart_idle_times()
+    if level_before < levels.RECORDED_ENDINGS <= state.level:
+        state.begin_recording_endings()
     return _DONE
 
 
@@ -396,7 +398,7 @@ def _log_start(state: GroupState, body: Buffer) -> Verdict:
             state.dropped.extend(log.trim(Offset(offset)))
             if starts_in_gaps(log, state.level):
                 log.start = min(log.start, Offset(offset))
-            state.settled.trimmed(log, first)
+            state.trimmed(log, first)
     return _DONE
 
 

@@ -17,6 +17,7 @@ from corgi.base.levels import Level
 from corgi.base.offset_ranges import Range, contains, ranges_of
 from corgi.base.queue_controls import NO_CONTROLS, Controls, changed_controls
 from corgi.base.settlements import Cause
+from corgi.state.ending_ranges import NO_ENDINGS, EndingRanges
 from corgi.state.index import PartitionLog
 from corgi.state.retry_table import NO_RETRIES, RetryTable, RunFields, Try, is_member
 from corgi.state.settled import NOTHING, Settled, settle, with_examination, with_ranges
@@ -99,17 +100,27 @@ class OpenTransactions(Protocol):
 
 
 class SettledSets:
-    """All settled sets of one Paxos group."""
+    """All settled sets of one Paxos group. ``endings`` says why the jobs of each ``results_group`` have ended."""
 
-    __slots__ = ("by_partition", "changed")
+    __slots__ = ("by_partition", "changed", "endings")
 
     def __init__(self) -> None:
         self.by_partition: dict[tuple[TopicId, int], dict[str, Settled]] = {}
+        self.endings: dict[tuple[TopicId, int], EndingRanges] = {}
         self.changed = Changes()
 
     def find(self, key: SettledKey) -> Settled | None:
         found = self.by_partition.get((key.topic, key.partition))
         return None if found is None else found.get(key.group)
+
+    def endings_of(self, log: PartitionLog) -> EndingRanges:
+        return self.endings.get((log.topic, log.partition), NO_ENDINGS)
+
+    def put_endings(self, log: PartitionLog, endings: EndingRanges) -> None:
+        if endings is NO_ENDINGS:
+            self.endings.pop((log.topic, log.partition), None)
+        else:
+            self.endings[log.topic, log.partition] = endings
 
     def own_groups(self, log: PartitionLog) -> Collection[str]:
         """Return the consumer groups whose progress in a mirrored partition was made in this cluster."""
@@ -134,6 +145,7 @@ class SettledSets:
     def close(self, partitions: Collection[tuple[TopicId, int]]) -> None:
         """Delete the sets of deleted partitions."""
         for topic, partition in partitions:
+            self.endings.pop((topic, partition), None)
             for group in self.by_partition.pop((topic, partition), ()):
                 self.changed.sets[SettledKey(group, topic, partition)] = None
 

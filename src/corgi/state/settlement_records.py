@@ -29,6 +29,7 @@ LEVEL_5_FIELDS = 17
 LEVEL_6_FIELDS = 25
 LEVEL_7_FIELDS = 26
 LEVEL_8_FIELDS = 28
+LEVEL_9_FIELDS = 29
 EXAMINED_MAX = 16_384  # offsets in one examination
 
 Leased = tuple[int, int, int, int]  # the first offset of a run, its end, the deadline and the number of the attempt
@@ -96,6 +97,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         examination: What the group's filter leaves out. Only ``resets`` may accompany it (level 7).
         lease_flags: (first offset, ``Try.flags``) of the runs in ``leased`` that have any (level 8).
         partitions: The topic's partition count, if this is the start of a share group (level 8).
+        stores_outcomes: The same command stores the results or errors of ``done`` in the results topic (level 9).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -126,6 +128,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     examination: Examination | None = None
     lease_flags: tuple[tuple[Natural, Natural], ...] = ()
     partitions: Natural = 0
+    stores_outcomes: bool = False
 
     @property
     def has_deadlines(self) -> bool:
@@ -150,6 +153,8 @@ def encode_settlement(
 
 
 def _field_count(stored: Settlement, level: Level) -> int:
+    if stored.stores_outcomes and level >= levels.RECORDED_ENDINGS:
+        return LEVEL_9_FIELDS
     if (stored.lease_flags and level >= levels.LEASE_FLAGS) or (stored.partitions and level >= levels.SHARE_STARTS):
         return LEVEL_8_FIELDS
     if stored.examination is not None:

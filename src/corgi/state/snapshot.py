@@ -26,6 +26,7 @@ from corgi.state.commands import CoordinatorTerm
 from corgi.state.consumer_groups import StoredGroup
 from corgi.state.cursors import NO_RESET, Cursor, CursorKey
 from corgi.state.dedup import CapturedIds
+from corgi.state.ending_ranges import EndingRanges
 from corgi.state.index import FrozenLog, MirrorState, PartitionLog
 from corgi.state.machine import Machine
 from corgi.state.nodes import Nodes, View
@@ -37,6 +38,7 @@ from corgi.state.settled import Settled, encode_piece
 from corgi.state.settlement_records import SettledKey
 from corgi.state.snapshot_sections import (
     BLOCK_HEADER,
+    EndingsSection,
     GroupUseSection,
     LogTimeSection,
     MirroredPartitionSection,
@@ -66,6 +68,7 @@ from corgi.state.transactions import StoredFence
 
 PAUSED_KEYS = 256  # per section: at most 256 KiB
 SETTLED_PIECES = 32  # bitmap pieces of a settled set per section: 256 KiB
+ENDING_CHUNKS = 16  # per section: at most 4,096 entries
 SCHEDULES_PER_SECTION = 16  # at most 1 MiB
 PIECE = 512  # topics, outcomes or producers per section; bounds how long encoding blocks the event loop
 _encode = msgspec.msgpack.Encoder().encode
@@ -88,6 +91,7 @@ class Scalars(NamedTuple):
     cursors: Iterator[tuple[CursorKey, Cursor]]
     coordinators: list[CoordinatorTerm]
     settled: Iterator[tuple[SettledKey, Settled]]
+    endings: dict[tuple[TopicId, int], EndingRanges]
     timers: CapturedTimers
     dedup_ids: CapturedIds
     schedules: list[Schedule]
@@ -136,6 +140,7 @@ class Capture:
             machine.cursors.captured(),
             list(machine.cursors.coordinators.by_home.values()),
             machine.settled.captured(),
+            machine.settled.endings.copy(),
             CapturedTimers(machine.timers.by_id.freeze(), machine.timers.history.freeze()),
             machine.dedup_ids.freeze(),
             list(machine.schedules.by_key.values()),
@@ -188,6 +193,8 @@ class Capture:
             yield SectionKind.CURSORS, [_encode(cursors)]
         for key, one in self._scalars.settled:
             yield from _settled_sections(key, one)
+        for place, endings in self._scalars.endings.items():
+            yield from _ending_sections(*place, endings)
         for section in self._scalars.timers.sections(self._scalars.level):
             yield SectionKind.TIMERS, [section]
         for named in self._scalars.consumer_groups.items():
@@ -260,6 +267,14 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
     entries = settled.tries.rows()
     while tries := list(islice(entries, PIECE)):
         yield SectionKind.SETTLED, [_encode(SettledSection(*head, tries))]
+
+
+def _ending_sections(topic: TopicId, partition: int, endings: EndingRanges) -> Iterator[Section]:
+    """They are no part of a SETTLED section, which would create a settled set."""
+    for first in range(0, len(endings.chunks), ENDING_CHUNKS):
+        chunks = [chunk.entries() for chunk in endings.chunks[first : first + ENDING_CHUNKS]]
+        part = EndingsSection(topic, partition, chunks, endings.reopened_to, endings.last_number)
+        yield SectionKind.TRANSACTIONS, [_encode(TransactionsSectionOfLevel9(endings=part))]
 
 
 def _group_use_sections(use: GroupUseSection) -> Iterator[Section]:

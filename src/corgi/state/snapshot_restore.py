@@ -22,6 +22,7 @@ from corgi.state.commands import CoordinatorTerm
 from corgi.state.consumer_groups import StoredGroup
 from corgi.state.cursors import Cursor, CursorKey
 from corgi.state.dedup import DedupSection
+from corgi.state.ending_ranges import EndingRanges, chunk_of
 from corgi.state.group_state import GroupState
 from corgi.state.index import Cleaned, FrozenLog
 from corgi.state.machine import Machine
@@ -35,6 +36,7 @@ from corgi.state.schedules import Schedule
 from corgi.state.settled import Settled, decode_piece
 from corgi.state.snapshot_sections import (
     BLOCK_HEADER,
+    EndingsSection,
     GroupUseSection,
     LogTimeSection,
     PromotedPartitionSection,
@@ -162,6 +164,13 @@ class Restorer:
         settled = settled._replace(reset_number=max(present.reset_number, section.reset_number))
         self.state.settled.put(section.key, settled._replace(examined=examined, unstarted=unstarted, partitions=count))
 
+    def _take_endings(self, section: EndingsSection) -> None:
+        place = section.topic, section.partition
+        earlier = self.state.settled.endings.get(place, EndingRanges((), 0))
+        chunks = (*earlier.chunks, *map(chunk_of, section.chunks))
+        size = earlier.size + sum(map(len, section.chunks))
+        self.state.settled.endings[place] = EndingRanges(chunks, size, section.reopened_to, section.last_number)
+
     def _take_timers(self, section: TimerSection) -> None:
         section.restore(self.state.timers)
 
@@ -217,6 +226,8 @@ class Restorer:
         for topic, partition, aborted in section.aborted:
             self._aborted.setdefault((topic, partition), []).extend(aborted)
         self.state.cursors.reset_numbers.update(section.reset_numbers)
+        if section.endings is not None:
+            self._take_endings(section.endings)
         if section.group_use is not None:
             self._take_group_use(section.group_use)
 

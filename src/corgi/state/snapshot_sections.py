@@ -15,6 +15,7 @@ from corgi.base.command import Buffer
 from corgi.base.ids import TopicId
 from corgi.base.queue_controls import Controls
 from corgi.state.cursors import NO_RESET, CursorKey
+from corgi.state.ending_ranges import Entry
 from corgi.state.index import MirrorState
 from corgi.state.partition_transactions import Aborted
 from corgi.state.settled import Try
@@ -174,6 +175,16 @@ class SettledSectionOfLevel9(SettledSectionOfLevel8, frozen=True, array_like=Tru
     reset_number: int = NO_RESET
 
 
+class EndingsSection(msgspec.Struct, frozen=True, array_like=True):
+    """The next chunks of a partition's ``EndingRanges``."""
+
+    topic: TopicId
+    partition: int
+    chunks: Sequence[Sequence[Entry]]
+    reopened_to: int
+    last_number: int
+
+
 class TransactionsSection(msgspec.Struct, frozen=True, array_like=True):
     """``aborted`` has an entry for every partition that ever had a transaction, possibly split across sections."""
 
@@ -187,6 +198,7 @@ class TransactionsSectionOfLevel9(TransactionsSection, frozen=True, array_like=T
 
     group_use: GroupUseSection | None = None  # since levels.IDLE_GROUPS
     reset_numbers: Sequence[tuple[CursorKey, int]] = ()  # of cursors; since levels.ORDERED_RESETS
+    endings: EndingsSection | None = None  # since levels.RECORDED_ENDINGS
 
 
 def little_endian(column: array[int]) -> Buffer:

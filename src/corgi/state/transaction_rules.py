@@ -42,6 +42,7 @@ from corgi.state.cursors import (
     check_ranges,
     end_for,
 )
+from corgi.state.ending_ranges import Reason
 from corgi.state.freeze import check_not_frozen
 from corgi.state.queue_transactions import StagedAcknowledgement
 from corgi.state.settlement_records import SettledKey
@@ -299,7 +300,8 @@ def apply_marker(state: GroupState, value: Buffer, at: int, end: int) -> Verdict
         return error.kind.number, error.message
     if fence is not None:
         _append_markers(state, fence, wanted, batch_at, end - batch_at, header.max_timestamp)
-        state.queue_transactions.end(state.settled, wanted.producer_id, commit=wanted.commit)
+        for key, offset in state.queue_transactions.end(state.settled, wanted.producer_id, commit=wanted.commit):
+            state.record_ending(key, (offset, offset + 1), Reason.NO_RESULT)
         for cursor_key, cursor in fence.staged.items():
             state.cursors.release(cursor_key, wanted.producer_id)
             if wanted.commit and (cursor_key.topic, cursor_key.partition) in state.partitions:

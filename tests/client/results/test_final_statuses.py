@@ -11,7 +11,7 @@ from corgi.broker.trace.assembly import Assembly
 from corgi.client.consume.leases.queue_source import QueueSource
 from results_support import GROUP, TOPIC, connected, failure_of, stored, upper, waiting_for_failure, working
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("either_level")]
 
 
 async def trim(mq):
@@ -176,7 +176,7 @@ async def test_second_ending(virtual_cluster, reopen, sweep, state):
 
 
 @pytest.mark.parametrize("sweep", [trim, skip, purge])
-async def test_forgotten_ending_is_not_guessed(virtual_cluster, monkeypatch, sweep):
+async def test_forgotten_ending_is_not_guessed(virtual_cluster, inferred_endings, monkeypatch, sweep):
     mq = await connected(virtual_cluster)
     job = await job_between_paused_jobs(mq)
     await acknowledge(mq)

@@ -170,7 +170,7 @@ async def reopened_beside_dead_copies(mq, position, delay=None):
 
 @pytest.mark.parametrize(("position", "delay"), [(0, None), (0, "1ms"), (1, None)])
 @pytest.mark.parametrize("ending", ["cancelled", "purged", "no_result"])
-async def test_job_ends_with_its_last_open_message(virtual_cluster, position, delay, ending):
+async def test_job_ends_with_its_last_open_message(virtual_cluster, either_level, position, delay, ending):
     mq = await connected(virtual_cluster)
     job, lease = await reopened_beside_dead_copies(mq, position, delay)
     assert await state_of(job) == "running"
@@ -185,7 +185,7 @@ async def test_job_ends_with_its_last_open_message(virtual_cluster, position, de
     assert ((await waiting).state, await state_of(job), await state_of(mq.job(job.id))) == (ending,) * 3
 
 
-async def test_reset_past_a_reopened_original_keeps_the_last_ending(virtual_cluster):
+async def test_reset_past_a_reopened_original_keeps_the_last_ending(virtual_cluster, either_level):
     mq = await connected(virtual_cluster)
     job = await mq.submit(TOPIC, b"x")
     await reject_all(mq)
@@ -364,7 +364,7 @@ async def test_retried_batch_keeps_its_id(virtual_cluster):
 
 @on_every_topic
 @pytest.mark.parametrize("call", ["publish", "submit"])
-async def test_id_ignores_another_message_at_its_offset(virtual_cluster, settings, call):
+async def test_id_ignores_another_message_at_its_offset(virtual_cluster, either_level, settings, call):
     mq = await connected(virtual_cluster, partitions=1, **settings)
     job = await mq.submit(TOPIC, b"old", expires="1ms")
     await mq.topics.delete(TOPIC)
@@ -421,7 +421,7 @@ async def test_missing_results_topic_is_named(virtual_cluster):
         assert f"{TOPIC}.results" in error.message
 
 
-async def test_stored_id_gets_no_ending_of_a_deleted_message(virtual_cluster):
+async def test_stored_id_gets_no_ending_of_a_deleted_message(virtual_cluster, either_level):
     mq = await connected(virtual_cluster, partitions=1, **SETTLED)
     old = await mq.submit(TOPIC, b"old")
     await mq.topics.delete(TOPIC)

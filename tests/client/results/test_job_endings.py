@@ -4,6 +4,7 @@ import asyncio
 from unittest.mock import AsyncMock
 
 import pytest
+from ending_steps import ENDINGS, acknowledge, cancel, cancel_itself, delete, purge, reject, trim
 
 import corgi
 from corgi.base import levels
@@ -13,68 +14,9 @@ from corgi.broker.queues.lookup import Lookup
 from corgi.broker.service.job_reader import JobReader
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("either_level")]
 
 SETTLED = {"cleanup": "settled", "cleanup_groups": [GROUP]}
-
-
-async def cancel(mq, job):
-    await mq.jobs.cancel(job.id, group=GROUP)
-
-
-async def cancel_itself(mq, job):
-    assert await job.cancel()
-
-
-async def purge(mq, job):
-    await mq.queues.purge_all(TOPIC, group=GROUP)
-
-
-async def trim(mq, job):
-    await mq.topics.trim(TOPIC, await mq.topics.offsets(TOPIC))
-
-
-async def reset(mq, job):
-    await mq.queues.pause(TOPIC, group=GROUP)
-    await mq.groups.reset(GROUP, TOPIC, to="latest")
-
-
-async def acknowledge(mq, job):
-    async with working(mq, upper, results=False):
-        await asyncio.sleep(1)
-
-
-async def acknowledge_by_receipt(mq, job):
-    [leased] = await mq.leases.receive(TOPIC, group=GROUP)
-    await mq.leases.settle(TOPIC, [corgi.Verdict(leased.receipt, "ack")])
-
-
-async def reject(mq, job):
-    async with working(mq, lambda message: message.reject("no such image"), results=False):
-        await asyncio.sleep(1)
-
-
-async def filter_out(mq, job):
-    await mq.groups.set_filter(GROUP, TOPIC, {"type": ["other"]})
-    await asyncio.sleep(1)
-
-
-async def delete(mq, job):
-    await mq.topics.delete(TOPIC)
-
-
-ENDINGS = [
-    (cancel, "cancelled"),
-    (cancel_itself, "cancelled"),
-    (purge, "purged"),
-    (trim, "expired"),
-    (reset, "skipped"),
-    (acknowledge, "no_result"),
-    (acknowledge_by_receipt, "no_result"),
-    (reject, "dead"),
-    (filter_out, "filtered"),
-    (delete, "deleted"),
-]
 
 
 @pytest.mark.parametrize("delay", [None, "100ms"])

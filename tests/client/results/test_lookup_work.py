@@ -11,7 +11,7 @@ from results_support import TOPIC, connected, failure_of, working
 pytestmark = pytest.mark.long
 
 
-async def test_restarted_leader_indexes_the_history_once(virtual_cluster, monkeypatch):
+async def test_restarted_leader_indexes_the_history_once(virtual_cluster, inferred_endings, monkeypatch):
     async def fail(message):
         raise ValueError("planned")
 

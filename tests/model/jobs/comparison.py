@@ -11,7 +11,7 @@ from model.states import Mismatch, Stall, expect
 
 UNLISTED = "unlisted"
 
-_ONLY_IN_HISTORY = ("filtered", "skipped", "no_result", "expired")  # no record with a token confirms these endings
+_WITHOUT_TOKEN = ("filtered", "skipped", "no_result", "expired")  # no record with a token confirms these endings
 
 
 def compare(seen, state):
@@ -176,7 +176,7 @@ def _compare_status(state, number, status):
     if allowed == ["deleted"]:  # the new topic can be recognised only by a stored message at the job's offset
         allowed.append("result_expired")
     may_be_deleted = job and (job.deleted or state.has("cleanup"))
-    if state.reuses_offsets and caller.has_only_id and may_be_deleted and allowed[0] in _ONLY_IN_HISTORY:
+    if state.reuses_offsets and caller.has_only_id and may_be_deleted and allowed[0] in _WITHOUT_TOKEN:
         allowed.append("result_expired")
     if job is None and caller.endings[:1] == ["cancelled"]:  # it may become "deleted", but a timer's history remains
         allowed = [*allowed, "cancelled"]

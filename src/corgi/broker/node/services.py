@@ -69,8 +69,8 @@ from corgi.broker.queues.management import Management
 from corgi.broker.queues.outcomes.batch_ids import BatchIds
 from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.outcomes.notes import EndingNotes
-from corgi.broker.queues.outcomes.reports import Readers
 from corgi.broker.queues.outcomes.service import JobOutcomes
+from corgi.broker.queues.outcomes.sources import Readers
 from corgi.broker.queues.outcomes.wake_ups import ENDED_BLOCKS, BatchWakeUps
 from corgi.broker.queues.polls import Polls
 from corgi.broker.queues.rate_shares import BACKLOGS, RateShares

@@ -143,11 +143,12 @@ class Management(Service):
 
     async def _purge_messages(self, consumers: GroupConsumers, message: q.PurgeQueues) -> q.PurgeQueuesReply:
         """Settle the messages that wait. Those that workers run stay, so that their handlers may still retry them."""
-        jobs = range(consumers.part.log.start, min(message.before, consumers.part.log.end))
+        before = min(message.before, consumers.part.log.end)
+        jobs = range(consumers.part.log.start, before)
         order = Order(Cause.PURGE, message.by, Hold.TIMED, ends_leases=message.leased, is_bulk=True)
         if not message.leased:
             ended = await self._endings.end(consumers, jobs, order)
-            return q.PurgeQueuesReply(OK, "", ended.waiting, jobs.stop, ended.more)
+            return q.PurgeQueuesReply(OK, "", ended.waiting, before, ended.more)
         with purging(consumers):
             await self._end_cancelled_leases(consumers)
             try:
@@ -157,7 +158,7 @@ class Management(Service):
                     timed = {*consumers.timed.leases, *consumers.timed.out}
                     Leasing.drop(consumers, list(filter(consumers.dispatch.settled.has, timed)))
                     consumers.dispatch.rechecks.purged()
-        return q.PurgeQueuesReply(OK, "", ended.waiting + len(ended.held), jobs.stop, ended.more)
+        return q.PurgeQueuesReply(OK, "", ended.waiting + len(ended.held), before, ended.more)
 
 
 def end_of(host: ServiceHost, part: Partition, *, timers: bool) -> Offset:

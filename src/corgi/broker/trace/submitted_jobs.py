@@ -10,7 +10,7 @@ from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.ids import DELAY, Offset
 from corgi.base.job_results import Ending, State, token_of
 from corgi.base.records import may_hold, read_batch
-from corgi.base.settlements import BROKER_NAMES, Cause
+from corgi.base.settlements import BROKER_NAMES, EXPLANATIONS, STARTED_LATER, Cause
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.trace.assembly import Assembled, Assembly
 from corgi.broker.trace.index import HistoryIndexes
@@ -40,7 +40,7 @@ _EXACT = {BROKER_NAMES[cause] for cause in (Cause.RETENTION, Cause.EXPIRY)}
 
 
 class JobHistory:
-    """Implements ``queues.outcomes.reports.History``."""
+    """Implements ``queues.outcomes.sources.History``."""
 
     def __init__(self, host: ServiceHost, indexes: HistoryIndexes, read: ReadValue) -> None:
         self._host = host
@@ -111,9 +111,9 @@ def _ending_of(assembled: Assembled, consumers: str, token: bytes, log: Partitio
     if ending is not None:
         return ending
     if is_complete and consumers in assembled.late_starters:
-        return Ending("skipped", "the consumer group started after the message", is_recorded=False)
+        return Ending("skipped", STARTED_LATER, is_recorded=False)
     if trace.offset < log.start:
-        text = "retention deleted it before it was acknowledged"
+        text = EXPLANATIONS[Cause.RETENTION]
         return Ending("expired", text, is_recorded=False, is_certain=is_complete)
     return Ending("result_expired", is_recorded=False)
 

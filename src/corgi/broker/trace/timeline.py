@@ -23,7 +23,9 @@ from corgi.base.offset_ranges import contains
 from corgi.base.queue_controls import Controls
 from corgi.base.settlements import (
     BROKER_NAMES,
-    NOT_RECEIVED_IN_TIME,
+    EXPLANATIONS,
+    FILTERED,
+    STARTED_LATER,
     Cause,
     Verdict,
     retry_kind,
@@ -38,14 +40,6 @@ from corgi.wire.trace_messages import EventInfo, RecordInfo
 
 EVENTS_MAX = 1_000  # of one message; the oldest are omitted
 PASSED = "the committed offset moved past the message; no acknowledgement is recorded"
-_FILTERED = "it does not match the consumer group's filter"
-_EXPLANATIONS: dict[int, str] = {
-    Cause.LIMITS: "its queue exceeded queue_messages_max or queue_age_ms",
-    Cause.RETENTION: "retention deleted it before it was acknowledged",
-    Cause.EXPIRY: NOT_RECEIVED_IN_TIME,
-    Cause.NOTHING_TO_DELIVER: "there was nothing to deliver",
-    Cause.RESET: "the consumer group was reset past the message",
-}
 # With cleanup="settled", a reset also reopens the offsets of messages that were deleted when they were acknowledged.
 _DELETED_AFTER_REOPENING = "it was deleted before it was acknowledged again"
 _RESET = BROKER_NAMES[Cause.RESET]
@@ -108,7 +102,7 @@ class Timeline:
         if offset < body.start:
             self.late_starters.add(name)
         if body.examination is not None and body.examination.leaves_out(offset) and not self._group(name).settled:
-            self._settle(EventInfo(time, "filtered", name, "filter", text=_FILTERED))
+            self._settle(EventInfo(time, "filtered", name, "filter", text=FILTERED))
         by = shown_name(body.cause, body.by)
         verdict = next((verdict for at, verdict in body.verdicts if at == offset), Verdict.FAIL)
         why = next((text for at, text in body.why if at == offset), None)
@@ -146,7 +140,7 @@ class Timeline:
         elif body.cause == Cause.RETENTION and group.reopened:
             event = EventInfo(time, settled_kind(body.cause), name, by, text=_DELETED_AFTER_REOPENING)
         else:
-            explanation = _EXPLANATIONS.get(body.cause, "")
+            explanation = EXPLANATIONS.get(body.cause, "")
             event = EventInfo(time, settled_kind(body.cause), name, by, text=explanation, places=places)
         if group.settled:  # only a consumer that still had the message when the broker settled it adds anything
             if event.kind in ("done", "dead") and group.last is not None and group.last.kind not in ("done", "dead"):
@@ -188,7 +182,7 @@ class Timeline:
         name, time = record.key.group, record.timestamp
         moved = body.reset and not body.beyond  # Kafka commits always have ``reset``
         if moved and not body.member:
-            self._settle(EventInfo(time, "skipped", name, _RESET, text=_EXPLANATIONS[Cause.RESET]))
+            self._settle(EventInfo(time, "skipped", name, _RESET, text=EXPLANATIONS[Cause.RESET]))
         elif moved and body.detail is not None:
             self._settle(EventInfo(time, "skipped", name, body.member, text="the consumer started after the message"))
         elif advanced and body.detail is None and body.member and not moved and self.record is not None:
@@ -236,8 +230,7 @@ class Timeline:
         if self.record is None:  # the set also covers whatever was deleted
             self._state(EventInfo(now_ms, "passed", name, text="no acknowledgement is recorded"), settled=settled)
         else:
-            text = "the consumer group started after the message"
-            self._state(EventInfo(now_ms, "skipped", name, text=text), settled=settled)
+            self._state(EventInfo(now_ms, "skipped", name, text=STARTED_LATER), settled=settled)
 
     def in_flight(self, name: str, worker: str, now_ms: int) -> None:
         self._current.append(EventInfo(now_ms, "in_flight", name, worker))

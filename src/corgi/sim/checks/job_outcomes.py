@@ -59,12 +59,6 @@ class OutcomeLedger:
     def check_job(self, name: bytes, evidence: Evidence) -> None:
         """Check that a job has one outcome, and that its trace and its stored result agree with it."""
         received = self.received[name]
-        is_forgotten = "unknown" in evidence.events and not evidence.results
-        if is_forgotten and Outcome("result_expired") in received:
-            self._tally.excuse("outcome-differs", "history reported as unknown")
-            received = [outcome for outcome in received if outcome.state != "result_expired"]
-            if not received:
-                return
         differs = len(set(received)) != 1 or evidence.copies > 1 or len(evidence.results) > 1
         self._check("outcome-differs", differs, f"job {name!r} has the outcomes {received}, and {evidence}")
         if not differs:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from corgi.base.settlements import Cause
 from corgi.broker.queues.outcomes.reports import Inquiry
 from corgi.client.results.batch_format import SUCCEEDED
 from corgi.client.results.batch_states import BatchStates
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.run import Options
+from corgi.state import job_endings
+from corgi.state.ending_ranges import Reason
 
 Patch = tuple[object, str, Any]
 FOCUS = Options(focus="results")
@@ -36,7 +39,18 @@ def miss_fired_timers() -> Patch:
     return Inquiry, "_follow_timers", cancel_fired
 
 
+def record_purges_as_cancellations() -> Patch:
+    return job_endings, "_REASONS", job_endings._REASONS | {Cause.PURGE: Reason.CANCELLED}
+
+
 RESULT_MUTANTS = {
+    "purge-recorded-as-cancellation": Mutant(
+        "a settlement records why its jobs have ended",
+        (record_purges_as_cancellations,),
+        ("outcome-wrong",),
+        0.2,
+        FOCUS,
+    ),
     "callback-after-first-job": Mutant(
         "a batch waits for every job of each partition",
         (end_batch_with_first_outcome,),

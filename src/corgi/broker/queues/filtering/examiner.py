@@ -134,7 +134,7 @@ class Examiner:
         part, log = self._part, self._part.log
         machine = self._host.groups[part.group].machine
         settled = machine.settled.find(self._key(name))
-        if settled is None or not settled.unstarted or log.frozen or self._is_in_use(name):
+        if settled is None or not settled.unstarted or self._led.is_primary_group(part, name) or self._is_in_use(name):
             return False
         return bool(machine.cursors.in_partition(name, log.topic, log.partition))
 

@@ -14,7 +14,7 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset
 from corgi.base.records import encode_batch
 from corgi.broker.queues.lookup import Found
-from corgi.broker.queues.outcomes.reports import REPLY_BYTES_MAX, Readers
+from corgi.broker.queues.outcomes.sources import REPLY_BYTES_MAX, Readers
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.end_notices import results_beside

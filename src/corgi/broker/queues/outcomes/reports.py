@@ -10,80 +10,45 @@ A job's offset is only a hint. Another message can have it in a new, restored or
 letter continues the job at a later one. A query has an ``expires_ms`` once its offset is known to hold its token.
 
 A job with several messages (``copies``) is unfinished while any of them is open, and then has their latest ending.
+
+A settled job has its result, or else the state that its settlement has recorded (``recorded_endings``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import NamedTuple, Protocol
-
 from msgspec.structs import replace
 
 from corgi.base.ids import Offset
-from corgi.base.incarnation import LOST_EPOCHS_MAX, history_id
+from corgi.base.incarnation import history_id
 from corgi.base.job_headers import expiry_of
 from corgi.base.job_results import (
-    ENDING,
     KIND,
     NO_VALUE,
     NOT_STARTED,
     Ending,
-    State,
     decode_offsets,
-    ending_key,
     offset_key,
     progress_key,
     token_of,
 )
-from corgi.base.limits import CLOCK_STEP_MS, MIB
+from corgi.base.limits import CLOCK_STEP_MS
 from corgi.base.origin_headers import is_named
-from corgi.base.setting_values import UNLIMITED
 from corgi.base.settlements import NOT_STARTED_IN_TIME
-from corgi.broker.key_index.newest import NewestMessages
-from corgi.broker.queues.lookup import Lookup
+from corgi.broker.queues.outcomes import recorded_endings
 from corgi.broker.queues.outcomes.holders import Holders
+from corgi.broker.queues.outcomes.inferred_endings import Inference
+from corgi.broker.queues.outcomes.sources import REPLY_BYTES_MAX, Readers, SettledJob, Sources
 from corgi.broker.queues.outcomes.watch import TimerVersion, has_ended
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.workers import Worker
-from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.host import ServiceHost
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled
 from corgi.state.timer_keys import current_key, own_id
 from corgi.wire.lookup_messages import KeyRecord
 from corgi.wire.outcome_messages import NO_PROGRESS, AwaitJobs, JobQuery, JobReport, scope_of
 
-REPLY_BYTES_MAX = 4 * MIB
-_STORED_STATES: dict[bytes | None, State] = {b"cancelled": "cancelled", b"purged": "purged", b"expired": "expired"}
-_STATES_WITHOUT_RECORD = ("filtered", "no_result", "succeeded")  # these leave an earlier ending in the results topic
 _NOT_RECORDED = "its timer has ended and its message is deleted, so the cause is not recorded"
-
-
-class History(Protocol):
-    """See ``trace.submitted_jobs.JobHistory``."""
-
-    async def endings(
-        self, group: PaxosGroup, log: PartitionLog, consumers: str, jobs: Collection[tuple[int, bytes]]
-    ) -> dict[tuple[int, bytes], Ending]: ...
-
-    async def find(
-        self,
-        group: PaxosGroup,
-        log: PartitionLog,
-        tokens: Collection[bytes],
-        first_open: int,
-        since_ms: int,
-        until_ms: int = -1,
-    ) -> dict[bytes, int]: ...
-
-    async def timer_token(self, group: PaxosGroup, log: PartitionLog, offset: int) -> bytes | None: ...
-
-
-class Readers(NamedTuple):
-    """What reads the jobs, their results and their history."""
-
-    messages: Lookup
-    results: NewestMessages
-    history: History
 
 
 class Inquiry:
@@ -119,12 +84,12 @@ class Inquiry:
         self._consumers = part.log.settings.results_group
         self._results = results
         self._request = request
+        self._sources = Sources(host, readers, self._group, part.log, results, request.values, self._search_copies)
         self._ended: dict[int, JobReport] = {}
         self._progress: dict[int, bytes | None] = {}
         self._progress_read_to = -1
         self._messages: dict[int, list[int]] = {}  # the recorded offsets of the jobs that have copies
         self._seen_open: set[int] = set()  # these jobs have ended during this request, if at all
-        self._superseded: set[int] = set()  # a copy of each has ended since its stored ending
         self._history = history_id(host.options.cluster.hex(), host.options.cluster_incarnation or "")
         self._scope = scope_of(self._history, part.log.topic)
         self._foreign = {index for index, job in self.unfinished.items() if job.scope not in ("", self._scope)}
@@ -161,15 +126,18 @@ class Inquiry:
         if self._progress_read_to != self._results.end:
             await self._read_progress()
         continued = dict(self.continued)
+        never_handled, settled = self._split_never_handled(settled)
         if self._settled().resets:  # a job with a result may have failed since
             settled = await self._follow_copies(settled)
-        await self._explain(await self._follow_copies(await self._take_results(settled)))
+        await self._explain(never_handled + await self._follow_copies(await self._take_results(settled)))
         if self.continued != continued:
             await self.refresh()
 
     def reports(self) -> tuple[JobReport, ...]:
         """Return the reports of all jobs or, for a request that has waited, of those with news."""
-        reports = [replace(report, progress=self._progress.get(index)) for index, report in self._ended.items()]
+        reports = list(self._ended.values())
+        if self._progress:
+            reports = [replace(report, progress=self._progress.get(report.index)) for report in reports]
         for index, job in self.unfinished.items():
             if index in self.in_doubt:
                 continue
@@ -183,7 +151,7 @@ class Inquiry:
     def _settled_jobs(self) -> list[int]:
         settled = self._settled()
         stored = [(index, job.offset) for index, job in self.unfinished.items() if job.offset >= 0]
-        return [index for index, offset in stored if not self._is_open(offset, settled)]
+        return [index for index, offset in stored if offset < settled.floor or not self._is_open(offset, settled)]
 
     def _is_open(self, offset: int, settled: Settled) -> bool:
         return offset >= self._part.log.start and not settled.has(offset) and not self._is_removed(offset)
@@ -342,6 +310,18 @@ class Inquiry:
 
     # Their outcomes
 
+    def _split_never_handled(self, indexes: list[int]) -> tuple[list[int], list[int]]:
+        """Return the settled jobs that can have neither a result nor a copy, and the others.
+
+        This saves a batch two lookups for each job. A caller's query may name a copy, beside which another is open.
+        """
+        if self._request.values:
+            return [], indexes
+        log = self._part.log
+        offsets = {index: self.unfinished[index].offset for index in indexes if index not in self._messages}
+        found = recorded_endings.never_handled(self._group.machine.settled.endings_of(log), log, offsets)
+        return list(found), [index for index in indexes if index not in found]
+
     async def _take_results(self, indexes: list[int]) -> list[int]:
         """End the jobs that have a result, and return those that have none. A full reply omits the rest."""
         if not indexes:
@@ -369,16 +349,12 @@ class Inquiry:
             self._end(index, "succeeded", value=None if kind == NO_VALUE else record.value)
 
     async def _explain(self, indexes: list[int]) -> None:
-        """End settled jobs that have no result, with the cause from the history."""
+        """End settled jobs that have no result, once they can no longer start."""
         if not indexes:
             return
         # This comes first, because a worker adds to the history as it releases a job.
         held = self._holders.held([self.unfinished[index].offset for index in indexes])
-        retention_ms = self._results.settings.retention_ms
-        oldest_ms = 0 if retention_ms == UNLIMITED else self._host.wall_ms() - retention_ms
-        offsets, known = await self._last_endings(indexes)
-        await self._confirm(known)
-        await self._revise_old_endings(known, oldest_ms)
+        offsets, known = await self._endings_of({index: self._as_settled(index) for index in indexes})
         still_settled = set(self._settled_jobs())
         known = {index: ending for index, ending in known.items() if index in still_settled}
         imposed = [offsets[index] for index, ending in known.items() if self._is_imposed(offsets[index], ending)]
@@ -386,67 +362,34 @@ class Inquiry:
         for index, ending in known.items():
             if offsets[index] in (startable if ending.is_recorded else held):
                 self.in_doubt.add(index)
-                continue
-            state = ending.state
-            time_ms = ending.time_ms
-            if state == "succeeded" and time_ms >= oldest_ms and self._has_all_results_since(time_ms):
-                state = "no_result"  # an exactly-once consumer has stored other messages with its acknowledgement
-            if self._request.values and (state == "succeeded" or 0 <= time_ms < oldest_ms):
-                self._end(index, "result_expired")
             else:
-                self._end(index, state, error=ending.text)
+                self._end(index, ending.state, error=ending.text)
 
-    async def _last_endings(self, indexes: list[int]) -> tuple[dict[int, int], dict[int, Ending]]:
-        """Return the offset of each settled job's message that has ended last, and its ending in the history."""
-        jobs = {index: self.unfinished[index] for index in indexes}
-        places = {(at, job.token) for index, job in jobs.items() for at in (job.offset, *self._messages.get(index, ()))}
-        endings = await self._readers.history.endings(self._group, self._part.log, self._consumers, places)
-        offsets = {index: job.offset for index, job in jobs.items()}
-        known = {index: endings[job.offset, job.token] for index, job in jobs.items()}
-        for index, job in jobs.items():
-            for offset in self._messages.get(index, ()):
-                ending = endings[offset, job.token]
-                if ending.is_certain and 0 <= known[index].position < ending.position:
-                    offsets[index] = offset
-                    known[index] = ending
-        return offsets, known
-
-    async def _confirm(self, known: dict[int, Ending]) -> None:
-        """Where the history is not enough, replace its endings with those in the results topic."""
-        certain = {index: ending for index, ending in known.items() if ending.is_certain or index in self._seen_open}
-        copied = certain.keys() & self._messages.keys()
-        self._superseded = {index for index in copied if certain[index].state in _STATES_WITHOUT_RECORD}
-        for index, ending in known.items():
-            if index not in certain or self._may_be_foreign(index, ending):
-                known[index] = ending._replace(state="result_expired", text="")
-        stored = await self._stored_endings([index for index, one in known.items() if _is_incomplete(one)])
-        for index, ending in stored.items():
-            if index in certain and index not in self._foreign and _is_late_error(ending, certain[index]):
-                known[index] = certain[index]
-            elif known[index].state in ("result_expired", ending.state) or not known[index].is_recorded:
-                known[index] = ending
-
-    def _may_be_foreign(self, index: int, ending: Ending) -> bool:
-        """Return whether an ending may be that of another message, so that the results topic must confirm it."""
+    def _as_settled(self, index: int) -> SettledJob:
         job = self.unfinished[index]
-        if ending.is_identified or job.expires_ms >= 0 or job.scope == self._scope:
-            return False
-        is_always_stored = ending.state in ("cancelled", "purged")
-        log = self._part.log
-        epoch_max = log.epoch_at(max(Offset(job.offset), log.start))
-        may_follow_restore = epoch_max >= LOST_EPOCHS_MAX and not self._host.options.original_history
-        topic = self._host.meta.topics.by_id.get(log.topic)
-        reuses_name = topic is None or bool(topic.reuses_name)
-        may_replace_lost = 0 <= log.promoted_at <= job.offset  # the promotion may have been forced
-        return is_always_stored or may_follow_restore or may_replace_lost or reuses_name or index in self._foreign
+        is_verified = job.expires_ms >= 0 or job.scope == self._scope
+        messages = self._messages.get(index, ())
+        return SettledJob(
+            job.token, job.offset, messages, is_verified, index in self._foreign, index in self._seen_open
+        )
 
-    async def _revise_old_endings(self, known: dict[int, Ending], oldest_ms: int) -> None:
-        """Account for copies that have outlasted the records of their offsets. Open jobs are removed from ``known``."""
-        old = [index for index, ending in known.items() if _may_have_old_letter(ending, oldest_ms)]
-        ended = await self._find_messages(old, self._host.wall_ms())
-        for index in set(old).difference(ended):
-            del known[index]
-        known.update(await self._stored_endings(ended, oldest_ms))
+    async def _endings_of(self, jobs: dict[int, SettledJob]) -> tuple[dict[int, int], dict[int, Ending]]:
+        """Return the offset of each job's message that has ended last, and its ending."""
+        recorded = self._group.machine.settled.endings_of(self._part.log)
+        offsets, reasons, older = {}, {}, {}
+        for index, job in jobs.items():
+            offsets[index], reason = recorded_endings.last_ending(recorded, job)
+            if reason is None:
+                older[index] = job
+            else:
+                reasons[index] = reason
+        known = await recorded_endings.explain(self._sources, jobs, reasons)
+        inference = Inference(self._sources, older)
+        known |= await inference.explain()
+        return offsets | inference.offsets, known
+
+    async def _search_copies(self, indexes: list[int]) -> list[int]:
+        return await self._find_messages(indexes, self._host.wall_ms())
 
     def _is_imposed(self, offset: int, ending: Ending) -> bool:
         """Return whether the job may have ended in this way while a worker had prefetched it."""
@@ -456,20 +399,8 @@ class Inquiry:
             return offset < self._part.log.start
         return ending.is_recorded and ending.state in ("skipped", "result_expired")
 
-    def _has_all_results_since(self, time_ms: int) -> bool:
-        results = self._results
-        first = results.find(results.start)
-        return results.start == 0 or (first < results.count and results.entry(first).max_timestamp < time_ms)
-
-    async def _stored_endings(self, indexes: list[int], since_ms: int = 0) -> dict[int, Ending]:
-        """Return the endings that the results topic has for jobs that have ended without a result."""
-        indexes = [index for index in indexes if index not in self._superseded]
-        if not indexes:
-            return {}
-        keys = [ending_key(self.unfinished[index].token) for index in indexes]
-        records = await self._readers.results.read(self._group.id, self._results, keys, REPLY_BYTES_MAX)
-        stored = zip(indexes, records, strict=False)
-        return {index: _ending_in(one) for index, one in stored if one is not None and one.timestamp >= since_ms}
+    async def _stored_endings(self, indexes: list[int]) -> dict[int, Ending]:
+        return await self._sources.stored_endings({index: self.unfinished[index].token for index in indexes})
 
     async def _read_progress(self) -> None:
         self._progress_read_to = self._results.end
@@ -482,24 +413,3 @@ class Inquiry:
             if record is not None and record.offset > job.progress_after:
                 self._progress[index] = record.value
                 self.unfinished[index] = replace(job, progress_after=record.offset)
-
-
-def _is_incomplete(ending: Ending) -> bool:
-    return not ending.is_recorded or ending.state == "result_expired" or (ending.state == "dead" and not ending.text)
-
-
-def _is_late_error(stored: Ending, recorded: Ending) -> bool:
-    """Return whether a handler that failed after an operator had ended its job has replaced the leader's record.
-
-    Workers write such errors below feature level 8, and those of earlier releases at any level.
-    """
-    return stored.state == "dead" and recorded.state in ("cancelled", "purged")
-
-
-def _may_have_old_letter(ending: Ending, oldest_ms: int) -> bool:
-    return ending.state == "result_expired" or (ending.state == "dead" and 0 <= ending.time_ms < oldest_ms)
-
-
-def _ending_in(record: KeyRecord) -> Ending:
-    state = _STORED_STATES.get(dict(record.headers).get(ENDING), "dead")
-    return Ending(state, (record.value or b"").decode(errors="replace"))

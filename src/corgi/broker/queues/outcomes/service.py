@@ -25,7 +25,8 @@ from corgi.broker.access.permissions import manages
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.outcomes.holders import Holders
-from corgi.broker.queues.outcomes.reports import Inquiry, Readers
+from corgi.broker.queues.outcomes.reports import Inquiry
+from corgi.broker.queues.outcomes.sources import Readers
 from corgi.broker.queues.outcomes.watch import Watch
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.revocations import Revocations

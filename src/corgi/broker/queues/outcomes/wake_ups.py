@@ -24,8 +24,8 @@ from corgi.base.setting_values import UNLIMITED
 from corgi.base.settlements import Cause
 from corgi.broker.key_index.newest import NewestMessages
 from corgi.broker.queues.led_partitions import LedPartitions
-from corgi.broker.queues.outcomes.reports import REPLY_BYTES_MAX
 from corgi.broker.queues.outcomes.sleepers import Sleeper, Sleepers
+from corgi.broker.queues.outcomes.sources import REPLY_BYTES_MAX
 from corgi.broker.queues.steering.backoffs import EXPEDITED_MAX, end_backoffs, is_in_flight
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.end_notices import results_beside

@@ -313,13 +313,14 @@ class DeadLetters:
         if not self._topics.accepts(topic, size_max):
             job.done(UNSETTLED)
             return
-        home += self._endings(job, letters)
+        endings = self._endings(job, letters)
+        home += endings
         offsets = [one.offset for one in letters]
         if letters[0].fields is None:  # without a reason, so that their traces show no dead letter
             settlement = Settlement(ranges_of(offsets), once=True, cause=Cause.RETENTION)
         else:
             why = tuple([(offset, job.reasons[offset][:REASON_MAX]) for offset in offsets])
-            settlement = Settlement(ranges_of(offsets), once=True, by=job.by, why=why)
+            settlement = Settlement(ranges_of(offsets), once=True, by=job.by, why=why, stores_outcomes=bool(endings))
         batch = encode_settlement(job.key, settlement, self._host.wall_ms(), self._host.meta.level)
         home.append((CHECKPOINTS, int(job.part.group), batch))
         self._store(job, copies, home)

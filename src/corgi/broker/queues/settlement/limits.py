@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator
 from itertools import filterfalse, islice
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.setting_values import UNLIMITED
 from corgi.base.settlements import Cause
@@ -29,8 +30,8 @@ from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.service import Service
-from corgi.broker.service.waits import result_or
 from corgi.state.index import PartitionLog
 from corgi.state.reclaim import decided_end
 from corgi.state.settled import Settled
@@ -339,12 +340,15 @@ class Limits(Service):
         """Expire these messages, and return whether that has succeeded."""
         checks.busy = True
         try:
-            ended = await result_or(self._endings.end(work, jobs, Order(Cause.LIMITS, letter=letter)), lambda _: None)
+            ended = await self._endings.end(work, jobs, Order(Cause.LIMITS, letter=letter))
+        except CorgiError as error:
+            if not is_refusal(error):
+                raise
+            return False
         finally:
             checks.busy = False
-        if ended is not None:
-            self._host.count("queue_messages_expired", ended.waiting)
-        return ended is not None
+        self._host.count("queue_messages_expired", ended.waiting)
+        return True
 
     def _check_soon(self, within_s: float = LETTERS_APART_S) -> None:
         self._check_at = min(self._check_at, self._host.clock.now() + within_s)

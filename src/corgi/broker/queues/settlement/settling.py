@@ -33,6 +33,7 @@ from corgi.base.errors import (
 )
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
+from corgi.base.part_names import is_results_name
 from corgi.base.ports import ClientSession
 from corgi.base.retry_tracebacks import RetryTracebacks, group_tracebacks, tracebacks_by_offset
 from corgi.base.settlements import Cause, Mode, Verdict
@@ -325,6 +326,7 @@ class Settling(Service):
             verdicts=_postponements(message) if message.postponed else (),
             tracebacks=_tracebacks(message) if message.retry_tracebacks else (),
             postponements=message.postponement_ids,
+            stores_outcomes=bool(appends) and self._has_job_results(appends),
         )
 
         worker = _acknowledging(part, client, message)
@@ -374,6 +376,10 @@ class Settling(Service):
             fence=part.ballot,
             wait_s=wait_s,
         )
+
+    def _has_job_results(self, appends: Appends) -> bool:
+        topics = [self._router.topics.by_id.get(topic) for topic, _, _ in appends]
+        return any(topic is not None and is_results_name(topic.name) for topic in topics)
 
     def _settled_before(self, part: Partition, message: SettleMessages, error: int) -> tuple[int, ...]:
         """Return the messages for whose sake the results of a request were refused."""
