@@ -286,3 +286,18 @@ async def test_every_job_has_a_result_through_failovers(virtual_cluster):
             virtual_cluster.nodes.start(node)
             await asyncio.sleep(3)
         assert [(await job.result()).cents for job in jobs] == [250 * (number // 15 * 15) for number in range(45)]
+
+
+async def test_job_can_submit_to_its_own_full_queue(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job(attempts=1)
+    async def crawl(depth: int, job: corgi.Context) -> None:
+        if depth:
+            await crawl.submit(depth - 1, headers=job.message.headers)
+
+    await crawl.submit(3, headers={"site": "a"})
+    await (await app.client()).topics.alter("shop.crawl", max_bytes=1)
+    await asyncio.sleep(5)
+    assert (await error_of(crawl.submit(0, timeout="2s"))).code == "overloaded"
+    assert (await app.run(until_idle=True)).handled == 4

@@ -9,6 +9,7 @@ from functools import update_wrapper
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Unpack, cast
 
 from corgi.base.errors import CorgiError
+from corgi.client.app.context import following
 from corgi.client.app.declarations import Declaration, missing_topic, resolve
 from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox, checked_outbox
@@ -84,6 +85,8 @@ class Function(Generic[*A, R]):
             CorgiError: `codec` if the argument does not have the declared type, or as for `Corgi.submit`.
         """
         value, decode = self._signature.encode(argument), self._signature.result.decode
+        if (headers := following(options.get("headers"), self.topic)) is not None:
+            options["headers"] = headers
 
         def submit(mq: Corgi, timeout: Duration | None) -> Awaitable[SubmittedJob[R]]:
             if timeout is not None:
@@ -112,6 +115,8 @@ class Function(Generic[*A, R]):
     async def request(self, *argument: *A, timeout: Duration = "10s", **options: Unpack[RequestOptions]) -> R:
         """Submit a job and return its result, like `Corgi.request`. The job is cancelled if this call fails."""
         value, decode = self._signature.encode(argument), self._signature.result.decode
+        if (headers := following(options.get("headers"), self.topic)) is not None:
+            options["headers"] = headers
         result: R = await self._send(
             lambda mq, left: mq._submitter.request(self.topic, value, decode, left or timeout, options), timeout
         )

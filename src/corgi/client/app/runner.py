@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, cast
 
 from corgi.base.errors import CorgiError
-from corgi.client.app.context import Context
+from corgi.client.app.context import Context, running_job
 from corgi.client.app.declarations import GROUP, prepare_worker
 from corgi.client.app.function import Function
 from corgi.client.consume.delivered import Delivered
@@ -131,6 +131,7 @@ class _FunctionRunner(ResultRunner):
 
     async def _invoke(self, attempt: Attempt, copy: Any, more: tuple[object, ...]) -> object:
         function, context = self.functions[copy.topic], Context(copy)
+        running_job.set(copy)  # each attempt has a context of its own
         try:
             arguments = function._signature.decode(copy.value, context)
         except CorgiError as error:  # another attempt would fail in the same way
