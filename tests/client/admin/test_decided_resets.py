@@ -4,8 +4,8 @@ import asyncio
 from functools import partial
 
 import pytest
+from interrupted_calls import RECOVERY_S, after_each_write, prepared
 from several_writes import GROUP, code_of, freeze, ignore, progress, queue, used_group
-from test_several_writes import RECOVERY_S, after_each_write, prepared
 
 import corgi
 from corgi.base import levels

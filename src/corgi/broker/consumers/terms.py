@@ -243,7 +243,7 @@ class Terms(Service):
     def has_open_reset(self, name: str) -> bool:
         """Return whether this node knows of a decided reset that is not complete. It need not be the coordinator."""
         home = self._host.groups[kept_in(name, self._host.options.groups)]
-        return reset_key(name) in home.machine.consumer_groups.open_resets
+        return home.is_serving and reset_key(name) in home.machine.consumer_groups.open_resets
 
     def check_not_fenced(self, name: str) -> None:
         """Raise like ``begun``, and "unsettled" while the group is being deleted."""
