@@ -199,3 +199,32 @@ assert not events and threading.active_count() == 1
 assert not any(name.startswith(("corgi.broker", "corgi.state")) for name in sys.modules)
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+async def ship(order: Order) -> None: ...
+
+
+def test_names_of_the_registering_scope_do_not_replace_a_functions_types():
+    app, order = corgi.App("shop"), globals()["Order"]("ada")
+    Order = Invoice  # noqa: F841, N806 - as another module's model of that name would
+    assert app.job()(ship).message(order).value == b'{"customer":"ada","pieces":1}'
+
+
+def test_value_must_be_a_member_of_a_declared_union():
+    app = corgi.App("shop")
+
+    @dataclass
+    class Sweep:
+        days: int = 30
+
+    @app.job()
+    async def sweep(options: Sweep | None) -> None: ...
+
+    @app.job()
+    async def note(text: str | float | None) -> None: ...
+
+    for function, value in ((sweep, Order("ada")), (note, b"bytes")):
+        with pytest.raises(corgi.CorgiError, match="must be of type"):
+            function.message(value)
+    assert [sweep.message(value).value for value in (Sweep(), None)] == [b'{"days":30}', b"null"]
+    assert note.message(1).value == b"1"

@@ -127,3 +127,36 @@ async def test_topic_without_results_is_refused(virtual_cluster):
     await (await app.client()).topics.create(TOPIC, kind="jobs")
     with pytest.raises(corgi.CorgiError, match="already exists without results"):
         await app.run(until_idle=True)
+
+
+@pytest.mark.parametrize("default", ["all", b"all", 30])
+async def test_older_jobs_get_the_default_of_a_new_argument(virtual_cluster, default):
+    old, new, seen = app_of(virtual_cluster), app_of(virtual_cluster), []
+
+    async def before() -> None: ...
+
+    async def after(scope: type(default) = default) -> None:
+        seen.append(scope)
+
+    function = old.job("sweep", schedule="*/10 * * * * *")(before)
+    new.job("sweep", schedule="*/10 * * * * *")(after)
+    await old.run(until_idle=True)
+    assert await summary(old) == []
+    await function.submit()
+    await asyncio.sleep(10)
+    assert (await new.run(until_idle=True)).failed == 0
+    assert seen == [default, default]
+
+
+async def test_job_without_a_required_text_argument_is_a_dead_letter(virtual_cluster):
+    async def before() -> None: ...
+
+    async def after(scope: str) -> None: ...
+
+    job = await app_of(virtual_cluster).job("sweep")(before).submit()
+    new = app_of(virtual_cluster)
+    new.job("sweep")(after)
+    await new.run(until_idle=True)
+    status = await job.status()
+    assert status.state == "dead"
+    assert "the argument of shop.sweep is missing" in status.error

@@ -301,3 +301,30 @@ async def test_job_can_submit_to_its_own_full_queue(virtual_cluster):
     await asyncio.sleep(5)
     assert (await error_of(crawl.submit(0, timeout="2s"))).code == "overloaded"
     assert (await app.run(until_idle=True)).handled == 4
+
+
+async def test_job_can_submit_a_batch_to_its_own_full_queue(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job(attempts=1)
+    async def crawl(depth: int, job: corgi.Context) -> None:
+        if depth:
+            await crawl.submit_batch([depth - 1, corgi.Message(value=depth - 1, headers=job.message.headers)])
+
+    await crawl.submit(2)
+    await (await app.client()).topics.alter("shop.crawl", max_bytes=1)
+    await asyncio.sleep(5)
+    assert (await error_of(crawl.submit_batch([0]))).code == "overloaded"
+    assert (await app.run(until_idle=True)).handled == 7
+
+
+async def test_tuple_in_a_union_is_not_read_as_key_and_value(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def join(names: tuple[str, str] | str) -> str:
+        return names if isinstance(names, str) else "-".join(names)
+
+    batch = await join.submit_batch([("a", "b"), "c"])
+    await app.run(until_idle=True)
+    assert await batch.results() == ["a-b", "c"]

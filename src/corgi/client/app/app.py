@@ -23,7 +23,7 @@ from corgi.client.app.function import A, AsyncFunction, Execution, Function, Pla
 from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox
 from corgi.client.app.runner import AppRun, Functions, Hooks
-from corgi.client.app.signature import Signature
+from corgi.client.app.signature import Signature, scope_of
 from corgi.client.arguments import Duration, between, seconds
 from corgi.client.consume.handlers.runner import RunStatistics
 from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY, RetryPolicy
@@ -133,7 +133,7 @@ class App:
         def decorate(call: Callable[..., Any]) -> Any:
             own_name = self._free_name(getattr(call, "__name__", None) if name is None else name)
             topic = f"{self.name}.{own_name}"
-            signature = Signature(call, topic, sys._getframe(1).f_locals)
+            signature = Signature(call, topic, scope_of(call, sys._getframe(1)))
             cron = None if schedule is None else Cron(schedule, zone, _scheduled_value(signature, topic))
             in_thread = not inspect.iscoroutinefunction(call)
             kind = PlainFunction if in_thread else AsyncFunction
@@ -252,7 +252,7 @@ def _check_limits(limits: QueueLimits, partitions: int) -> None:
         raise CorgiError("invalid-argument", f"concurrency must be at least the number of partitions, {partitions}")
 
 
-def _scheduled_value(signature: Signature, topic: str) -> bytes:
+def _scheduled_value(signature: Signature, topic: str) -> bytes | None:
     if signature.argument is not None and not signature.default:
         text = f"{topic} has a schedule, so nothing supplies its argument"
         raise CorgiError("invalid-argument", text, hint="remove the argument, or give it a default value")

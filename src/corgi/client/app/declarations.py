@@ -33,7 +33,7 @@ _NO_CONTROLS = QueueControls(False, (), 1, None, None, None)
 class Cron(NamedTuple):
     expression: str
     zone: str
-    value: bytes
+    value: bytes | None
 
 
 class Declaration(NamedTuple):
@@ -164,13 +164,20 @@ def _schedule_differences(mq: Corgi, declared: Declaration, stored: Schedule | N
         yield from [] if stored is None else [_left_schedule(stored)]
         return
     options = ["--cron", cron.expression, "--zone", cron.zone]
-    command = shlex.join(["corgi", "schedule", "put", topic, topic, cron.value.decode(errors="replace"), *options])
+    value = [] if cron.value is None else [cron.value.decode(errors="replace")]
+    command = shlex.join(["corgi", "schedule", "put", topic, topic, *value, *options])
     put = partial(mq.schedules.put, topic, topic, cron.value, cron=cron.expression, zone=cron.zone)
     wanted = f"{cron.expression} ({cron.zone})"
     if stored is None:
         yield Difference(topic, "schedule", "missing", "", wanted, command, put)
-    elif stored.suspended or cron != (stored.cron, stored.zone, cron.value if stored.truncated else stored.value):
+    elif stored.suspended or not _is_same(stored, cron):
         yield Difference(topic, "schedule", "different", _described(stored), wanted, command, put)
+
+
+def _is_same(stored: Schedule, cron: Cron) -> bool:
+    """``corgi schedule put`` stores an omitted value as an empty one."""
+    has_value = stored.truncated or (stored.value or b"") == (cron.value or b"")
+    return has_value and (stored.cron, stored.zone) == (cron.expression, cron.zone)
 
 
 def _left_schedule(schedule: Schedule) -> Difference:

@@ -9,12 +9,12 @@ from functools import update_wrapper
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Unpack, cast
 
 from corgi.base.errors import CorgiError
-from corgi.client.app.context import following
+from corgi.client.app.context import following, running_job
 from corgi.client.app.declarations import Declaration, missing_topic, resolve
 from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox, checked_outbox
 from corgi.client.app.signature import Signature
-from corgi.client.arguments import Duration, as_bytes, seconds
+from corgi.client.arguments import Duration, as_bytes, header_list, seconds
 from corgi.client.blocking import limits
 from corgi.client.blocking.generated.job_batch import JobBatch as BlockingBatch
 from corgi.client.blocking.generated.submitted_job import SubmittedJob as BlockingJob
@@ -137,6 +137,8 @@ class Function(Generic[*A, R]):
         """
         check_items(items)
         encoded = list(map(self._encode_item, items))
+        if running_job.get() is not None:
+            encoded = list(map(self._following_item, encoded))
         options, decode = BatchOptions(then, priority, dedup_id, dedup_for), self._signature.result.decode
         callback = self._app._declaration_of(then.topic) if isinstance(then, Message) else None
         return await self._send(lambda mq, _: mq._batches.submit(self.topic, encoded, decode, options), None, callback)
@@ -163,7 +165,15 @@ class Function(Generic[*A, R]):
         if type(item) is tuple and not (declared is not None and declared.is_tuple):
             key, value = pair_of(item)
             return key, encode((value,))
-        return encode((item,))
+        return None, encode((item,))
+
+    def _following_item(self, item: Item) -> Item:
+        """Return an encoded item as a job that the running job submits."""
+        if not isinstance(item, Message):
+            key, value = pair_of(item) if isinstance(item, tuple) else (None, item)
+            item = Message(key=as_bytes(key, "key"), value=as_bytes(value, "value"))
+        headers = tuple(header_list(following(item.headers, self.topic) or ()))
+        return Message("", item.partition, key=item.key, value=item.value, headers=headers)
 
     async def _send(
         self,

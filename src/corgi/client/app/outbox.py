@@ -13,7 +13,7 @@ from corgi.client.results.outbox_jobs import OutboxJobOptions
 class Outbox(Protocol):
     """A stored outbox of SQLAlchemy or Django."""
 
-    def submit(self, transaction: Any, topic: str, value: bytes, /, **options: Unpack[OutboxJobOptions]) -> Any:
+    def submit(self, transaction: Any, topic: str, value: bytes | None, /, **options: Unpack[OutboxJobOptions]) -> Any:
         """Insert a job, and return its ID or a coroutine that does."""
 
     async def _drain(self, servers: str) -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, get_args, get_origin, get_type_hints, is_typeddict
+from types import FrameType, UnionType
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 from corgi.base.errors import CorgiError
 from corgi.client.app.context import Context
 from corgi.client.codecs import Codec, codec_for
 
-NULL = b"null"  # the value of a job without an argument
+_HINT = "compare the value with the function's annotations"
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
 
@@ -23,28 +24,52 @@ class ValueType:
             self._codec: Codec[Any] = codec_for(annotation, "json")
         except CorgiError as error:
             raise CorgiError("codec", f"{subject}: {error.message}") from error
-        plain = get_args(annotation)[0] if get_origin(annotation) is Annotated else annotation
-        self.is_tuple = tuple in (plain, get_origin(plain))
-        is_class = isinstance(plain, type) and plain is not Any and not is_typeddict(plain)
-        self._class: type = plain if is_class else object
+        members = _members(annotation)
+        self.is_raw = annotation in (str, bytes)  # not JSON, so every value has a meaning of its own
+        self.is_tuple = any(tuple in (one, get_origin(one)) for one in members)
+        self._classes = tuple([one if _is_class(one) else object for one in members])
+        self._accepted = (*self._classes, int) if float in self._classes else self._classes
 
     def encode(self, value: object) -> bytes:
         """Raise "codec" unless the other side could decode the value."""
-        if not isinstance(value, (int, float) if self._class is float else self._class):
-            text = f"{self._subject} must be of type {self._class.__name__}, not {type(value).__name__}"
-            raise CorgiError("codec", text)
+        if not isinstance(value, self._accepted):
+            names = " or ".join(one.__name__ for one in self._classes)
+            raise CorgiError(
+                "codec", f"{self._subject} must be of type {names}, not {type(value).__name__}", hint=_HINT
+            )
         try:
             encoded = self._codec.encode(value)
             self._codec.decode(encoded)
         except CorgiError as error:
-            raise CorgiError("codec", f"{self._subject}: {error.message}") from error
+            raise CorgiError("codec", f"{self._subject}: {error.message}", hint=_HINT) from error
         return encoded
 
     def decode(self, data: bytes) -> Any:
         try:
             return self._codec.decode(data)
         except CorgiError as error:
-            raise CorgiError("codec", f"{self._subject}: {error.message}") from error
+            raise CorgiError("codec", f"{self._subject}: {error.message}", hint=_HINT) from error
+
+
+def _members(annotation: Any) -> list[Any]:
+    """Return the types of a union, or else the type itself, without their ``Annotated``."""
+    origin = get_origin(annotation)
+    if origin is Annotated:
+        return _members(get_args(annotation)[0])
+    if origin in (Union, UnionType):
+        return [member for one in get_args(annotation) for member in _members(one)]
+    return [annotation]
+
+
+def _is_class(annotation: Any) -> bool:
+    return isinstance(annotation, type) and annotation is not Any and not is_typeddict(annotation)
+
+
+def scope_of(function: Callable[..., Any], caller: FrameType) -> Mapping[str, Any]:
+    """Return the local names that a function's annotations may use. An unrelated caller's would shadow its own."""
+    is_nested = "." in getattr(function, "__qualname__", "")
+    is_same_module = getattr(inspect.unwrap(function), "__globals__", None) is caller.f_globals
+    return caller.f_locals if is_nested and is_same_module else {}
 
 
 class Signature:
@@ -75,18 +100,18 @@ class Signature:
         self.default = tuple([one.default for one in arguments if one.default is not one.empty])
         self.result = ValueType(hints["return"], f"the result of {name}")
 
-    def encode(self, arguments: tuple[object, ...]) -> bytes:
-        """Return the value of a job with these arguments. Raises "invalid-argument" or "codec"."""
+    def encode(self, arguments: tuple[object, ...]) -> bytes | None:
+        """Return the value of a job with these arguments, or None without one. Raises "invalid-argument" or "codec"."""
         arguments = arguments or self.default
         expected = int(self.argument is not None)
         if len(arguments) != expected:
             text = f"{self._name} takes {'one' if expected else 'no'} argument, but got {len(arguments)}"
             raise CorgiError("invalid-argument", text, hint="pass the argument by position, and options by keyword")
-        return NULL if self.argument is None else self.argument.encode(arguments[0])
+        return None if self.argument is None else self.argument.encode(arguments[0])
 
     def decode(self, value: bytes | None, context: Context) -> tuple[object, ...]:
         """Return the arguments for a stored job. Raises "codec"."""
-        arguments = () if self.argument is None else (self.argument.decode(NULL if value is None else value),)
+        arguments = () if self.argument is None else (self._argument_of(self.argument, value),)
         return (*arguments, context) if self.context_name else arguments
 
     def completed(self, arguments: tuple[object, ...], keywords: Mapping[str, object]) -> tuple[object, ...]:
@@ -96,6 +121,14 @@ class Signature:
             bound.arguments.setdefault(self.context_name, Context())
         bound.apply_defaults()
         return bound.args
+
+    def _argument_of(self, declared: ValueType, value: bytes | None) -> object:
+        """A job without a value gets the default, because the function may have gained its argument in a deploy."""
+        if value is not None and (value or declared.is_raw):
+            return declared.decode(value)
+        if not self.default:
+            raise CorgiError("codec", f"the argument of {self._name} is missing, and has no default", hint=_HINT)
+        return self.default[0]
 
     def _hints(self, function: Callable[..., Any], scope: Mapping[str, Any]) -> dict[str, Any]:
         try:
