@@ -1,6 +1,7 @@
 """The jobs of an app on a virtual cluster."""
 
 import asyncio
+import functools
 from contextvars import ContextVar
 
 import pytest
@@ -328,3 +329,11 @@ async def test_tuple_in_a_union_is_not_read_as_key_and_value(virtual_cluster):
     batch = await join.submit_batch([("a", "b"), "c"])
     await app.run(until_idle=True)
     assert await batch.results() == ["a-b", "c"]
+
+
+@pytest.mark.parametrize(("wrapper", "cents"), [(lambda order: bill(order), 250), (lambda order: Invoice(1), 1)])  # noqa: PLW0108
+async def test_plain_decorator_around_a_coroutine_function_runs_on_the_loop(virtual_cluster, wrapper, cents):
+    app = app_of(virtual_cluster)
+    job = await app.job()(functools.wraps(bill)(wrapper)).submit(Order("ada"))
+    await app.run(until_idle=True)
+    assert await job.result() == Invoice(cents)

@@ -58,7 +58,8 @@ class App:
         name: Up to 64 letters, digits, `_` and `-`. The topic of each function starts with it.
         connection: What `corgi.connect(...)` returns. By default, the cluster that the environment selects, or under
             `corgi worker` that of the command.
-        concurrency: How many jobs run at once in each worker process, of all functions together.
+        concurrency: How many jobs run at once in each worker process, of all functions together. If any function is
+            a plain one, at most 512 do.
         outbox: A stored outbox of SQLAlchemy or Django, for `Function.submit_in`. You can also assign `app.outbox`.
 
     Raises:
@@ -135,7 +136,7 @@ class App:
             topic = f"{self.name}.{own_name}"
             signature = Signature(call, topic, scope_of(call, sys._getframe(1)))
             cron = None if schedule is None else Cron(schedule, zone, _scheduled_value(signature, topic))
-            in_thread = not inspect.iscoroutinefunction(call)
+            in_thread = not any(map(inspect.iscoroutinefunction, (call, inspect.unwrap(call))))
             kind = PlainFunction if in_thread else AsyncFunction
             execution = Execution(call, in_thread, policy, timeout_s)
             self._functions[own_name] = kind(self, signature, Declaration(topic, partitions, limits, cron), execution)

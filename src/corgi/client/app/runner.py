@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -138,7 +138,7 @@ class _FunctionRunner(ResultRunner):
             raise Rejected(error.message) from error
         call, in_thread = function._execution.call, function._execution.in_thread
         if not (in_thread or self.hooks.on_loop or self.hooks.in_place):
-            return await call(*arguments)
+            return await _awaited(call(*arguments))
         returned = None  # unless a hook suppresses an exception
         async with AsyncExitStack() as stack:
             for hook in self.hooks.on_loop:
@@ -148,7 +148,7 @@ class _FunctionRunner(ResultRunner):
                 returned = await cast("Any", self._threads).call(attempt.timeout, in_hooks)
             else:
                 self.hooks.enter(stack, context)
-                returned = await call(*arguments)
+                returned = await _awaited(call(*arguments))
         return returned
 
     def _call_plain(self, call: Callable[..., object], arguments: tuple[object, ...], context: Context) -> object:
@@ -164,3 +164,8 @@ class _FunctionRunner(ResultRunner):
     def _encode(self, message: Delivered[Any], returned: Any) -> bytes | None:
         encoded = self.functions[message.topic]._signature.result.encode(returned)
         return None if returned is None else encoded
+
+
+def _awaited(returned: Any) -> Awaitable[object]:
+    """A plain decorator around a coroutine function may return a value of its own, such as a cached one."""
+    return returned if inspect.isawaitable(returned) else asyncio.sleep(0, returned)
