@@ -117,6 +117,16 @@ def test_reset_and_retention_keep_the_ending_of_a_reopened_job():
     assert queue.reasons() == [Reason.NO_RESULT, Reason.NO_RESULT, Reason.PURGED]
 
 
+def test_result_gets_a_mark_only_when_it_is_reopened():
+    queue = Queue(3)
+    queue.settle((0, 1), (2, 3), once=True, stores_outcomes=True)
+    assert not queue.machine.settled.endings
+    assert queue.reasons() == [Reason.RESULT, OPEN, Reason.RESULT]
+    queue.settle(reset=0, cause=Cause.RESET)
+    queue.trim(3)
+    assert queue.reasons() == [Reason.RESULT, Reason.RETENTION, Reason.RESULT]
+
+
 def test_refused_command_records_nothing():
     queue = Queue(1)
     appends = [queue.record(Settlement(((0, 1),), cause=Cause.PURGE)), (TOPIC, 7, b"")]

@@ -26,7 +26,7 @@ END = 2**63 - 1
 class Reason(IntEnum):
     """Why a job has ended. The numbers are stored on disk and never change."""
 
-    NONE = 0  # it has not ended from feature level 9 on
+    NONE = 0  # it is open, has ended before feature level 9, or has a result (``job_endings.implied_from``)
     RESULT = 1
     NO_RESULT = 2
     DEAD = 3  # the same command has stored its error in the results topic
@@ -76,12 +76,14 @@ class EndingRanges(NamedTuple):
     Attributes:
         reopened_to: A message before this offset may have been reopened.
         last_number: The highest ``Mark.number`` so far.
+        recorded_from: The end of the partition when feature level 9 was activated.
     """
 
     chunks: tuple[Chunk, ...] = (Chunk(array("q", [0]), (MARKS[Reason.NONE],)),)
     size: int = 1
     reopened_to: int = 0
     last_number: int = 0
+    recorded_from: int = 0
 
     def at(self, offset: int) -> Mark:
         firsts, marks = self.chunks[self._chunk_at(offset)]
@@ -117,7 +119,7 @@ class EndingRanges(NamedTuple):
         if size > ENTRIES_MAX:
             chunks = _with_lowest_forgotten(chunks, size)
             size = _size(chunks)
-        return EndingRanges(tuple(chunks), size, self.reopened_to, self.last_number)
+        return self._replace(chunks=tuple(chunks), size=size)
 
     def _chunk_at(self, offset: int) -> int:
         last = len(self.chunks) - 1
@@ -169,7 +171,7 @@ def with_entries(endings: EndingRanges, entries: Sequence[Entry], end: int) -> E
 
 def _rewritten(chunks: Sequence[Chunk], end: int, runs: Sequence[Run]) -> list[Chunk]:
     """Return the chunks that replace adjacent ones, which apply up to ``end``."""
-    firsts, marks = array("q"), list[Mark]()
+    firsts, marks = list[int](), list[Mark]()
     for chunk in chunks:
         firsts += chunk.firsts
         marks += chunk.marks
@@ -178,11 +180,11 @@ def _rewritten(chunks: Sequence[Chunk], end: int, runs: Sequence[Run]) -> list[C
         following = marks[high - 1]
         starts = not low or marks[low - 1] != mark
         ends = stop < end and following != mark
-        firsts[low:high] = array("q", [first] * starts + [stop] * ends)
-        marks[low:high] = [mark] * starts + [following] * ends
+        firsts[low:high] = (first, stop)[not starts : 1 + ends]
+        marks[low:high] = (mark, following)[not starts : 1 + ends]
     count = -(-len(marks) // CHUNK_ENTRIES)
     bounds = pairwise([len(marks) * number // count for number in range(count + 1)])
-    return [Chunk(firsts[low:high], tuple(marks[low:high])) for low, high in bounds]
+    return [Chunk(array("q", firsts[low:high]), tuple(marks[low:high])) for low, high in bounds]
 
 
 def _with_lowest_forgotten(chunks: Sequence[Chunk], size: int) -> list[Chunk]:

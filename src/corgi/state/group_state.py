@@ -46,7 +46,7 @@ from corgi.state.backups import NO_BACKUPS
 from corgi.state.consumer_groups import ConsumerGroups, set_times
 from corgi.state.cursors import NO_RESET, SETTLEMENT, Cursors, read_checkpoint
 from corgi.state.dedup import DedupIds
-from corgi.state.ending_ranges import Reason
+from corgi.state.ending_ranges import EndingRanges, Reason
 from corgi.state.freeze import check_not_frozen
 from corgi.state.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
 from corgi.state.nodes import Nodes, has_node_records
@@ -432,11 +432,19 @@ class GroupState:
     def ending_of(self, log: PartitionLog, offset: int) -> Reason | None:
         """Return why the job at this offset has ended for the partition's ``results_group``, or None if it is open.
 
-        The reason is NONE or REOPENED_NONE if the job has ended before feature level 9, or the offset has no job.
+        The reason is NONE or REOPENED_NONE if the job has ended before feature level 9, and can be NONE for a job that
+        has stored a result in another cluster. It means nothing for an offset without a job.
         """
         if offset >= log.start and not self.settled_set(log.settings.results_group, log).has(offset):
             return None
-        return self.settled.endings_of(log).at(offset).reason
+        reason = self.settled.endings_of(log).at(offset).reason
+        return Reason.RESULT if reason is Reason.NONE and offset >= self.results_implied_from(log) else reason
+
+    def results_implied_from(self, log: PartitionLog) -> int:
+        """Return the offset from which a settled job without a recorded ending has stored a result."""
+        if self.level < levels.RECORDED_ENDINGS:
+            return log.end
+        return job_endings.implied_from(self.settled.endings_of(log), log)
 
     def record_ending(self, key: SettledKey, offsets: Range, reason: Reason) -> None:
         """Record why open jobs have ended without a settlement. It cannot be rolled back."""
@@ -453,10 +461,10 @@ class GroupState:
             self.settled.put_endings(log, job_endings.after_deletion(self.settled.endings_of(log), log, settled, first))
 
     def begin_recording_endings(self) -> None:
-        """Note that any job from before feature level 9 may have been reopened."""
+        """Note that any job from before feature level 9 may have ended, and may have been reopened."""
         for log in self.partitions.values():
             if log.settings.results_group and log.end:
-                self.settled.put_endings(log, self.settled.endings_of(log)._replace(reopened_to=log.end))
+                self.settled.put_endings(log, EndingRanges(reopened_to=log.end, recorded_from=log.end))
 
     def _records_endings(self, log: PartitionLog, group: str) -> bool:
         return bool(group) and group == log.settings.results_group and self.level >= levels.RECORDED_ENDINGS

@@ -3,6 +3,9 @@
 The record belongs to the partition, because it outlasts a reset and the deletion of the consumer group, and retention
 can end a job before that group exists.
 
+A stored result needs no mark as a rule, so that it costs nothing: a settled job without one has succeeded
+(``implied_from``).
+
 Invariant: a command marks only the jobs that it takes from open to settled, so the first ending counts. A reset, a late
 start and retention do not replace the ending of a reopened job.
 """
@@ -15,7 +18,7 @@ from itertools import islice
 
 from corgi.base.offset_ranges import Range, Ranges, difference, ranges_of
 from corgi.base.settlements import Cause
-from corgi.state.ending_ranges import MARKS, EndingRanges, Mark, Reason
+from corgi.state.ending_ranges import END, MARKS, EndingRanges, Mark, Reason
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, with_ranges
 from corgi.state.settlement_records import Examination, Settlement
@@ -29,6 +32,11 @@ _REASONS: dict[int, Reason] = {
 }
 _REOPENED = {Reason.NONE: MARKS[Reason.REOPENED_NONE], Reason.FORGOTTEN: MARKS[Reason.REOPENED_FORGOTTEN]}
 _SET_BITS = re.compile("1+")
+
+
+def implied_from(endings: EndingRanges, log: PartitionLog) -> int:
+    """Return the offset from which a settled job without a mark has stored a result. Earlier ones are old or copied."""
+    return END if log.mirror is not None else max(endings.recorded_from, log.promoted_at)
 
 
 def after_settlement(
@@ -68,6 +76,9 @@ def ended(endings: EndingRanges, log: PartitionLog, ranges: Sequence[Range], rea
 
 def _settled(endings: EndingRanges, log: PartitionLog, before: Settled, settlement: Settlement) -> EndingRanges:
     done: Sequence[Range] = settlement.done
+    is_first_run = done[0][0] >= max(endings.reopened_to, implied_from(endings, log))
+    if settlement.stores_outcomes and is_first_run and not settlement.why:
+        return endings
     if not settlement.once:  # otherwise all of them were open
         done, rest = _open_ranges(before, difference(done, [(0, log.start)]))
         endings = _forgotten(endings, rest)
@@ -106,6 +117,9 @@ def _reopened(endings: EndingRanges, log: PartitionLog, before: Settled, ranges:
     settled = difference(difference(ranges, were_open), rest)
     if not (settled or rest):
         return endings
+    implied = difference(settled, [(0, implied_from(endings, log))])
+    endings = endings.replacing(implied, {Reason.NONE: MARKS[Reason.RESULT]})
+    endings = _forgotten(endings, rest)
     return endings.replacing([*settled, *rest], _REOPENED)._replace(reopened_to=log.end)
 
 

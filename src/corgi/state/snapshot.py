@@ -273,7 +273,7 @@ def _ending_sections(topic: TopicId, partition: int, endings: EndingRanges) -> I
     """They are no part of a SETTLED section, which would create a settled set."""
     for first in range(0, len(endings.chunks), ENDING_CHUNKS):
         chunks = [chunk.entries() for chunk in endings.chunks[first : first + ENDING_CHUNKS]]
-        part = EndingsSection(topic, partition, chunks, endings.reopened_to, endings.last_number)
+        part = EndingsSection(topic, partition, chunks, endings.reopened_to, endings.last_number, endings.recorded_from)
         yield SectionKind.TRANSACTIONS, [_encode(TransactionsSectionOfLevel9(endings=part))]
 
 

@@ -169,7 +169,9 @@ class Restorer:
         earlier = self.state.settled.endings.get(place, EndingRanges((), 0))
         chunks = (*earlier.chunks, *map(chunk_of, section.chunks))
         size = earlier.size + sum(map(len, section.chunks))
-        self.state.settled.endings[place] = EndingRanges(chunks, size, section.reopened_to, section.last_number)
+        self.state.settled.endings[place] = EndingRanges(
+            chunks, size, section.reopened_to, section.last_number, section.recorded_from
+        )
 
     def _take_timers(self, section: TimerSection) -> None:
         section.restore(self.state.timers)

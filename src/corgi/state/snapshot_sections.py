@@ -183,6 +183,7 @@ class EndingsSection(msgspec.Struct, frozen=True, array_like=True):
     chunks: Sequence[Sequence[Entry]]
     reopened_to: int
     last_number: int
+    recorded_from: int
 
 
 class TransactionsSection(msgspec.Struct, frozen=True, array_like=True):

@@ -39,11 +39,13 @@ _STORED = frozenset((Reason.CANCELLED, Reason.PURGED, Reason.LIMITS, Reason.EXPI
 _READ = frozenset((Reason.DEAD, Reason.DEAD_WITHOUT_ERROR, Reason.FORGOTTEN, Reason.REOPENED_FORGOTTEN))
 
 
-def last_ending(endings: EndingRanges, job: SettledJob) -> tuple[int, Reason | None]:
+def last_ending(endings: EndingRanges, implied_from: int, job: SettledJob) -> tuple[int, Reason | None]:
     """Return the offset of the job's message that has ended last, and why. None: it has ended before level 9."""
 
     offset = max(job.offset, *job.messages, key=partial(_time_of, endings)) if job.messages else job.offset
     reason = endings.at(offset).reason
+    if reason is Reason.NONE and offset >= implied_from:
+        return offset, Reason.RESULT
     return offset, reason if reason in _ENDINGS else None
 
 

@@ -376,9 +376,10 @@ class Inquiry:
     async def _endings_of(self, jobs: dict[int, SettledJob]) -> tuple[dict[int, int], dict[int, Ending]]:
         """Return the offset of each job's message that has ended last, and its ending."""
         recorded = self._group.machine.settled.endings_of(self._part.log)
+        implied_from = self._group.machine.results_implied_from(self._part.log)
         offsets, reasons, older = {}, {}, {}
         for index, job in jobs.items():
-            offsets[index], reason = recorded_endings.last_ending(recorded, job)
+            offsets[index], reason = recorded_endings.last_ending(recorded, implied_from, job)
             if reason is None:
                 older[index] = job
             else:
