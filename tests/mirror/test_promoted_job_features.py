@@ -164,6 +164,16 @@ async def test_standby_copies_why_jobs_have_ended(world):
     assert states == ["expired", "skipped", "no_result", "cancelled"]
 
 
+async def test_retention_in_the_standby_keeps_the_ending_of_a_reopened_job(world):
+    job = await world.source.submit(TOPIC, b"job")
+    await job.cancel()
+    await world.source.groups.delete(GROUP)
+    await copy_all(world)
+    await world.promote("jobs.*")
+    await world.target.topics.trim(TOPIC, "latest")
+    assert (await world.target.job(job.id).status()).state == "cancelled"
+
+
 async def test_first_worker_on_a_promoted_standby_chooses_its_start(world):
     await world.source.groups.set_filter(GROUP, TOPIC, {"type": "paid"})
     await world.source.publish(TOPIC, b"old", headers={"type": "paid"})

@@ -151,6 +151,15 @@ def test_jobs_from_before_level_9_get_no_reason():
     assert queue.reasons() == [Reason.NONE, Reason.REOPENED_NONE, Reason.RETENTION]
 
 
+def test_result_that_overlaps_the_activation_is_not_recorded_as_missing():
+    queue = Queue(2, levels.RECORDED_ENDINGS - 1)
+    proposed = queue.record(Settlement(((0, 1),), once=True, stores_outcomes=True))
+    queue.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.RECORDED_ENDINGS))
+    assert queue.code(CommandKind.DATA, encode_data([proposed])) == "ok"
+    queue.settle((1, 2), once=True, stores_outcomes=False)
+    assert queue.reasons() == [Reason.NONE, Reason.NO_RESULT]
+
+
 def test_command_forgets_the_endings_beyond_its_limit(monkeypatch):
     monkeypatch.setattr(job_endings, "RANGES_MAX", 2)
     queue = Queue()

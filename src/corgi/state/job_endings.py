@@ -90,6 +90,8 @@ def _settled(endings: EndingRanges, log: PartitionLog, before: Settled, settleme
         acknowledged = difference(done, ranges_of([offset for offset, _ in settlement.why]))
         reason = Reason.DEAD if settlement.stores_outcomes else Reason.DEAD_WITHOUT_ERROR
         endings, done = ended(endings, log, difference(done, acknowledged), reason), acknowledged
+    if settlement.once and settlement.stores_outcomes is None:  # proposed below level 9, so it may store results
+        done = difference(done, [(0, endings.recorded_from)])
     return ended(endings, log, done, Reason.RESULT if settlement.stores_outcomes else Reason.NO_RESULT)
 
 

@@ -98,6 +98,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         lease_flags: (first offset, ``Try.flags``) of the runs in ``leased`` that have any (level 8).
         partitions: The topic's partition count, if this is the start of a share group (level 8).
         stores_outcomes: The same command stores the results or errors of ``done`` in the results topic (level 9).
+            From that level on, it is never None if the command has a consumer's messages.
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -128,7 +129,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     examination: Examination | None = None
     lease_flags: tuple[tuple[Natural, Natural], ...] = ()
     partitions: Natural = 0
-    stores_outcomes: bool = False
+    stores_outcomes: bool | None = None
 
     @property
     def has_deadlines(self) -> bool:
@@ -153,7 +154,7 @@ def encode_settlement(
 
 
 def _field_count(stored: Settlement, level: Level) -> int:
-    if stored.stores_outcomes and level >= levels.RECORDED_ENDINGS:
+    if stored.stores_outcomes is not None and level >= levels.RECORDED_ENDINGS:
         return LEVEL_9_FIELDS
     if (stored.lease_flags and level >= levels.LEASE_FLAGS) or (stored.partitions and level >= levels.SHARE_STARTS):
         return LEVEL_8_FIELDS

@@ -7,11 +7,12 @@ from ending_steps import ENDINGS, acknowledge, cancel, reject, trim
 
 from corgi.base.ids import CHECKPOINTS
 from corgi.broker.key_index.newest import NewestMessages
+from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.topics import retention
 from corgi.broker.trace.submitted_jobs import JobHistory
 from corgi.sim.checks import log_starts
 from corgi.state import ending_ranges
-from results_support import GROUP, TOPIC, connected
+from results_support import GROUP, TOPIC, connected, stored
 
 pytestmark = pytest.mark.long
 
@@ -91,3 +92,37 @@ async def test_callback_of_cancelled_jobs_looks_up_none_of_them(virtual_cluster,
     await mq.run(lambda _: None, TOPIC, group=GROUP, results=True, until_idle=True)
     assert (await batch.result()).failed == dict.fromkeys(range(300), "cancelled")
     assert 0 < len(keys) < 30
+
+
+async def test_output_topic_with_the_suffix_of_results_gives_no_result(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1)
+    await mq.topics.create("exam.results", partitions=1, colocate_with=TOPIC)
+    batch = await mq.submit_batch(TOPIC, [b"x"])
+    await mq.run(lambda _: ("exam.results", b"passed"), TOPIC, group=GROUP, semantics="exactly_once", until_idle=True)
+    await mq.run(lambda _: None, TOPIC, group=GROUP, results=True, until_idle=True)
+    assert (await batch.result()).failed == {0: "no_result"}
+
+
+async def test_dead_job_without_a_stored_error_does_not_get_its_earlier_ending(virtual_cluster, monkeypatch):
+    mq = await connected(virtual_cluster, partitions=1)
+    job = await mq.submit(TOPIC, b"x")
+    await job.cancel()
+    await mq.groups.reset(GROUP, TOPIC, to="earliest")
+    monkeypatch.setattr(DeadLetters, "_endings", lambda *_: [])
+    await reject(mq, job)
+    status = await job.status()
+    assert (status.state, status.error) == ("dead", "Rejected: no such image")
+
+
+async def test_purge_keeps_the_ending_of_a_job_that_cleanup_has_removed(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1, cleanup="settled", cleanup_groups=[GROUP])
+    await mq.publish(TOPIC, b"holds the start of the log")
+    await mq.leases.receive(TOPIC, group=GROUP, lease="1h")
+    jobs = [await mq.submit(TOPIC, bytes(400_000)) for _ in range(20)]
+    for job in jobs:
+        await job.cancel()
+    await asyncio.sleep(400)
+    assert 1 not in [message.offset for message in await stored(mq, TOPIC)]
+    await mq.groups.reset(GROUP, TOPIC, to="earliest")
+    await mq.queues.purge_all(TOPIC, group=GROUP)
+    assert (await jobs[0].status()).state == "cancelled"

@@ -37,6 +37,7 @@ _ENDINGS = {
 }
 _STORED = frozenset((Reason.CANCELLED, Reason.PURGED, Reason.LIMITS, Reason.EXPIRY))  # also in the results topic
 _READ = frozenset((Reason.DEAD, Reason.DEAD_WITHOUT_ERROR, Reason.FORGOTTEN, Reason.REOPENED_FORGOTTEN))
+_SWEPT = frozenset((Reason.RETENTION, Reason.RESET, Reason.LATE_START))  # these do not replace an earlier ending
 
 
 def last_ending(endings: EndingRanges, implied_from: int, job: SettledJob) -> tuple[int, Reason | None]:
@@ -57,7 +58,7 @@ def never_handled(endings: EndingRanges, log: PartitionLog, offsets: Mapping[int
 
 async def explain(sources: Sources, jobs: Mapping[int, SettledJob], reasons: Mapping[int, Reason]) -> dict[int, Ending]:
     """Return the endings of these jobs, except for those that a later copy continues."""
-    stored = await sources.stored_endings({index: jobs[index].token for index in reasons if reasons[index] in _READ})
+    stored = await _stored(sources, jobs, reasons)
     confirmed = await _confirmed(sources, {index: jobs[index] for index in reasons if reasons[index] in _STORED})
     endings = {index: _ENDINGS[reasons[index]] for index in confirmed} | stored
     others = {index: jobs[index] for index in reasons if index not in endings}
@@ -83,6 +84,27 @@ def _time_of(endings: EndingRanges, offset: int) -> tuple[int, int]:
     """Return a key that orders a job's endings. A message that was never reopened has ended before the next copy."""
     mark = endings.at(offset)
     return (mark.log_end, mark.number) if mark.number else (offset + 1, 0)
+
+
+async def _stored(sources: Sources, jobs: Mapping[int, SettledJob], reasons: Mapping[int, Reason]) -> dict[int, Ending]:
+    """Return the endings that the results topic knows better than the ranges."""
+    wanted = [at for at, reason in reasons.items() if reason in _READ or _may_hide_ending(sources, jobs[at], reason)]
+    stored = await sources.stored_endings({index: jobs[index].token for index in wanted})
+    return {at: one for at, one in stored.items() if one.state == "dead" or reasons[at] != Reason.DEAD_WITHOUT_ERROR}
+
+
+def _may_hide_ending(sources: Sources, job: SettledJob, reason: Reason) -> bool:
+    """Return whether the reason may have been recorded for a job whose earlier ending still counts.
+
+    A job may have been reopened before level 9, or in another cluster. And a reset also reopens the offsets of messages
+    that cleanup has removed, which a purge then settles.
+    """
+    log, machine = sources.log, sources.group.machine
+    if job.messages:
+        return False
+    if reason is Reason.PURGED:
+        return job.offset < min(log.cleaned.to, machine.settled.endings_of(log).reopened_to)
+    return reason in _SWEPT and job.offset < machine.results_implied_from(log)
 
 
 async def _confirmed(sources: Sources, jobs: Mapping[int, SettledJob]) -> list[int]:

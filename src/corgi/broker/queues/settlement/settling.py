@@ -33,7 +33,6 @@ from corgi.base.errors import (
 )
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
-from corgi.base.part_names import is_results_name
 from corgi.base.ports import ClientSession
 from corgi.base.retry_tracebacks import RetryTracebacks, group_tracebacks, tracebacks_by_offset
 from corgi.base.settlements import Cause, Mode, Verdict
@@ -53,6 +52,7 @@ from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.doubts import answer_in_doubt
 from corgi.broker.service.driver import Routine
+from corgi.broker.service.end_notices import results_beside
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
@@ -326,7 +326,7 @@ class Settling(Service):
             verdicts=_postponements(message) if message.postponed else (),
             tracebacks=_tracebacks(message) if message.retry_tracebacks else (),
             postponements=message.postponement_ids,
-            stores_outcomes=bool(appends) and self._has_job_results(appends),
+            stores_outcomes=self._has_job_results(part, appends) if appends else None,
         )
 
         worker = _acknowledging(part, client, message)
@@ -377,9 +377,9 @@ class Settling(Service):
             wait_s=wait_s,
         )
 
-    def _has_job_results(self, appends: Appends) -> bool:
-        topics = [self._router.topics.by_id.get(topic) for topic, _, _ in appends]
-        return any(topic is not None and is_results_name(topic.name) for topic in topics)
+    def _has_job_results(self, part: Partition, appends: Appends) -> bool:
+        results = results_beside(self._host, part.group, part.log)
+        return results is not None and any(topic == results.topic for topic, _, _ in appends)
 
     def _settled_before(self, part: Partition, message: SettleMessages, error: int) -> tuple[int, ...]:
         """Return the messages for whose sake the results of a request were refused."""
