@@ -13,6 +13,7 @@ from model.states import Mismatch
 from model.steps import LONG_S, SHORT_S, During, DuringOutage, Fault, Outage
 from model.streams import steps as streams
 from model.streams.run import StreamRun
+from model.virtual_site import _break_connections
 
 BEFORE_THE_CALL_MS = -1_000
 
@@ -128,6 +129,25 @@ def test_deleted_job_occupies_its_key(deletion):
     JobRun.check(*steps, features=["results"])
 
 
-def test_backoff_begins_after_the_outage_that_holds_up_its_verdict():
-    retry = DuringOutage(Finish(2, "retry", SHORT_S), Outage("lost majority"))
-    assert has_line(JobRun.check(StartWorker(1), Publish(2), retry), "worker 1 starts 2, attempt 2")
+@pytest.mark.parametrize(("verdict", "outage"), [("retry", "lost majority"), ("postpone", "long crash")])
+def test_backoff_begins_after_the_outage_that_holds_up_its_verdict(verdict, outage):
+    run = JobRun.check(StartWorker(1), Publish(2), DuringOutage(Finish(2, verdict, SHORT_S), Outage(outage)))
+    assert sum("worker 1 starts 2" in line for line in run.transcript) == 2
+
+
+class ReattachAndDisconnect(CutOffWorker):
+    """A worker attaches again when its network has failed, and then its connections break."""
+
+    async def perform(self, run, state):
+        shell = run.consumers[self.worker].mq._shell
+        workers = shell.core.queue_workers
+        loop = asyncio.get_running_loop()
+        for attachment in workers.attachments():
+            loop.call_later(0.1, workers.renew, attachment)
+        loop.call_later(0.2, _break_connections, shell)
+        await super().perform(run, state)
+
+
+def test_lost_connection_shortens_the_lease_of_a_reattaching_worker():
+    run = JobRun.check(StartWorker(1), Publish(2), StartWorker(3), ReattachAndDisconnect(1, silently=True))
+    assert has_line(run, "worker 3 starts 2, attempt 2")

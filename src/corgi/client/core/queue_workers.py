@@ -395,16 +395,23 @@ class QueueWorkers:
                 self._reattach(work)
 
     def link_lost(self, node: NodeId) -> None:
+        """Shorten the leases that the node may hold. While a worker attaches again, any node may hold its lease."""
         self._heartbeat_at.pop(node, None)
         for work in list(self._all):
             if work.kept:
                 self.on_kept()
             elif work.node == node:
                 self._disconnected(work, work.confirmed_at)
+            elif work.node == NO_NODE:
+                self._shorten_lease(work, work.confirmed_at)
 
     def _disconnected(self, work: Attachment, confirmed_at: float) -> None:
-        work.confirmed_at = min(confirmed_at, self._clock.now() + HELD_CLOSED_S - work.held_s)
+        self._shorten_lease(work, confirmed_at)
         self._reattach(work)
+
+    def _shorten_lease(self, work: Attachment, confirmed_at: float) -> None:
+        work.confirmed_at = min(confirmed_at, self._clock.now() + HELD_CLOSED_S - work.held_s)
+        self._check_soon()
 
     def advance(self, now: float) -> None:
         """Expire leases, report starts and send the heartbeats that are due."""
