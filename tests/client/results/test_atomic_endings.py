@@ -4,12 +4,15 @@ import asyncio
 
 import pytest
 
+import corgi
 from corgi.base import errors, levels
 from corgi.broker.queues.endings import Endings
+from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.service import end_notices
 from corgi.broker.service.futures import Future
+from corgi.client.publish.transactions import TwoPhases
 from corgi.state.outcomes import Outcome
-from results_support import GROUP, TOPIC, connected, stored
+from results_support import GROUP, TOPIC, connected, error_of, stored, upper, working
 
 pytestmark = pytest.mark.long
 
@@ -106,3 +109,93 @@ async def test_purge_that_crosses_a_reset_stores_nothing(virtual_cluster, monkey
     await mq.groups.reset(GROUP, TOPIC, to="latest")
     await purging
     assert ((await job.status()).state, await stored(mq, RESULTS)) == ("skipped", [])
+
+
+@pytest.mark.parametrize("is_active", [True, False])
+async def test_timer_that_fires_first_is_not_cancelled(virtual_cluster, monkeypatch, is_active):
+    async def slow_submit(notices, *arguments, **options):
+        monkeypatch.setattr(end_notices.EndNotices, "submit_with", submit_with)
+        await notices._host.services.sleeps.sleep(2)
+        return await submit_with(notices, *arguments, **options)
+
+    submit_with = end_notices.EndNotices.submit_with
+    monkeypatch.setattr(end_notices.EndNotices, "submit_with", slow_submit)
+    monkeypatch.setattr(levels, "ATOMIC_ENDINGS", levels.NEWEST + (not is_active))
+    mq = await connected(virtual_cluster, partitions=1)
+    job = await mq.submit(TOPIC, b"x", delay="1s")
+    [timer] = (await mq.timers.list(TOPIC)).next
+    assert (await error_of(mq.timers.cancel(timer.id))).code == "timer-over"
+    assert (await job.status()).state == "ready"
+
+
+@pytest.mark.parametrize("end", [cancel, purge, purge_key])
+async def test_operator_ends_a_job_whose_expiry_cannot_be_stored(virtual_cluster, monkeypatch, end):
+    def refuse(letters, part, group, offsets, tries, done, why):
+        done(errors.DISK_FULL)
+
+    monkeypatch.setattr(DeadLetters, "bury", refuse)
+    mq = await connected(virtual_cluster, partitions=1, queue_dead_letters=True)
+    job = await mq.submit(TOPIC, b"x", key="key", expires="1s")
+    await asyncio.sleep(2)
+    later = await mq.submit(TOPIC, b"y", key="other")
+    async with working(mq, upper):
+        assert await later.result() == b"Y"
+        await end(mq, job)
+        assert (await job.status()).state in ("cancelled", "purged")
+        assert await (await mq.submit(TOPIC, b"z", key="key")).result() == b"Z"
+
+
+async def test_surplus_job_stays_withheld_while_its_ending_is_slow(virtual_cluster, monkeypatch):
+    async def slow_write(endings, *arguments):
+        await endings._host.services.sleeps.sleep(10)
+        await write(endings, *arguments)
+
+    async def handle(message):
+        started.append(message.value)
+        await asyncio.sleep(10)
+
+    started = []
+    write = Endings._write
+    monkeypatch.setattr(Endings, "_write", slow_write)
+    mq = await connected(virtual_cluster, partitions=1, queue_messages_max=1)
+    await mq.queues.pause(TOPIC, group=GROUP)
+    old, new = [await mq.submit(TOPIC, value, key="key") for value in (b"old", b"new")]
+    await asyncio.sleep(2)
+    await mq.queues.resume(TOPIC, group=GROUP)
+    async with working(mq, handle):
+        await new.result("1m")
+    assert ((await old.status()).state, started) == ("expired", [b"new"])
+
+
+@pytest.mark.parametrize(("end", "dies"), [(purge_key, False), (purge, True)])
+async def test_purge_does_not_wait_for_a_staged_acknowledgement(virtual_cluster, monkeypatch, end, dies):
+    async def in_steps(*_):
+        return None
+
+    async def stall(*_, **__):
+        is_staged.set()
+        await asyncio.Event().wait()
+
+    async def handle(message):
+        return corgi.Message(topic="out", partition=away, value=b"")
+
+    is_staged = asyncio.Event()
+    monkeypatch.setattr(TwoPhases, "_in_one_request", in_steps)
+    monkeypatch.setattr(TwoPhases, "commit", stall)
+    mq = await connected(virtual_cluster, partitions=1)
+    await mq.topics.create("out", partitions=2)
+    [home] = (await mq.topics.describe(TOPIC)).partitions
+    away = next(one.partition for one in (await mq.topics.describe("out")).partitions if one.group != home.group)
+    job, later = [await mq.submit(TOPIC, b"x", key="key") for _ in range(2)]
+    worker = await corgi.connect(virtual_cluster.servers)
+    running = asyncio.create_task(worker.run(handle, TOPIC, group=GROUP, semantics="exactly_once"))
+    await is_staged.wait()
+    if dies:
+        running.cancel()
+        await worker.close()
+        await asyncio.sleep(5)
+    async with asyncio.timeout(5):
+        await end(mq, job)
+    assert (await later.status()).state == "purged"
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)

@@ -73,7 +73,7 @@ class Order(NamedTuple):
         takes: The jobs that end although a consumer holds them.
         ends_leases: The timed leases of those jobs end too.
         is_bulk: It concerns so many jobs that the dispatcher scans its queues again.
-        is_withheld: The caller withholds the jobs. Those of a limit or an expiry time always are.
+        is_withheld: The caller withholds the jobs. Those of an expiry time or of a limit's range always are.
         letter: The jobs become dead letters with this error.
         tokens: The jobs' tokens, if the caller has read them.
         answer: Returns the records by which a repeated request is recognised. One command then settles all jobs.
@@ -169,9 +169,11 @@ class Endings:
     def _withholding(
         consumers: GroupConsumers, jobs: range | set[Offset], order: Order
     ) -> AbstractContextManager[None]:
-        if order.is_withheld or order.cause not in _OF_OPERATORS:
+        if order.is_withheld or order.cause == Cause.EXPIRY:
             return nullcontext()
-        return purging(consumers) if isinstance(jobs, range) else withholding(consumers, jobs)
+        if isinstance(jobs, range):
+            return purging(consumers) if order.cause in _OF_OPERATORS else nullcontext()
+        return withholding(consumers, jobs)
 
     async def _revoke(self, consumers: GroupConsumers, jobs: Collection[int], order: Order) -> Collection[int]:
         """Take back the prefetched jobs, and return those that may still start. Limits leave them to their workers."""
@@ -273,7 +275,10 @@ class Endings:
         return not error
 
     async def _settle(self, ending: _Ending, tokens: Tokens) -> list[Offset]:
-        """Settle the jobs that are still open, and return them. No job's ending is stored over an earlier one."""
+        """Settle the jobs that are still open, and return them. No job's ending is stored over an earlier one.
+
+        An open transaction that acknowledges a job can outlast a request's timeout. Only a cancellation waits for it.
+        """
         consumers, order = ending.consumers, ending.order
         once = order.cause == Cause.CANCELLATION or any(tokens.values())
         while tokens := {at: token for at, token in tokens.items() if not consumers.dispatch.is_gone(at)}:
@@ -291,9 +296,11 @@ class Endings:
             try:
                 await self._write(ending, settlement, tokens.values())
             except CorgiError as error:
-                if error.code != "checkpoint-moved":
+                if error.code == "transaction-in-progress" and once and order.cause != Cause.CANCELLATION:
+                    once = False
+                elif error.code != "checkpoint-moved":
                     raise
-                if not any(map(consumers.dispatch.is_gone, tokens)):
+                elif not any(map(consumers.dispatch.is_gone, tokens)):
                     raise CorgiError("unsettled", "one of the jobs has just been settled and reopened") from error
             else:
                 break
@@ -349,13 +356,13 @@ def purging(consumers: GroupConsumers) -> Iterator[None]:
 def withholding(consumers: GroupConsumers, offsets: Collection[Offset]) -> Iterator[None]:
     """Deliver none of these jobs during the block. Raises CorgiError "unsettled" if one is being ended already."""
     withheld = consumers.dispatch.withheld
-    if not withheld.settling.isdisjoint(offsets):
+    if not withheld.ending.isdisjoint(offsets):
         raise CorgiError("unsettled", "the job is being ended")
-    withheld.begin_settling(offsets)
+    withheld.begin_ending(offsets)
     try:
         yield
     finally:
-        withheld.end_settling(offsets)
+        withheld.end_ending(offsets)
 
 
 def _held_among(consumers: GroupConsumers, jobs: Collection[int], order: Order) -> list[Offset]:

@@ -40,8 +40,9 @@ class Expired:
 
     def add(self, offsets: Sequence[Offset]) -> None:
         """Withdraw messages that were taken but not sent. Their successors in flight return to their queues."""
-        self.offsets += [offset for offset in offsets if offset not in self._withheld.settling]
-        self._withheld.begin_settling(offsets)
+        new = [offset for offset in offsets if offset not in self._withheld.settling]
+        self.offsets += new
+        self._withheld.begin_settling(new)
         for offset in offsets:
             if (queue := self._queues.in_flight(offset)) is not None:
                 withdrawn = queue.out[queue.out.index(offset) :]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from itertools import filterfalse
 
 from corgi.base.ids import Offset
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
@@ -16,18 +17,21 @@ class Withheld:
     """The reasons, besides the retry table, for which a message waits.
 
     Attributes:
-        settling: Messages whose settlement is being written.
+        settling: Messages whose settlement is being written, or that are ``ending``.
+        ending: Messages that an operator or a queue limit is ending. They may have expired as well.
         pauses: Messages that are withheld until a time.
         too_old: Messages before this offset are about to expire. Their queues wait until that is recorded, because a
             later leader might otherwise deliver them after their successors.
     """
 
-    __slots__ = ("_backlog", "_host", "_in_flight", "pauses", "settling", "too_old")
+    __slots__ = ("_backlog", "_host", "_in_flight", "_written", "ending", "pauses", "settling", "too_old")
 
     def __init__(self, backlog: Backlog, in_flight: InFlight, host: DispatcherHost) -> None:
         self.settling: set[Offset] = set()
+        self.ending: set[Offset] = set()
         self.pauses: dict[Offset, int] = {}
         self.too_old = Offset(0)
+        self._written: set[Offset] = set()  # between ``begin_settling`` and ``end_settling``
         self._backlog = backlog
         self._in_flight = in_flight
         self._host = host
@@ -46,12 +50,23 @@ class Withheld:
     def is_settling(self, offset: Offset) -> bool:
         return offset in self.settling
 
-    def begin_settling(self, offsets: Iterable[Offset]) -> None:
+    def begin_settling(self, offsets: Collection[Offset]) -> None:
         """Deliver neither these messages nor their successors until ``end_settling``."""
+        self._written.update(offsets)
         self.settling.update(offsets)
 
-    def end_settling(self, offsets: Iterable[Offset]) -> None:
-        self.settling.difference_update(offsets)
+    def end_settling(self, offsets: Collection[Offset]) -> None:
+        self._written.difference_update(offsets)
+        self.settling.difference_update(filterfalse(self.ending.__contains__, offsets))
+
+    def begin_ending(self, offsets: Collection[Offset]) -> None:
+        """Like ``begin_settling``. A message that is withheld in both ways waits until both have ended."""
+        self.ending.update(offsets)
+        self.settling.update(offsets)
+
+    def end_ending(self, offsets: Collection[Offset]) -> None:
+        self.ending.difference_update(offsets)
+        self.settling.difference_update(filterfalse(self._written.__contains__, offsets))
 
     def until_ms(self, queue: Queue, offset: Offset) -> int:
         """Return the time before which a message must not be delivered, or 0."""
