@@ -172,3 +172,29 @@ def test_standby_stores_nothing_new_below_level_9():
     item = Progress("g", 0, 1, b"", 3, unstarted=True, endings=((0, Reason.PURGED, 0, 0),), endings_end=1)
     body = encode_copied_jobs([JobEntry(TOPIC, 0, 0, 1, items=(item,))], level=levels.RECORDED_ENDINGS - 1)
     assert job_state.encode([[1, "g", 0, 1, b"", 3]]) in body
+
+
+@given(spans)
+def test_replacing_equals_a_list(bounds):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ending_ranges, "CHUNK_ENTRIES", 4)
+        endings = NO_ENDINGS.marked([(at, at + 1, MARKS[Reason.DEAD]) for at in range(0, SIZE, 3)])
+        naive = [endings.at(at).reason for at in range(SIZE + 1)]
+        ranges = list(zip(bounds[::2], bounds[1::2], strict=False))
+        for first, end in ranges:
+            naive[first:end] = [reason or Reason.RESULT for reason in naive[first:end]]
+        endings = endings.replacing(ranges, {Reason.NONE: MARKS[Reason.RESULT]})
+        assert [endings.at(at).reason for at in range(SIZE + 1)] == naive
+        assert endings.size == sum(len(chunk.marks) for chunk in endings.chunks)
+
+
+def test_replacing_splices_only_the_chunks_at_its_ends(monkeypatch):
+    def counted(chunks, end, runs):
+        spliced.extend(runs)
+        return rewritten(chunks, end, runs)
+
+    spliced, rewritten = [], ending_ranges._rewritten
+    endings = NO_ENDINGS.marked([(at, at + 1, MARKS[Reason.DEAD]) for at in range(0, 10_000, 2)])
+    monkeypatch.setattr(ending_ranges, "_rewritten", counted)
+    endings.replacing([(0, 10_000)], {Reason.NONE: MARKS[Reason.RESULT]})
+    assert len(spliced) <= 2 * ending_ranges.CHUNK_ENTRIES

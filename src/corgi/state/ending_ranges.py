@@ -69,6 +69,11 @@ class Chunk(NamedTuple):
     def entries(self) -> list[Entry]:
         return [(first, *mark) for first, mark in zip(self.firsts, self.marks, strict=True)]
 
+    def replacing(self, marks: Mapping[Reason, Mark]) -> Chunk:
+        """Return the chunk with new marks in place of some reasons, or itself if it has none of them."""
+        replaced = tuple([marks.get(mark.reason, mark) for mark in self.marks])
+        return self if replaced == self.marks else Chunk(self.firsts, replaced)
+
 
 class EndingRanges(NamedTuple):
     """The endings of one partition's jobs in its ``results_group``.
@@ -103,8 +108,17 @@ class EndingRanges(NamedTuple):
 
     def replacing(self, ranges: Iterable[Range], marks: Mapping[Reason, Mark]) -> EndingRanges:
         """Return the version in which these ascending ranges have new marks in place of some reasons."""
-        runs = [run for first, end in ranges for run in self.runs_in(first, end)]
-        return self.marked([(first, end, marks[old.reason]) for first, end, old in runs if old.reason in marks])
+        chunks, runs = list(self.chunks), list[Run]()
+        for first, end in ranges:
+            low, high = self._chunk_at(first) + 1, self._chunk_at(end - 1)
+            if low < high:  # the chunks in between keep their offsets, which is much faster
+                chunks[low:high] = [chunk.replacing(marks) for chunk in chunks[low:high]]
+                runs += self.runs_in(first, chunks[low].firsts[0])
+                runs += self.runs_in(chunks[high].firsts[0], end)
+            else:
+                runs += self.runs_in(first, end)
+        replaced = [(first, end, marks[old.reason]) for first, end, old in runs if old.reason in marks]
+        return self._replace(chunks=tuple(chunks)).marked(replaced)
 
     def marked(self, runs: Sequence[Run]) -> EndingRanges:
         """Return the version with these marks. The runs are ascending, and do not overlap."""
