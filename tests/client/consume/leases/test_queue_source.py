@@ -86,7 +86,8 @@ def begin(shell: Any, **options: Any) -> QueueSource:
     runner: Any = SimpleNamespace(
         notify=lambda _=1: None, revoked=lambda *_: None, idle=False, running=0, computes=False
     )
-    failures: Any = SimpleNamespace(policy=RetryPolicy.from_arguments(5))
+    policy = RetryPolicy.from_arguments(5)
+    failures: Any = SimpleNamespace(policy=policy, policy_of=lambda _: policy)
     return QueueSource(shell, [route], "app", 1000, failures, runner, prefetch_bytes=1 << 20, **options)
 
 
