@@ -196,6 +196,7 @@ def test_waiting_worker_continues_when_an_absent_workers_session_ends(inbox: Hos
 def test_queue_continues_after_results_for_a_settled_message(inbox: Host) -> None:
     """The other worker had lost the messages, but its settlement was already in flight."""
     inbox.settling._results = lambda *_: [(INBOX, 0, encode_batch([(b"ben", b"result", (), 1)]))]
+    inbox.settling._has_job_results = lambda *_: False
     client = Connection()
     assert attach(inbox, client, work("new")) == [WorkReply, Taken]
     inbox.settle(Settlement(done=((0, 2),)))
