@@ -22,7 +22,8 @@ from corgi.client.admin.stop_check import StopCheck
 from corgi.client.admin.topics import Fetched
 from corgi.client.admin.users import AuditEntry, Denial, Identity, Permission, Token, TokenInfo, UserInfo
 from corgi.client.app.app import App
-from corgi.client.app.context import Context, FinalError
+from corgi.client.app.context import BlockingContext, Context
+from corgi.client.app.errors import FinalError, WaitTimeoutError
 from corgi.client.app.function import AsyncFunction, BlockingFunction, Function, PlainFunction
 from corgi.client.arguments import Duration
 from corgi.client.blocking import corgi as sync
@@ -48,6 +49,7 @@ from corgi.client.publish.timers import Timer, TimerList
 from corgi.client.results.batch_format import BatchResult
 from corgi.client.results.batches import JobBatch
 from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
+from corgi.client.results.journal import JobChild, JobStep
 from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.client.transport.endpoint import TLS, Endpoint
 from corgi.client.transport.token_sources import ClientCredentials, TokenFile
@@ -66,6 +68,7 @@ __all__ = [
     "AuditEntry",
     "Backlog",
     "BatchResult",
+    "BlockingContext",
     "BlockingFunction",
     "Cancellation",
     "Check",
@@ -93,8 +96,10 @@ __all__ = [
     "Identity",
     "Job",
     "JobBatch",
+    "JobChild",
     "JobFailed",
     "JobStatus",
+    "JobStep",
     "JobTopic",
     "Lateness",
     "LeaderTransfer",
@@ -148,6 +153,7 @@ __all__ = [
     "TracePlace",
     "UserInfo",
     "Verdict",
+    "WaitTimeoutError",
     "__version__",
     "connect",
     "connect_sync",

@@ -22,6 +22,7 @@ from corgi.base.part_names import (
     is_batches_name,
     is_bookkeeper,
     is_results_name,
+    is_steps_name,
     likely_groups,
     owners_of,
     tracked_group,
@@ -212,7 +213,7 @@ class Access:
         found = self._bits(users, kind, name)
         if kind == Kind.TOPIC and self.consumer_of(users, name):
             found |= _OF_LETTERS
-        elif kind == Kind.TOPIC and (is_results_name(name) or is_batches_name(name)):
+        elif kind == Kind.TOPIC and (is_results_name(name) or is_batches_name(name) or is_steps_name(name)):
             found |= self._of_companion(users, name)
         elif kind == Kind.GROUP and is_bookkeeper(name) and not self._derived_for.isdisjoint(users):
             tracked = tracked_group(name)
@@ -272,10 +273,12 @@ class Access:
             return 0
         on_source = self.joint_operations(users, Kind.TOPIC, consumer.topic)
         found = on_source & _OF_COMPANIONS
+        if is_steps_name(name):  # only the nodes create and write it
+            found &= ~(1 << Operation.CREATE)
         if is_batches_name(name):
             found |= on_source & 1 << Operation.WRITE or 1 << Operation.WRITE + _DENIED
         if on_source >> Operation.READ & 1 and self._reads(users, Kind.GROUP, consumer.group):
-            found |= _READS if is_batches_name(name) else _READS | 1 << Operation.WRITE
+            found |= _READS | 1 << Operation.WRITE if is_results_name(name) else _READS
         return found
 
     def _possible_consumers(self, users: tuple[str, ...], name: str) -> Iterator[tuple[str, str]]:

@@ -32,7 +32,7 @@ Code = Literal[
     "directory-full", "cluster-replaced", "namespace-in-use",
     "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused", "job-over",
     "object-unavailable", "store-unusable", "backup-incomplete", "topic-frozen", "store-moving",
-    "job-failed", "result-expired", "no-worker", "unknown-job",
+    "job-failed", "result-expired", "no-worker", "unknown-job", "too-many-steps", "invalid-step",
 ]  # fmt: skip
 
 
@@ -207,6 +207,10 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(150, "job-over", False, "The job is already settled, or is not stored.", "see what became of it: corgi trace"),
     ErrorKind(151, "unknown-job", False, "The cluster has no record of a job that was submitted through an outbox.",
               "a relay may still send it, so check the outbox's status; otherwise it was rolled back, or its outcome has expired"),
+    ErrorKind(152, "too-many-steps", False, "A job has reached a limit on the number or size of its steps.",
+              "split the work among child jobs, or store large values elsewhere and return their location"),
+    ErrorKind(153, "invalid-step", False, "A step contradicts the job's stored steps, or could never finish.",
+              "correct the function, and then retry the job's dead letter"),
     ErrorKind(160, "object-unavailable", False, "Old messages cannot be read from object storage at the moment.",
               "try again later; for the cause, see: corgi store status"),
     ErrorKind(161, "store-unusable", False, "The object store cannot be reached, looks empty, or belongs to another copy of the cluster.",

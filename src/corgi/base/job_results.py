@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 from corgi.base.job_headers import EXPIRES_AT, RETRY_CHECK, RETRY_FOR
 from corgi.base.limits import KIB
-from corgi.base.part_names import batches_name, is_batches_name, results_name
+from corgi.base.part_names import batches_name, is_batches_name, results_name, steps_name
 from corgi.base.records import Header
 
 SOURCE_LABEL = "label.corgi.results_of"  # on a companion topic: the name of the topic with the jobs
@@ -22,7 +22,8 @@ GROUP_DEFAULT = "workers"
 TOKEN = "corgi-job-token"  # on a job: a random value in hexadecimal, which is the key of its result
 REQUEST = "corgi-request"  # on a job: do not start it after its expiry time
 FIRST_OFFSET = "corgi-job-offset"  # on a copy that continues a job: the offset of the job's first message
-IDENTITY = frozenset((TOKEN, REQUEST, FIRST_OFFSET, RETRY_FOR, RETRY_CHECK))  # of one job; never passed on
+HELD_KEYS = "corgi-held-keys"  # on a child: digests of the topics and keys of the jobs that wait for it
+IDENTITY = frozenset((TOKEN, REQUEST, FIRST_OFFSET, HELD_KEYS, RETRY_FOR, RETRY_CHECK))  # of one job; never passed on
 CALLBACK_TOPIC = "corgi-batch-topic"  # on a batch: the topic of its callback, to which its submitter may publish
 ENDING = "corgi-ending"  # on a record under ``ending_key``: the job's state
 KIND = "corgi-result"  # on a result that has no value: one of the next two
@@ -37,11 +38,11 @@ COPIES_MAX = 10_000  # of one job, whose offsets are recorded
 RECENT_COPIES = 200  # these stay recorded after their messages are deleted
 
 State = Literal[
-    "delayed", "ready", "running", "retrying",
+    "delayed", "ready", "running", "retrying", "waiting",
     "succeeded", "dead", "cancelled", "purged", "expired", "skipped", "filtered", "no_result", "deleted",
     "result_expired", "unknown",
 ]  # fmt: skip
-UNFINISHED = frozenset(("unknown", "delayed", "ready", "running", "retrying"))
+UNFINISHED = frozenset(("unknown", "delayed", "ready", "running", "retrying", "waiting"))
 
 
 class Ending(NamedTuple):
@@ -71,7 +72,7 @@ def results_topic(name: str, config: Mapping[str, str]) -> str:
 def source_of(name: str, config: Mapping[str, str]) -> str:
     """Return the topic whose companion this topic is, or ""."""
     source = config.get(SOURCE_LABEL, "")
-    return source if name in (results_name(source), batches_name(source)) else ""
+    return source if name in (results_name(source), batches_name(source), steps_name(source)) else ""
 
 
 def holds_batches(name: str, results_group: str) -> bool:

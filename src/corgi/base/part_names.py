@@ -17,6 +17,7 @@ GROUP_LABEL = "label.letters_group"
 
 _RESULTS = ".results"
 _BATCHES = ".batches"
+_STEPS = ".steps"
 _BOOKKEEPER = ".replay"
 _TOPIC_PREFIX_CHARACTERS = 160
 _GROUP_SLUG_CHARACTERS = 48
@@ -43,6 +44,20 @@ def results_name(topic: str) -> str:
 def batches_name(topic: str) -> str:
     """Return the name of the topic that has the batches of a topic's jobs."""
     return topic + _BATCHES
+
+
+def steps_name(topic: str) -> str:
+    """Return the name of the topic that has the steps of a topic's jobs."""
+    return topic + _STEPS
+
+
+def is_steps_name(name: str) -> bool:
+    return name.endswith(_STEPS)
+
+
+def source_of_steps(name: str) -> str:
+    """Reverse ``steps_name``. Any other name is returned unchanged."""
+    return name.removesuffix(_STEPS)
 
 
 def is_results_name(name: str) -> bool:

@@ -21,6 +21,7 @@ class PartRole(Enum):
 
     RESULTS = "results"
     BATCHES = "batches"
+    STEPS = "steps"
     DEAD_LETTERS = "dead letters"
     REDRIVE = "redriven jobs"
     RETRIES = "retries"
@@ -84,6 +85,8 @@ _NAMED_IN_SETTING = _LETTERS._replace(rights="own")
 TREATMENTS: Mapping[PartRole, Treatment] = {
     PartRole.RESULTS: _COMPANION,
     PartRole.BATCHES: _COMPANION,
+    # It exists only once a job has taken a step, which a standby cannot know. A promotion sees that of the source.
+    PartRole.STEPS: _COMPANION._replace(status="nothing"),
     PartRole.DEAD_LETTERS: _LETTERS,
     PartRole.REDRIVE: _NAMED_IN_SETTING,
     # A standby cannot know whether a consumer group uses a retry topic. A promotion sees those of the source.
@@ -109,6 +112,7 @@ def parts_of_topic(name: str, config: Mapping[str, str], groups: Iterable[str] =
     if settings.results_group and not source_of(name, config):
         parts.append(QueuePart(PartRole.RESULTS, part_names.results_name(name)))
         parts.append(QueuePart(PartRole.BATCHES, part_names.batches_name(name)))
+        parts.append(QueuePart(PartRole.STEPS, part_names.steps_name(name)))
     if settings.redrive_topic:
         parts.append(QueuePart(PartRole.REDRIVE, settings.redrive_topic))
     if settings.ended_topic:

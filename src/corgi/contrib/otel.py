@@ -135,8 +135,16 @@ def instrument(app: App) -> None:
 
     def in_span(job: Context) -> Iterator[None]:
         assert job.message is not None
+        interruption: BaseException | None = None
         with processing(job.message, group=GROUP_DEFAULT):
-            yield
+            try:
+                yield
+            except BaseException as error:
+                if not job.waiting:
+                    raise
+                interruption = error  # a wait is no error of the span
+        if interruption is not None:
+            raise interruption
 
     wrap_submits(app, sending)
     app.around(in_span)

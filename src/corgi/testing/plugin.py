@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -45,35 +46,32 @@ class RunningBroker:
 
         return connect(self.servers, **options)
 
-    async def run_until_idle(self, app: App, *, only: Iterable[str] | None = None) -> RunStatistics:
-        """Run an app's jobs, and those that they submit, until none is left. A failed job is retried at once.
+    async def run_until_idle(
+        self, app: App, *, only: Iterable[str] | None = None, skip_sleeps: bool = True, skip_timeouts: bool = False
+    ) -> RunStatistics:
+        """Run an app's jobs, and those that they submit, until all have ended or wait. A failed job is retried at once.
 
         This includes the committed rows of the app's outbox, whose own relay should be off.
+
+        Args:
+            app: The app.
+            only: The names of the functions to run. By default, all.
+            skip_sleeps: End each ``job.sleep`` at once.
+            skip_timeouts: Let each ``job.wait_for`` that has a timeout and no value time out at once.
         """
-        from corgi.client.app.runner import AppRun
-        from corgi.client.consume.handlers.runner import RunStatistics
+        from corgi.client.app.flow import Skips
+        from corgi.testing.app_runs import run_until_idle
 
-        mq, functions = await app.client(), app._selected(only)
+        return await run_until_idle(app, self.servers, only, Skips(True, skip_sleeps, skip_timeouts))
 
-        async def run() -> RunStatistics:
-            return await AppRun(mq, functions, app._hooks, app._concurrency, None, skips_waits=True).run(
-                until_idle=True
-            )
-
-        total = await run()  # this also creates the topics, for which the rows wait
-        while app.outbox is not None:
-            await app.outbox._drain(self.servers)
-            latest = await run()
-            if not (latest.handled or latest.failed):
-                break
-            total = RunStatistics(*map(sum, zip(total, latest, strict=True)))
-        return total
-
-    def run_until_idle_sync(self, app: App, *, only: Iterable[str] | None = None) -> RunStatistics:
+    def run_until_idle_sync(
+        self, app: App, *, only: Iterable[str] | None = None, skip_sleeps: bool = True, skip_timeouts: bool = False
+    ) -> RunStatistics:
         """Like ``run_until_idle``, for a synchronous test."""
         from corgi.client.blocking.limits import UNLIMITED
 
-        return app._link().thread().call(lambda: self.run_until_idle(app, only=only), UNLIMITED)
+        run = partial(self.run_until_idle, app, only=only, skip_sleeps=skip_sleeps, skip_timeouts=skip_timeouts)
+        return app._link().thread().call(run, UNLIMITED)
 
 
 @pytest.fixture

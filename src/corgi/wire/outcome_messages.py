@@ -94,6 +94,7 @@ class AwaitJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
     """With ``wait_ms``, unfinished jobs without news have no report. A large reply omits further jobs.
 
     ``has_workers`` is whether a consumer of the topic's ``results_group`` is attached to the partition.
+    ``has_steps`` is whether any job of the topic has taken steps.
     """
 
     TYPE: ClassVar[int] = 448
@@ -101,6 +102,7 @@ class AwaitJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
     reports: tuple[JobReport, ...] = ()
     has_workers: bool = False
+    has_steps: bool = False
 
 
 class CancelSubmittedJob(WireRequest, frozen=True, array_like=True, gc=False):

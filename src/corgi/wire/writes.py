@@ -14,6 +14,7 @@ from corgi.wire.batch_cancel_messages import CancelBatchJobs
 from corgi.wire.dedup_messages import FreeDedupId, PublishOnce, PublishOnceReply
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.filter_messages import SetFilter
+from corgi.wire.flow_messages import SendValue, SubmitChildren, UpdateFlows
 from corgi.wire.group_messages import Commit, DeleteGroup, ResetGroup
 from corgi.wire.job_state_messages import WriteJobState
 from corgi.wire.lookup_messages import PublishFirst
@@ -62,6 +63,7 @@ WRITES: frozenset[type] = frozenset({
     Commit, ResetGroup, DeleteGroup, SetFilter,
     SettleMessages, PurgeQueues, ControlQueues,
     CancelJob, CancelTasks, CancelSubmittedJob, CancelBatchJobs, ContinueJob, RecordJobs, ExpediteJobs,
+    UpdateFlows, SubmitChildren, SendValue,
     CreateTopic, AlterTopic, DeleteTopic, DeleteRecords,
     ChangeUsers, CopyUsers,
     InviteNode, JoinCluster, DrainNode, RemoveNode, SetReplicas, SetGroups, PauseMoves, ConfigureCluster, RaiseLevel,

@@ -32,3 +32,16 @@ async def working(app, *client, **options):
     finally:
         stop.set()
         await worker
+
+
+async def until_state(job, state):
+    """Return the job's status once it has this state."""
+    async with asyncio.timeout(120):
+        while (status := await job.status()).state != state:
+            assert not status.ended, status
+            await asyncio.sleep(0.05)
+    return status
+
+
+async def steps_of(job):
+    return {step.name: step.state for step in (await job.status()).steps}

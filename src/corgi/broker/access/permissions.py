@@ -55,6 +55,19 @@ def views_jobs(check: Check, message: Any, _payload: memoryview) -> None:
         check.group(Operation.DESCRIBE, message.group)
 
 
+def awaits_jobs(check: Check, message: Any, _payload: memoryview) -> None:
+    """Require the right to publish to the topic, or to view the jobs of its ``results_group``."""
+    topic = check.topics.by_id.get(message.topic)
+    has = check.caller.has
+    views_jobs = (
+        topic is not None
+        and has(Operation.READ, Kind.TOPIC, topic.name)
+        and has(Operation.DESCRIBE, Kind.GROUP, topic.settings.results_group)
+    )
+    if not views_jobs:
+        check.manages(message.topic)
+
+
 def admin_only(check: Check, message: object, _payload: memoryview) -> None:
     """Require an administrator."""
     check.admin(type(message).__name__)

@@ -62,6 +62,9 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.memory_limit import MemoryLimit
 from corgi.broker.queues.endings import Endings
 from corgi.broker.queues.filtering.service import Filtering
+from corgi.broker.queues.flows.leader import Tools
+from corgi.broker.queues.flows.service import Flows
+from corgi.broker.queues.flows.steps_topics import StepsTopics
 from corgi.broker.queues.inspection import Inspection
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.lookup import Lookup
@@ -69,6 +72,7 @@ from corgi.broker.queues.management import Management
 from corgi.broker.queues.outcomes.batch_ids import BatchIds
 from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.outcomes.notes import EndingNotes
+from corgi.broker.queues.outcomes.own_inquiries import reports_of
 from corgi.broker.queues.outcomes.service import JobOutcomes
 from corgi.broker.queues.outcomes.sources import Readers
 from corgi.broker.queues.outcomes.wake_ups import ENDED_BLOCKS, BatchWakeUps
@@ -280,7 +284,11 @@ class Services:
             lambda: node.disk_space.restricted,
         )
         self.retention = Retention(
-            node, node.timekeeper.deletion_ms, boundaries, self.limits.hold, node.disk_space.history_limits
+            node,
+            node.timekeeper.deletion_ms,
+            boundaries,
+            lambda group, log, start: self.flows.hold_results(group, log, self.limits.hold(group, log, start)),
+            node.disk_space.history_limits,
         )
         self.expiry = Expiry(node, self.led_partitions, endings)
         self.rate_shares = RateShares(node, self.led_partitions, self.queries)
@@ -329,6 +337,10 @@ class Services:
         history = JobHistory(node, self.traces.indexes, node.values.read)
         readers = Readers(lookup, NewestMessages(self.key_indexes, self.delivering), history)
         copies = JobCopies(node, readers)
+        steps = StepsTopics(node, self.administration)
+        reports = partial(reports_of, node, self.led_partitions, self.revocations, readers)
+        flow_tools = Tools(node, self.led_partitions, self.sleeps, readers.results, lookup, endings, steps, reports)
+        self.flows = Flows(flow_tools, self.router, node.values.read)
         cancellations = Cancellations(node, self.led_partitions, endings, copies.messages_of)
         self.scheduler = Scheduler(node, self.users, ScheduleMoves(node, self.queries))
         self.replanning = Replanning(node)
@@ -424,7 +436,9 @@ class Services:
                 copies,
                 cancellations.cancel,
                 self.revocations,
+                self.flows,
             ),
+            self.flows,
             EndingNotes(node, self.led_partitions),
             BatchIds(node, self.led_partitions, readers.results),
             BatchWakeUps(node, self.led_partitions, self.sleeps, self.queries, readers.results),

@@ -52,6 +52,19 @@ class JobReader:
             await self._load(offset)
         return self._records.get(offset - self._offsets.start)
 
+    async def batch_from(self, offset: Offset) -> tuple[dict[int, RecordFields], int]:
+        """Return the records of the next batch from this offset on, by their offsets, and the offset that follows."""
+        await end_of_iteration(self._host)
+        log = self._log
+        index = log.find(Offset(max(offset, log.start)))
+        if index >= log.count:
+            return {}, max(log.end, offset)
+        entry = log.entry(index)
+        await self._load(first := Offset(max(offset, log.start, entry.base_offset)))
+        start = self._offsets.start
+        records = {start + at: record for at, record in self._records.items() if start + at >= first}
+        return records, max(self._offsets.stop, first + 1) if self._offsets else entry.end_offset
+
     async def _load(self, offset: Offset) -> None:
         log = self._log
         self._offsets = range(0)

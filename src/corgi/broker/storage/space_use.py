@@ -19,7 +19,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, DELAY, FIRST_USER_TOPIC, TRANSACTIONS, TopicId
 from corgi.base.job_headers import FOLLOWS, RETRY_OF
 from corgi.base.job_results import source_of
-from corgi.base.part_names import is_results_name
+from corgi.base.part_names import is_batches_name
 from corgi.base.records import iter_batch
 from corgi.state.catalog import Catalog
 from corgi.state.mirrored import holds_batches
@@ -92,4 +92,4 @@ def _may_hold_results(topic: TopicId, meta: Catalog) -> bool:
     found = meta.topics.by_id.get(topic)
     if found is None:
         return True
-    return bool(source_of(found.name, found.config)) and is_results_name(found.name)
+    return bool(source_of(found.name, found.config)) and not is_batches_name(found.name)

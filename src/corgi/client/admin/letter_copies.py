@@ -61,7 +61,8 @@ class LetterCopies:
             return None
         if token := self.token_of(original):
             headers.append((job_results.TOKEN, token))
-        if token and self._is_active:
+        is_same_job = token or (self._is_retry and self._group == self._topic.settings.results_group)
+        if is_same_job and self._is_active:
             first_offset = original.header(job_results.FIRST_OFFSET) or letter.header(letters.OFFSET)
             headers.append((job_results.FIRST_OFFSET, first_offset))
         if self._is_retry and self._is_active:

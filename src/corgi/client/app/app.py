@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeVar, Unpack, overload
 from corgi.base.cron import first_time_ms
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.part_names import holds_letters, is_batches_name, is_results_name
+from corgi.base.part_names import holds_letters, is_batches_name, is_results_name, is_steps_name
 from corgi.client.admin.queue_controls import QueueLimits, change_of
 from corgi.client.app.context import Context
 from corgi.client.app.declarations import Cron, Declaration
@@ -216,7 +216,7 @@ class App:
             text = f"the app {self.name} already has a function {checked}, in {other.__module__}"
             raise CorgiError("invalid-argument", text, hint=hint)
         topic = f"{self.name}.{checked}"
-        if is_results_name(topic) or is_batches_name(topic) or holds_letters(f"{topic}."):
+        if is_results_name(topic) or is_batches_name(topic) or is_steps_name(topic) or holds_letters(f"{topic}."):
             raise CorgiError("invalid-argument", f"{topic} is the name of a part of a queue", hint=hint)
         return checked
 

@@ -8,13 +8,17 @@ from contextlib import AbstractContextManager
 from functools import update_wrapper
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar, TypeVarTuple, Unpack, cast
 
+from msgspec.structs import replace
+
 from corgi.base.errors import CorgiError
-from corgi.client.app.context import following, running_job
+from corgi.client.app.children import Call
+from corgi.client.app.context import Context
 from corgi.client.app.declarations import Declaration, missing_topic, resolve
+from corgi.client.app.following import following, running_job
 from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox, checked_outbox
 from corgi.client.app.signature import Signature
-from corgi.client.arguments import Duration, as_bytes, header_list, seconds
+from corgi.client.arguments import Duration, Headers, as_bytes, header_list, seconds
 from corgi.client.blocking import limits
 from corgi.client.blocking.generated.job_batch import JobBatch as BlockingBatch
 from corgi.client.blocking.generated.submitted_job import SubmittedJob as BlockingJob
@@ -169,11 +173,30 @@ class Function(Generic[*A, R]):
 
     def _following_item(self, item: Item) -> Item:
         """Return an encoded item as a job that the running job submits."""
-        if not isinstance(item, Message):
-            key, value = pair_of(item) if isinstance(item, tuple) else (None, item)
-            item = Message(key=as_bytes(key, "key"), value=as_bytes(value, "value"))
-        headers = tuple(header_list(following(item.headers, self.topic) or ()))
-        return Message("", item.partition, key=item.key, value=item.value, headers=headers)
+        job = _as_message(item)
+        headers = tuple(header_list(following(job.headers, self.topic) or ()))
+        return Message("", job.partition, key=job.key, value=job.value, headers=headers)
+
+    # Callee
+
+    def _call_of(self, *argument: *A, key: Key, headers: Headers | None, priority: int | None) -> Call:
+        value, fields = self._signature.encode(argument), tuple(header_list(headers or ()))
+        return self._call_with([Message(key=as_bytes(key, "key"), value=value, headers=fields)], priority)
+
+    def _calls_of(self, items: Iterable[Any], priority: int | None) -> Call:
+        check_items(items)
+        return self._call_with([_as_message(self._encode_item(item)) for item in items], priority)
+
+    def _call_with(self, jobs: list[Message[bytes]], priority: int | None) -> Call:
+        def create(mq: Corgi) -> Awaitable[None]:
+            return resolve(missing_topic(mq, self._declaration))
+
+        return Call(self.topic, jobs, priority, self._signature.result.decode, create)
+
+    async def _run_here(self, job: Message[bytes]) -> R:
+        call, arguments = self._execution.call, self._signature.decode(job.value, Context())
+        result: R = await (asyncio.to_thread(call, *arguments) if self._execution.in_thread else call(*arguments))
+        return result
 
     async def _send(
         self,
@@ -193,6 +216,13 @@ class Function(Generic[*A, R]):
             for declared in filter(None, (self._declaration, callback)):
                 await deadline.before(resolve(missing_topic(mq, declared)))
             return await send(mq, deadline.left())
+
+
+def _as_message(item: Item) -> Message[bytes]:
+    if isinstance(item, Message):
+        return replace(item, key=as_bytes(item.key, "key"))
+    key, value = pair_of(item) if isinstance(item, tuple) else (None, item)
+    return Message(key=as_bytes(key, "key"), value=as_bytes(value, "value"))
 
 
 class AsyncFunction(Function[*A, R]):
@@ -302,6 +332,9 @@ class _ResumedJob(SubmittedJob[R]):
 
     async def cancel(self) -> bool:
         return await (await self._connected()).cancel()
+
+    async def send(self, name: str, value: object) -> bool:
+        return await (await self._connected()).send(name, value)
 
     async def _connected(self) -> SubmittedJob[R]:
         mq = await self._app._link().client()

@@ -6,15 +6,19 @@ import asyncio
 import inspect
 import operator
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, cast
 
 from corgi.base.errors import CorgiError
-from corgi.client.app.context import Context, running_job
+from corgi.client.app.context import Context
 from corgi.client.app.declarations import GROUP, prepare_worker
+from corgi.client.app.errors import FinalError, Interrupted
+from corgi.client.app.flow import Flow, Skips
+from corgi.client.app.following import running_job
 from corgi.client.app.function import Function
+from corgi.client.app.journal_updates import JournalUpdates
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handler_run import HandlerRun
@@ -25,13 +29,14 @@ from corgi.client.consume.handlers.runner import HandlerRunner, RunOptions, RunS
 from corgi.client.consume.handlers.supervision import SupervisedRun
 from corgi.client.consume.leases.queue_source import Survivors
 from corgi.client.consume.options import DEFAULT_START, consume_options
-from corgi.client.consume.retry_policy import Rejected, RetryPolicy
+from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy, error_text
 from corgi.client.consume.run import run_supervised
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
 from corgi.client.results.watch import is_outage
 
 Functions = Mapping[str, Function[*tuple[Any, ...], Any]]  # by topic
+NO_SKIPS = Skips()
 RETRY_S = 1.0  # between attempts to prepare the topics during an outage
 
 
@@ -48,7 +53,7 @@ class Hooks:
 
 
 class AppRun(HandlerRun):
-    """One call of ``App.run``. With ``skips_waits``, a failed job is retried at once."""
+    """One call of ``App.run``."""
 
     def __init__(
         self,
@@ -58,7 +63,7 @@ class AppRun(HandlerRun):
         concurrency: int,
         stop: asyncio.Event | None,
         *,
-        skips_waits: bool = False,
+        skips: Skips = NO_SKIPS,
     ) -> None:
         shell = mq._shell
         options = consume_options(shell, list(functions), GROUP)
@@ -74,10 +79,12 @@ class AppRun(HandlerRun):
         self._mq = mq
         self._functions = functions
         self._hooks = hooks
-        self._skips_waits = skips_waits
+        self._skips = skips
+        self._updates = JournalUpdates(mq)
 
     async def run(self, *, until_idle: bool) -> RunStatistics:
-        return await run_supervised(self, self._execute, self._supervised, self._mq._idle_runs_if(until_idle))
+        with closing(self._updates):
+            return await run_supervised(self, self._execute, self._supervised, self._mq._idle_runs_if(until_idle))
 
     async def _execute(self, stop: asyncio.Event) -> RunStatistics:
         self._awaits_topics = True
@@ -107,13 +114,69 @@ class AppRun(HandlerRun):
     ) -> HandlerRunner:
         for topic, function in self._functions.items():
             policy = replace(function._execution.policy, chance=self._shell.chance)
-            failures.topic_policies[topic] = replace(policy, backoff_s=0.0) if self._skips_waits else policy
+            failures.topic_policies[topic] = replace(policy, backoff_s=0.0) if self._skips.backoffs else policy
         runner = _FunctionRunner(self._shell, self._run_options, failures, None, targets)
         runner.functions, runner.hooks = self._functions, self._hooks
+        runner.updates, runner.skips = self._updates, self._skips
         return runner
 
     def _survivors(self) -> Mapping[str, Survivors]:
         return {topic: "all" if one._execution.in_thread else "unordered" for topic, one in self._functions.items()}
+
+
+class _Steps:
+    """The flow of one attempt, which begins with its first step. ``task`` runs the function, unless a thread does."""
+
+    def __init__(
+        self, updates: JournalUpdates, job: Delivered[bytes], skips: Skips, task: asyncio.Task[None] | None
+    ) -> None:
+        self.loop = updates.shell.loop
+        interrupt = None if task is None else task.cancel
+        self._new_flow: Callable[[], Flow] | None = partial(Flow, updates, job, skips, interrupt)
+        self._task = task
+        self._flow: Flow | None = None
+
+    def flow(self) -> Flow:
+        if self._new_flow is None:
+            raise asyncio.CancelledError
+        self._flow = self._flow or self._new_flow()
+        return self._flow
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._flow is not None and self._flow.postponement_s is not None
+
+    async def around(self, function: Awaitable[object]) -> object:
+        """Return the function's value. Raise Postponed if it has waited, even if it has caught its interruption."""
+        returned = None
+        try:
+            returned = await function
+        except BaseException as error:
+            if self._flow is None:
+                raise
+            if self.is_waiting and _is_interruption(error):
+                if self._task is None and isinstance(error, asyncio.CancelledError):
+                    raise
+            elif isinstance(error, Exception) and await self._flow.failed(error) and not isinstance(error, Rejected):
+                raise FinalError(error_text(error)) from error
+            else:
+                raise
+        finally:
+            self._new_flow = None
+            if self._flow is not None:
+                self._flow.end()
+            is_cancelled = self.is_waiting and self._task is not None and self._task.uncancel()
+        if is_cancelled:
+            raise asyncio.CancelledError
+        if self._flow is not None and self._flow.postponement_s is not None:
+            raise Postponed(self._flow.postponement_s)
+        return returned
+
+
+def _is_interruption(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_interruption, error.exceptions))
+    return isinstance(error, asyncio.CancelledError | Interrupted)
 
 
 class _FunctionRunner(ResultRunner):
@@ -121,6 +184,8 @@ class _FunctionRunner(ResultRunner):
 
     functions: Functions
     hooks: Hooks
+    updates: JournalUpdates
+    skips: Skips
 
     def _is_in_thread(self, message: Delivered[Any]) -> bool:
         return self.functions[message.topic]._execution.in_thread
@@ -130,10 +195,18 @@ class _FunctionRunner(ResultRunner):
         return await super()._call(attempt, copy, results)
 
     async def _invoke(self, attempt: Attempt, copy: Any, more: tuple[object, ...]) -> object:
-        function, context = self.functions[copy.topic], Context(copy)
+        function = self.functions[copy.topic]
         running_job.set(copy)  # each attempt has a context of its own
+        if not (function._signature.context_name or self.hooks.on_loop or self.hooks.in_place):
+            return await self._run_function(attempt, function, Context(copy))
+        steps = _Steps(self.updates, copy, self.skips, None if function._execution.in_thread else attempt.task)
+        return await steps.around(self._run_function(attempt, function, Context(copy, steps)))
+
+    async def _run_function(
+        self, attempt: Attempt, function: Function[*tuple[Any, ...], Any], context: Context
+    ) -> object:
         try:
-            arguments = function._signature.decode(copy.value, context)
+            arguments = function._signature.decode(cast("Delivered[bytes]", context.message).value, context)
         except CorgiError as error:  # another attempt would fail in the same way
             raise Rejected(error.message) from error
         call, in_thread = function._execution.call, function._execution.in_thread

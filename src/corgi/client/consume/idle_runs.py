@@ -125,14 +125,15 @@ class IdleRuns:
             self._shell, DescribeGroup(group), DescribeGroupReply, group=self._shell.core.routing.home(group)
         )
         progress = await _unless("unknown-group", describing) or DescribeGroupReply(0)
+        ends = {(topic.name, one.partition): one.end for topic in topics for one in topic.partitions}
         for topic in topics:
             if ParsedSettings.of(topic.config).queues:
-                is_finished = _is_settled(topic, progress)
+                is_finished = await work.is_idle(topic, ends, is_settled=_is_settled(topic, progress))
             else:
                 is_finished = await self._is_committed(topic, progress, committed=work.options.committed)
             if not is_finished:
                 return None
-        return {(topic.name, one.partition): one.end for topic in topics for one in topic.partitions}
+        return ends
 
     async def _is_committed(self, topic: TopicDescription, progress: DescribeGroupReply, *, committed: bool) -> bool:
         """Return whether only markers, aborted messages and gaps follow the committed offsets of a plain topic."""

@@ -13,7 +13,9 @@ from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.job_results import UNFINISHED, State
 from corgi.client.arguments import Duration, seconds
+from corgi.client.results.flow_requests import read_flow, send_value
 from corgi.client.results.ids import ANY_PARTITION, JobAddress
+from corgi.client.results.journal import JobStep
 from corgi.client.results.watch import JobWatch, Report, ask_about
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
@@ -47,11 +49,13 @@ class JobStatus(msgspec.Struct, frozen=True):
             outbox is "unknown" while the cluster has no record of it.
         error: The error of a dead job, or a further explanation of another ending, or "".
         progress: The value of its handler's last call of `message.progress`, or None.
+        steps: The steps of a function's job, with its children. While it waits for one, its state is "waiting".
     """
 
     state: State
     error: str = ""
     progress: Any = None
+    steps: tuple[JobStep, ...] = ()
 
     @property
     def ended(self) -> bool:
@@ -120,8 +124,7 @@ class SubmittedJob(Generic[R]):
         """Return the job's current state and progress, without waiting for it to end."""
         if not await self._is_known():
             return JobStatus("unknown")
-        report = await self._watch.report(self._with_progress(), wait=False)
-        return _status_of(report.job, None)
+        return await self._status_of(await self._watch.report(self._with_progress(), wait=False), None)
 
     async def follow(self, timeout: Duration | None = "1m") -> AsyncIterator[JobStatus]:
         """Yield the job's current status, then each newer progress, and finally its ending.
@@ -140,14 +143,40 @@ class SubmittedJob(Generic[R]):
             except TimeoutError:
                 raise self._timeout() from None
         address = self._with_progress()
-        report = (await self._watch.report(address, wait=False)).job
-        status = _status_of(report, None)
+        report = await self._watch.report(address, wait=False)
+        status = await self._status_of(report, None)
         yield status
         while not status.ended:
-            address = address._replace(query=report.query or address.query)
-            report = (await self._wait(address, _deadline(self._watch.shell, timeout))).job
-            status = _status_of(report, status.progress)
+            address = address._replace(query=report.job.query or address.query)
+            report = await self._wait(address, _deadline(self._watch.shell, timeout))
+            status = await self._status_of(report, status.progress)
             yield status
+
+    @write_call
+    async def send(self, name: str, value: object) -> bool:
+        """Send a value to the job's `wait_for` with this name, before or while it waits. The first value counts.
+
+        Args:
+            name: The name of the wait.
+            value: Anything that has a JSON form of at most 512 KiB.
+
+        Returns:
+            Whether the job has this value. False means that it has ended, or was sent another one first.
+
+        Raises:
+            CorgiError: `codec`, `record-too-large`, `too-many-steps`, `unsupported-version`, or `unknown-job` as for
+                `cancel`.
+        """
+        shell = self._watch.shell
+        return await send_value(shell, await known_address(shell, self._located), name, value)
+
+    async def _status_of(self, report: Report, progress: object) -> JobStatus:
+        status = _status_of(report.job, progress)
+        if not report.has_steps:
+            return status
+        journal, reply = await read_flow(self._watch.shell, self._located)
+        steps = tuple(journal.listed(has_ended=status.ended))
+        return replace(status, state="waiting" if reply.is_waiting and not status.ended else status.state, steps=steps)
 
     @write_call
     async def cancel(self) -> bool:

@@ -31,10 +31,11 @@ COMPANION_WAIT_S = 3.0  # a topic has no results topic while it is being created
 
 
 class Report(NamedTuple):
-    """A job's state, and whether its partition had a worker."""
+    """A job's state, whether its partition had a worker, and whether any job of its topic has steps."""
 
     job: JobReport
     has_workers: bool
+    has_steps: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -234,7 +235,7 @@ class JobWatch:
             if is_located or not lane.waits or report.state not in UNFINISHED or report.progress is not None:
                 has_news = True
                 if not caller.answer.done():
-                    caller.answer.set_result(Report(report, reply.has_workers))
+                    caller.answer.set_result(Report(report, reply.has_workers, reply.has_steps))
         self._queue(lane, [caller for caller in callers if not caller.answer.done()], at_once=has_news)
 
 

@@ -13,15 +13,14 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
-from corgi.auth.access import Kind, Operation
 from corgi.base import job_results, levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
-from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.entries import Entry, NameOf, detail
-from corgi.broker.access.permissions import manages
+from corgi.broker.access.permissions import awaits_jobs, manages
+from corgi.broker.queues.flows.service import Flows
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.outcomes.copies import JobCopies
 from corgi.broker.queues.outcomes.holders import Holders
@@ -63,19 +62,6 @@ _OUTBOX = Feature(levels.OUTBOX_JOBS, "jobs from an outbox", at_leader=True)
 Cancel = Callable[[ClientSession, CancelJob], Awaitable[object]]
 
 
-def _may_await(check: Check, message: AwaitJobs, _: memoryview) -> None:
-    """Require the right to publish to the topic, or to view the jobs of its ``results_group``."""
-    topic = check.topics.by_id.get(message.topic)
-    has = check.caller.has
-    views_jobs = (
-        topic is not None
-        and has(Operation.READ, Kind.TOPIC, topic.name)
-        and has(Operation.DESCRIBE, Kind.GROUP, topic.settings.results_group)
-    )
-    if not views_jobs:
-        check.manages(message.topic)
-
-
 def _audit_cancel(request: CancelSubmittedJob, name_of: NameOf) -> Entry:
     return "cancel-submitted-job", name_of(request.topic), detail(partition=request.partition, offset=request.offset)
 
@@ -93,7 +79,9 @@ class JobOutcomes(Service):
         copies: JobCopies,
         cancel: Cancel,
         revocations: Revocations,
+        flows: Flows,
     ) -> None:
+        self._flows = flows
         self._host = host
         self._led = led
         self._barriers = barriers
@@ -108,7 +96,7 @@ class JobOutcomes(Service):
         self._expected: dict[bytes, set[Inquiry]] = {}  # by the token of a job without a position
         led.when_ended.append(self._ended)
 
-    @handles(AwaitJobs, permission=_may_await, feature=_FEATURE, messaging=True)
+    @handles(AwaitJobs, permission=awaits_jobs, feature=_FEATURE, messaging=True)
     async def await_jobs(self, client: ClientSession, message: AwaitJobs) -> AwaitJobsReply:
         deadline = Deadline(self._host, message.wait_ms / 1000)
         async with self._led.leading(message.topic, message.partition) as part:
@@ -125,7 +113,7 @@ class JobOutcomes(Service):
                     await self._await_certainty(inquiry)
             self._expire(part, inquiry)
             reports = tuple([self._with_batch_state(part, report) for report in inquiry.reports()])
-            return AwaitJobsReply(OK, "", reports, self._has_workers(part))
+            return AwaitJobsReply(OK, "", reports, self._has_workers(part), self._flows.has_steps(message.topic))
 
     def _with_batch_state(self, part: Partition, report: JobReport) -> JobReport:
         """Report a sleeping batch as if a worker held it. It is retrying only after a failure."""
@@ -182,6 +170,7 @@ class JobOutcomes(Service):
         """Write the record for the caller, who may lack the right to write results."""
         async with self._led.leading(message.topic, message.partition) as part:
             await self._copies.record(part, await self._current_results(client, part), message.job, message.offset)
+            await self._flows.continued(part, message.job, message.offset)
         return ContinueJobReply(OK)
 
     @handles(RecordJobs, permission=manages, feature=_OUTBOX, messaging=True)

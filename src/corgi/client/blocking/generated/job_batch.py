@@ -88,3 +88,19 @@ class JobBatch(Generic[R]):
             CorgiError: `timeout`, during iteration.
         """
         return self._thread.iterate(self._batch.follow(timeout), 1, limits.whole_call(timeout))
+
+    def send(self, name: str, value: object) -> bool:
+        """Send a value to the job's `wait_for` with this name, before or while it waits. The first value counts.
+
+        Args:
+            name: The name of the wait.
+            value: Anything that has a JSON form of at most 512 KiB.
+
+        Returns:
+            Whether the job has this value. False means that it has ended, or was sent another one first.
+
+        Raises:
+            CorgiError: `codec`, `record-too-large`, `too-many-steps`, `unsupported-version`, or `unknown-job` as for
+                `cancel`.
+        """
+        return self._thread.call(lambda: self._batch.send(name, value))

@@ -56,6 +56,22 @@ class SubmittedJob(Generic[R]):
         """
         return self._thread.iterate(self._job.follow(timeout), 1, limits.whole_call(timeout))
 
+    def send(self, name: str, value: object) -> bool:
+        """Send a value to the job's `wait_for` with this name, before or while it waits. The first value counts.
+
+        Args:
+            name: The name of the wait.
+            value: Anything that has a JSON form of at most 512 KiB.
+
+        Returns:
+            Whether the job has this value. False means that it has ended, or was sent another one first.
+
+        Raises:
+            CorgiError: `codec`, `record-too-large`, `too-many-steps`, `unsupported-version`, or `unknown-job` as for
+                `cancel`.
+        """
+        return self._thread.call(lambda: self._job.send(name, value))
+
     def cancel(self) -> bool:
         """Cancel the job, like `mq.jobs.cancel`, with the right to publish. Return False if it has ended.
 

@@ -1,0 +1,102 @@
+"""The journal of a flow, which is a job with steps: its entries and limits, and the tokens of its children (ADR 93).
+
+Entries are only appended. Two attempts can both append one for the same step, and a leader can repeat a child's
+outcome. Every reader therefore takes the first entry of each kind and name, and all agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum
+from hashlib import blake2b
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from corgi.base.job_results import RESULT_BYTES_MAX, TOKEN_CHARACTERS
+from corgi.base.limits import MIB, PARTITIONS_MAX, TOPIC_NAME_MAX
+
+STEPS_MAX = 10_000  # of one flow; each child counts as one
+ENTRIES_MAX = 10 * STEPS_MAX  # also those that failed and repeated attempts have written
+FLOW_BYTES_MAX = 64 * MIB  # of the values in one journal
+VALUE_BYTES_MAX = RESULT_BYTES_MAX
+SENT_MAX = 1_000  # values that are sent to one flow
+NAME_CHARACTERS_MAX = 200
+TEXT_CHARACTERS_MAX = 1_000
+TOO_LARGE = "too_large"  # the state of an outcome whose result did not fit into the journal
+
+assert TOPIC_NAME_MAX <= TEXT_CHARACTERS_MAX
+
+
+class EntryKind(IntEnum):
+    """The numbers are stored on disk and never change. The comments name the fields that each kind uses."""
+
+    STEP = 1  # name, value; number: its duration in ms
+    FAILURE = 2  # name, text, generation; number: the run of the failed attempt; state: "stored" if it would repeat
+    SLEEP = 3  # name; number: its duration in ms
+    WAIT = 4  # name, generation; number: its timeout in ms, or -1
+    ELAPSED = 5  # name, generation: the sleep or the timeout is over
+    CALL = 6  # name, generation; text: the children's topic; number: their count; value: their places
+    SUBMITTED = 7  # name, generation; value: the children's offsets, in the order of the CALL
+    SENT = 8  # name, value
+    OUTCOME = 9  # name: the child's token; state, text, value; number: its offset
+
+
+ARRIVALS = frozenset((EntryKind.SENT, EntryKind.OUTCOME))  # these come from outside, and a job can wait for them
+
+
+class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One event of a flow. The leader sets ``time_ms``. A ``generation`` counts the repetitions of a call or a wait."""
+
+    kind: int
+    name: Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)]
+    value: Annotated[bytes, Meta(max_length=VALUE_BYTES_MAX)] | None = None
+    number: int = 0
+    text: Annotated[str, Meta(max_length=TEXT_CHARACTERS_MAX)] = ""
+    generation: int = 0
+    state: Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)] = ""
+    time_ms: int = 0
+
+    @property
+    def size(self) -> int:
+        return len(self.value or b"")
+
+
+class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The flow that waits for a child. It has the name of its topic, whose ID differs in a standby."""
+
+    topic: Annotated[str, Meta(max_length=TOPIC_NAME_MAX)]
+    partition: Annotated[int, Meta(ge=0, lt=PARTITIONS_MAX)]
+    token: Annotated[bytes, Meta(min_length=TOKEN_CHARACTERS, max_length=TOKEN_CHARACTERS)]
+
+
+_Number = Annotated[int, Meta(ge=0, le=max(STEPS_MAX, PARTITIONS_MAX))]
+_PLACES = msgspec.msgpack.Decoder(Annotated[list[tuple[_Number, _Number]], Meta(max_length=STEPS_MAX)])
+_OFFSETS = msgspec.msgpack.Decoder(list[int])
+
+
+def derived_token(*parts: object) -> bytes:
+    """Return a token that the same parts always give, and that does not reveal them."""
+    return blake2b(msgspec.msgpack.encode(parts), digest_size=TOKEN_CHARACTERS // 2).hexdigest().encode()
+
+
+def encode_places(places: Iterable[tuple[int, int]]) -> bytes:
+    """Return the value of a CALL, from the position and the partition of each child."""
+    return msgspec.msgpack.encode(list(places))
+
+
+def children_of(parent: bytes, call: Entry) -> list[tuple[int, int, bytes]]:
+    """Return the position, the partition and the token of each child of a CALL. A malformed one has none."""
+    try:
+        places = _PLACES.decode(call.value or b"")
+    except msgspec.DecodeError:
+        return []
+    return [(at, partition, derived_token(parent, call.name, call.generation, at)) for at, partition in places]
+
+
+def offsets_of(submitted: Entry) -> list[int]:
+    try:
+        return _OFFSETS.decode(submitted.value or b"")
+    except msgspec.DecodeError:
+        return []

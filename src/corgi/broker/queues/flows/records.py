@@ -1,0 +1,130 @@
+"""The records of ``TOPIC.steps``, a compacted topic that is colocated with the jobs.
+
+| Key | Value |
+|---|---|
+| ``TOKEN`` | The ``Head`` of a flow or a child |
+| ``TOKEN/N`` | The entry N of its journal |
+| ``watch/N`` | One of BUCKETS lists of ``Watched`` jobs, so that a new leader need not read all heads |
+| ``notice/…`` | A ``Notice`` from the leader of another partition, until it is applied |
+| ``cursors`` | The ``Cursors`` |
+
+Only the partition's leader writes all but the notices. A user with the right to publish could too, so a record that
+cannot be decoded counts as absent.
+"""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+
+from corgi.base.flows import Entry, Parent
+from corgi.base.job_results import TOKEN_CHARACTERS
+
+BUCKETS = 1024
+BUCKET_RUN = 32  # consecutive offsets share a bucket, so that a batch of jobs rewrites few
+CURSORS_KEY = b"cursors"
+NOTICE_PREFIX = b"notice/"
+T = TypeVar("T")
+
+
+class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What the leader knows about one token.
+
+    Attributes:
+        origin: The job's offset when this head was created, or if that was not known a lower one. It never changes.
+        offset: The offset of the job's current message, or -1 while that is not known.
+        count: The number of its entries, whose values have ``size`` bytes.
+        version: The number of times that this head was written.
+        run: How often the job was reopened after it had ended.
+        is_finished: The job has ended, and its parent and its children have their notices.
+        is_cancelled: Its parent was cancelled. Without a ``parent``, that has happened before it was submitted.
+        wake_at: The ``count`` at which to end its postponement, or 0.
+        wake: The ``count`` at which that became due, or 0 once it is done.
+        sent: For each SENT entry, a digest of its name followed by one of its value.
+        timer: The ID of a delayed job's timer, which is due at ``due_ms``.
+        letter: The offset of its dead letter, or -1 if none has been found.
+    """
+
+    born_ms: int
+    origin: int
+    offset: int = -1
+    count: int = 0
+    size: int = 0
+    version: int = 0
+    run: int = 0
+    parent: Parent | None = None
+    has_children: bool = False
+    is_finished: bool = False
+    is_cancelled: bool = False
+    wake_at: int = 0
+    wake: int = 0
+    sent: tuple[bytes, ...] = ()
+    timer: bytes = b""
+    due_ms: int = 0
+    letter: int = -1
+
+    @property
+    def watched(self) -> Watched | None:
+        """What the leader must keep in memory, if it has to act when the job ends or its journal grows."""
+        if self.is_finished or not (self.parent or self.has_children or self.wake):
+            return None
+        return Watched(self.origin, self.offset, self.wake, self.is_cancelled)
+
+
+class Watched(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Some fields of a ``Head``."""
+
+    origin: int
+    offset: int
+    wake: int
+    is_cancelled: bool
+
+    @property
+    def bucket(self) -> int:
+        return self.origin // BUCKET_RUN % BUCKETS
+
+
+class Notice(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """For the flow with this token: a child's outcome, or without one the order to cancel it."""
+
+    token: bytes
+    outcome: Entry | None = None
+
+    @property
+    def key(self) -> bytes:
+        return NOTICE_PREFIX + self.token + (b"" if self.outcome is None else self.outcome.name.encode())
+
+
+class Cursors(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The notices before the offset ``applied`` are applied. No head at or after ``swept`` has been deleted."""
+
+    applied: int = 0
+    swept: int = 0
+
+
+HEAD = msgspec.msgpack.Decoder(Head)
+ENTRY = msgspec.msgpack.Decoder(Entry)
+BUCKET = msgspec.msgpack.Decoder(dict[bytes, Watched])
+NOTICE = msgspec.msgpack.Decoder(Notice)
+CURSORS = msgspec.msgpack.Decoder(Cursors)
+encode = msgspec.msgpack.Encoder().encode
+
+
+def decoded(decoder: msgspec.msgpack.Decoder[T], value: bytes | None) -> T | None:
+    try:
+        return decoder.decode(value) if value else None
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+def is_head_key(key: bytes | None) -> bool:
+    return key is not None and len(key) == TOKEN_CHARACTERS and b"/" not in key
+
+
+def entry_key(token: bytes, number: int) -> bytes:
+    return b"%b/%d" % (token, number)
+
+
+def bucket_key(number: int) -> bytes:
+    return b"watch/%d" % number

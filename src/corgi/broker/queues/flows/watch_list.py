@@ -1,0 +1,92 @@
+"""The watched jobs of one partition, indexed by what the leader has to do for them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from corgi.broker.queues.flows.records import Watched
+from corgi.state.settled import Settled
+
+BLOCK = 1 << 13  # offsets that are compared with the settled set in one operation
+
+
+class WatchList:
+    """It follows the stored buckets.
+
+    Attributes:
+        buckets: The watched jobs, by their bucket and token.
+        unlocated: Those without an offset.
+        waking: Those whose postponements are to be ended.
+        cancelling: Those that are to be cancelled.
+        woken: For a job that was woken since its head was written, the ``wake`` that is done.
+    """
+
+    def __init__(self) -> None:
+        self.buckets: dict[int, dict[bytes, Watched]] = {}
+        self.unlocated: dict[bytes, Watched] = {}
+        self.waking: dict[bytes, Watched] = {}
+        self.cancelling: dict[bytes, Watched] = {}
+        self.woken: dict[bytes, int] = {}
+        self._tokens: dict[int, list[bytes]] = {}  # by offset; a topic that was created again can have several
+        self._blocks: dict[int, int] = {}  # a bit for each of those offsets
+
+    def __bool__(self) -> bool:
+        return bool(self.buckets)
+
+    def replace(self, token: bytes, old: Watched | None, new: Watched | None) -> None:
+        if old is not None:
+            self._remove(token, old)
+        if new is None or not new.wake:
+            self.woken.pop(token, None)
+        if new is None:
+            return
+        self.buckets.setdefault(new.bucket, {})[token] = new
+        if new.offset < 0:
+            self.unlocated[token] = new
+            return
+        self._tokens.setdefault(new.offset, []).append(token)
+        self._blocks[new.offset // BLOCK] = self._blocks.get(new.offset // BLOCK, 0) | 1 << new.offset % BLOCK
+        if new.wake and new.wake != self.woken.get(token):
+            self.waking[token] = new
+        if new.is_cancelled:
+            self.cancelling[token] = new
+
+    def forget(self, token: bytes) -> None:
+        """Stop watching a job whose head is missing."""
+        for old in [bucket[token] for bucket in self.buckets.values() if token in bucket]:
+            self.replace(token, old, None)
+
+    def note_woken(self, token: bytes, watched: Watched) -> None:
+        """Record a wake-up, unless a later one has become due meanwhile."""
+        if self.waking.get(token) == watched:
+            del self.waking[token]
+            self.woken[token] = watched.wake
+
+    def ended(self, settled: Settled, start: int, end: int) -> Iterator[tuple[bytes, int]]:
+        """Yield the token and the offset of each job that is settled, or is outside its log."""
+        for number, bits in self._blocks.items():
+            first = number * BLOCK
+            stored = (1 << min(max(end - first, 0), BLOCK)) - (1 << min(max(start - first, 0), BLOCK))
+            over = bits & (settled.bits(first, BLOCK) | ~stored)
+            while over:
+                lowest = over & -over
+                offset = first + lowest.bit_length() - 1
+                yield from [(token, offset) for token in self._tokens[offset]]
+                over ^= lowest
+
+    def _remove(self, token: bytes, old: Watched) -> None:
+        bucket = self.buckets.get(old.bucket, {})
+        stored = bucket.pop(token, None)
+        if not bucket:
+            self.buckets.pop(old.bucket, None)
+        for index in (self.unlocated, self.waking, self.cancelling):
+            index.pop(token, None)
+        if stored is None or stored.offset < 0:
+            return
+        tokens, number = self._tokens[stored.offset], stored.offset // BLOCK
+        tokens.remove(token)
+        if not tokens:
+            del self._tokens[stored.offset]
+            self._blocks[number] ^= 1 << stored.offset % BLOCK
+            if not self._blocks[number]:
+                del self._blocks[number]

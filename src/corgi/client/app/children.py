@@ -1,0 +1,143 @@
+"""Submitting the children of a call. Their tokens follow from the parent's, so the leader stores each once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from corgi.base import flows, job_results
+from corgi.base.batch import HEADER_BYTES
+from corgi.base.dead_letters import size_of
+from corgi.base.errors import CorgiError
+from corgi.base.flows import Entry, EntryKind, Parent
+from corgi.base.job_headers import check_job_options
+from corgi.base.limits import MIB
+from corgi.base.records import RecordFields, encode_batch
+from corgi.client.app.errors import StepError
+from corgi.client.app.following import following
+from corgi.client.app.journal_updates import JournalUpdates
+from corgi.client.consume.delivered import Delivered
+from corgi.client.core.routing import TopicRoute
+from corgi.client.corgi import Corgi
+from corgi.client.messages import Message
+from corgi.client.publish.job_options import job_headers
+from corgi.client.results.submitting import route_with_results
+from corgi.client.results.watch import is_outage
+from corgi.client.trace.context import with_current_trace
+from corgi.client.transport.requests import ask_for
+from corgi.wire.flow_messages import CHILDREN_PER_REQUEST, SubmitChildren, SubmitChildrenReply
+
+HELD_KEYS_MAX = 64  # of the nearest callers
+RETRY_S = 0.5
+Child = tuple[int, int, bytes]  # its position, its partition and its token
+
+
+class Call(NamedTuple):
+    """The children that a function is asked for, with encoded values.
+
+    Attributes:
+        create: Creates the function's topic.
+    """
+
+    topic: str
+    jobs: Sequence[Message[bytes]]
+    priority: int | None
+    decode: Callable[[bytes], Any]
+    create: Callable[[Corgi], Awaitable[object]]
+
+
+class Children:
+    """The requests for one call in one attempt."""
+
+    def __init__(self, updates: JournalUpdates, job: Delivered[bytes], token: bytes, name: str, call: Call) -> None:
+        self._updates = updates
+        self._shell = updates.shell
+        self._parent = Parent(job.topic, job.partition, token)
+        self._name = name
+        self._call = call
+        held = (job.header(job_results.HELD_KEYS) or b"").split()
+        self._held = (held if job.key is None else [*held, flows.derived_token(job.topic, job.key)])[-HELD_KEYS_MAX:]
+
+    async def route(self, *, creates: bool) -> TopicRoute | None:
+        try:
+            return await route_with_results(self._shell, self._call.topic)
+        except CorgiError as error:
+            if error.code != "unknown-topic":
+                raise
+        if not creates:
+            return None
+        await self._call.create(self._updates.mq)
+        return await route_with_results(self._shell, self._call.topic)
+
+    def entry(self, route: TopicRoute, generation: int, positions: Sequence[int]) -> Entry:
+        """Return the CALL for the children at these positions. Raises CorgiError if one could never run."""
+        call = self._call
+        check_job_options(call.topic, route.settings, call.priority, expires=False)
+        first = int(self._parent.token, 16)
+        places = []
+        for position in positions:
+            job = call.jobs[position]
+            if job.key is not None and flows.derived_token(call.topic, job.key) in self._held:
+                text = (
+                    f"the call {self._name!r} would wait forever behind its caller, which has the key {job.key!r:.100}"
+                )
+                raise StepError("invalid-step", f"{text} in {call.topic}", hint="give the child another key, or none")
+            if size_of(self._record(position, self._parent.token)) + HEADER_BYTES > route.batch_bytes_max:
+                text = f"an argument of the call {self._name!r} exceeds {route.batch_bytes_max} bytes"
+                raise StepError("record-too-large", text)
+            keyless = (first + position if job.partition < 0 else job.partition) % route.partitions
+            places.append((position, keyless if job.key is None else route.keyed[job.key]))
+        return Entry(EntryKind.CALL, self._name, flows.encode_places(places), len(call.jobs), call.topic, generation)
+
+    async def submit(
+        self, route: TopicRoute, children: Sequence[Child], marks: dict[tuple[int, int], int], *, stores: bool
+    ) -> dict[bytes, int | None] | None:
+        """Return what ``SubmitChildrenReply`` says of each token, or None if the journal must be read again."""
+        offsets: dict[bytes, int | None] = {}
+        for partition, tokens, batch in self._batches(route, children):
+            place = route.topic, partition
+            request = SubmitChildren(*place, self._parent, len(batch), marks.get(place, 0), stores)
+            reply = await self._ask(request, int(route.groups[partition]), batch)
+            self._updates.marks[place] = reply.mark
+            if not reply.offsets:
+                return None
+            offsets |= zip(tokens, reply.offsets, strict=True)
+        return offsets
+
+    async def _ask(self, request: SubmitChildren, group: int, batch: bytes) -> SubmitChildrenReply:
+        """Wait through an outage. A full queue fails the attempt instead, whose backoff frees the worker."""
+        while True:
+            try:
+                return await ask_for(self._shell, request, SubmitChildrenReply, group=group, payload=(batch,))
+            except CorgiError as error:
+                if not is_outage(error) or error.code == "overloaded":
+                    raise
+            await asyncio.sleep(RETRY_S)
+
+    def _batches(self, route: TopicRoute, children: Sequence[Child]) -> Iterator[tuple[int, list[bytes], bytes]]:
+        bytes_max = min(route.batch_bytes_max, MIB) - HEADER_BYTES
+        by_partition: dict[int, list[Child]] = {}
+        for child in children:
+            by_partition.setdefault(child[1], []).append(child)
+        for partition, some in by_partition.items():
+            records: dict[bytes, RecordFields] = {}
+            size = 0
+            for position, _, token in some:
+                key, _, _, _ = record = self._record(position, token)
+                if partition >= route.partitions or (key is not None and route.keyed[key] != partition):
+                    raise StepError(
+                        "invalid-step", f"the keys of the call {self._name!r} differ from an earlier attempt's"
+                    )
+                if records and (size + size_of(record) > bytes_max or len(records) == CHILDREN_PER_REQUEST):
+                    yield partition, list(records), encode_batch(list(records.values()))
+                    records, size = {}, 0
+                records[token] = record
+                size += size_of(record)
+            yield partition, list(records), encode_batch(list(records.values()))
+
+    def _record(self, position: int, token: bytes) -> RecordFields:
+        call, job = self._call, self._call.jobs[position]
+        headers = with_current_trace(job_headers(following(job.headers, call.topic), call.priority, None)) or []
+        held = [(job_results.HELD_KEYS, b" ".join(self._held))] if self._held else []
+        return job.key, job.value, [*headers, *held, (job_results.TOKEN, token)], int(self._shell.wall() * 1000)

@@ -1,0 +1,26 @@
+"""The errors after which a function's job gets no further attempt."""
+
+from __future__ import annotations
+
+from corgi.base.errors import CorgiError
+from corgi.client.consume.retry_policy import Rejected
+
+
+class FinalError(Rejected):
+    """An error that no retry can fix. A function raises it, or a subclass, to become a dead letter at once."""
+
+
+class WaitTimeoutError(TimeoutError, FinalError):
+    """No value was sent within the timeout of `Context.wait_for`. It is a `TimeoutError`, and final unless caught."""
+
+
+class StepError(CorgiError, FinalError):
+    """A step that would fail in the same way in every attempt."""
+
+    @classmethod
+    def of(cls, error: CorgiError) -> StepError:
+        return cls(error.code, error.message, hint=error.hint)
+
+
+class Interrupted(BaseException):
+    """Ends a plain function whose job waits, or whose attempt is over. ``except Exception`` lets it pass."""

@@ -1,0 +1,189 @@
+"""The journals of one worker: their updates, which share requests, and those that it keeps while their jobs wait.
+
+Invariant: a partition has one request in flight, so each journal gets its entries in order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.flows import Entry
+from corgi.base.ids import Offset
+from corgi.base.limits import KIB, MIB
+from corgi.client.consume.delivered import Delivered
+from corgi.client.core.backoff import Backoff
+from corgi.client.corgi import Corgi
+from corgi.client.results.journal import Journal
+from corgi.client.results.watch import RETRY_S, is_outage
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.wire.flow_messages import (
+    ENTRIES_PER_REQUEST,
+    FLOWS_MAX,
+    FlowState,
+    FlowUpdate,
+    UpdateFlows,
+    UpdateFlowsReply,
+)
+
+REQUEST_BYTES = 768 * KIB
+ENTRY_BYTES = 256  # besides its value, its name and its text; also its share of a kept journal's memory
+KEPT_BYTES = 32 * MIB
+Place = tuple[str, int]  # a topic and a partition
+
+
+class _Update(NamedTuple):
+    journal: Journal
+    offset: int
+    entries: Sequence[Entry]
+    awaits: int
+    done: asyncio.Future[None]
+
+
+Portion = dict[Journal, list[_Update]]
+
+
+class JournalUpdates:
+    """See the module.
+
+    Attributes:
+        marks: By topic ID and partition, the ``mark`` for ``SubmitChildren``.
+    """
+
+    def __init__(self, mq: Corgi) -> None:
+        self.mq = mq
+        self.shell = shell = mq._shell
+        self.marks: dict[tuple[int, int], int] = {}
+        self._queues: dict[Place, deque[_Update]] = {}
+        self._senders: set[asyncio.Task[None]] = set()
+        self._kept: dict[bytes, tuple[Journal, int]] = {}  # each with its size; the oldest comes first
+        self._kept_bytes = 0
+        self._history = shell.core.routing.history
+        self._skew_ms = 0.0
+
+    def now_ms(self) -> float:
+        """Return the time of the leader that has answered last."""
+        return self.shell.wall() * 1000 + self._skew_ms
+
+    def journal_of(self, token: bytes) -> Journal:
+        if self._history != self.shell.core.routing.history:  # after a restore, entries and offsets can differ
+            self._history, self._kept, self._kept_bytes, self.marks = self.shell.core.routing.history, {}, 0, {}
+        journal, size = self._kept.pop(token) if token in self._kept else (Journal(token), 0)
+        self._kept_bytes -= size
+        return journal
+
+    def keep(self, journal: Journal) -> None:
+        """Keep the journal of a job that waits, so that its next attempt here reads only the new entries."""
+        self.journal_of(journal.token)
+        size = journal.size + (journal.count + 4) * ENTRY_BYTES
+        self._kept[journal.token] = journal, size
+        self._kept_bytes += size
+        while self._kept_bytes > KEPT_BYTES:
+            self.journal_of(next(iter(self._kept)))
+
+    def update(
+        self, job: Delivered[bytes], journal: Journal, entries: Sequence[Entry], awaits: int = 0
+    ) -> asyncio.Future[None]:
+        """Append entries, and read those of others. It outlasts outages, so that a finished step need not run again."""
+        place = job.topic, job.partition
+        if place not in self._queues:
+            self._queues[place] = deque()
+            self._senders.add(sender := self.shell.loop.create_task(self._send_all(place)))
+            sender.add_done_callback(self._senders.discard)
+        self._queues[place].append(_Update(journal, job.offset, entries, awaits, self.shell.loop.create_future()))
+        return self._queues[place][-1].done
+
+    def close(self) -> None:
+        for sender in self._senders:
+            sender.cancel()
+
+    async def _send_all(self, place: Place) -> None:
+        queue = self._queues[place]
+        try:
+            while queue:
+                await self._send(place, _take_portion(queue))
+                await asyncio.sleep(0)  # the attempts that have just continued add their next steps
+        finally:
+            del self._queues[place]
+
+    async def _send(self, place: Place, portion: Portion) -> None:
+        backoff = Backoff(*RETRY_S, self.shell.chance)
+        while portion:
+            try:
+                portion = await self._ask(place, portion)
+            except CorgiError as error:
+                if is_outage(error):
+                    await asyncio.sleep(backoff.next())
+                    portion = {one: some for one, some in portion.items() if not all(it.done.done() for it in some)}
+                    continue
+                for journal, updates in portion.items():  # one flow's request may be denied, but not the others'
+                    if len(portion) > 1:
+                        await self._send(place, {journal: updates})
+                    else:
+                        _end(updates, error)
+                return
+
+    async def _ask(self, place: Place, portion: Portion) -> Portion:
+        """Send one request, and return the journals that have entries left to read."""
+        topic, partition = place
+        route = await route_of(self.shell, topic)
+        flows = [_request_of(journal, updates) for journal, updates in portion.items()]
+        request = UpdateFlows(route.topic, partition, tuple(flows))
+        reply = await ask_for(self.shell, request, UpdateFlowsReply, group=int(route.groups[partition]))
+        self._skew_ms = reply.now_ms - self.shell.wall() * 1000
+        unread: Portion = {}
+        for (journal, updates), flow, state in zip(portion.items(), flows, reply.flows, strict=True):
+            if state.error:
+                _end(updates, error_from_number(state.error, state.message))
+            elif _read(journal, state, flow.entries):
+                _end(updates, None)
+            else:
+                unread[journal] = [update._replace(entries=(), awaits=0) for update in updates]
+        return unread
+
+
+def _take_portion(queue: deque[_Update]) -> Portion:
+    portion: Portion = {}
+    size = count = 0
+    while queue and len(portion) < FLOWS_MAX:
+        entries = queue[0].entries
+        size += ENTRY_BYTES + sum([one.size + 4 * len(one.name + one.text) + ENTRY_BYTES for one in entries])
+        count += len(entries)
+        if portion and (size > REQUEST_BYTES or count > ENTRIES_PER_REQUEST):
+            break
+        portion.setdefault(queue[0].journal, []).append(queue.popleft())
+    return portion
+
+
+def _request_of(journal: Journal, updates: Sequence[_Update]) -> FlowUpdate:
+    entries = tuple([entry for update in updates for entry in update.entries])
+    last = updates[-1]
+    return FlowUpdate(journal.token, Offset(last.offset), journal.count, journal.born_ms, entries, last.awaits)
+
+
+def _read(journal: Journal, state: FlowState, sent: Sequence[Entry]) -> bool:
+    """Add a reply's entries to their journal, and return whether that is complete."""
+    if state.first != journal.count or state.born_ms != journal.born_ms:
+        journal.restart(state.born_ms)
+    journal.run = state.run
+    entries = list(state.entries)
+    is_complete = state.first + len(entries) >= state.count
+    if is_complete and sent:
+        echoed = zip(sent, entries[-len(sent) :], strict=True)
+        entries[-len(sent) :] = [replace(own, time_ms=echo.time_ms) for own, echo in echoed]
+    for entry in entries:
+        journal.add(entry)
+    return is_complete
+
+
+def _end(updates: Sequence[_Update], error: CorgiError | None) -> None:
+    for done in [update.done for update in updates if not update.done.done()]:
+        if error is None:
+            done.set_result(None)
+        else:
+            done.set_exception(error.copy())

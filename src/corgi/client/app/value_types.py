@@ -1,0 +1,61 @@
+"""The declared type of an argument, a result or a step's value."""
+
+from __future__ import annotations
+
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin, is_typeddict
+
+from corgi.base.errors import CorgiError
+from corgi.client.codecs import Codec, codec_for
+
+_HINT = "compare the value with the function's annotations"
+
+
+class ValueType:
+    """A declared type. Encoding checks a value against it, which a codec alone does not."""
+
+    def __init__(self, annotation: Any, subject: str) -> None:
+        self._subject = subject
+        try:
+            self._codec: Codec[Any] = codec_for(annotation, "json")
+        except CorgiError as error:
+            raise CorgiError("codec", f"{subject}: {error.message}") from error
+        members = _members(annotation)
+        self.is_raw = annotation in (str, bytes)  # not JSON, so every value has a meaning of its own
+        self.is_tuple = any(tuple in (one, get_origin(one)) for one in members)
+        self._classes = tuple([one if _is_class(one) else object for one in members])
+        self._accepted = (*self._classes, int) if float in self._classes else self._classes
+
+    def encode(self, value: object) -> bytes:
+        """Raise "codec" unless the other side could decode the value."""
+        if not isinstance(value, self._accepted):
+            names = " or ".join(one.__name__ for one in self._classes)
+            raise CorgiError(
+                "codec", f"{self._subject} must be of type {names}, not {type(value).__name__}", hint=_HINT
+            )
+        try:
+            encoded = self._codec.encode(value)
+            self._codec.decode(encoded)
+        except CorgiError as error:
+            raise CorgiError("codec", f"{self._subject}: {error.message}", hint=_HINT) from error
+        return encoded
+
+    def decode(self, data: bytes) -> Any:
+        try:
+            return self._codec.decode(data)
+        except CorgiError as error:
+            raise CorgiError("codec", f"{self._subject}: {error.message}", hint=_HINT) from error
+
+
+def _members(annotation: Any) -> list[Any]:
+    """Return the types of a union, or else the type itself, without their ``Annotated``."""
+    origin = get_origin(annotation)
+    if origin is Annotated:
+        return _members(get_args(annotation)[0])
+    if origin in (Union, UnionType):
+        return [member for one in get_args(annotation) for member in _members(one)]
+    return [annotation]
+
+
+def _is_class(annotation: Any) -> bool:
+    return isinstance(annotation, type) and annotation is not Any and not is_typeddict(annotation)

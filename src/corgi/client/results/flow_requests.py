@@ -1,0 +1,59 @@
+"""The requests about a flow that anybody with its ID can make: reading its steps, and sending it a value."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from corgi.base import flows
+from corgi.base.errors import CorgiError
+from corgi.base.flows import Entry, EntryKind
+from corgi.client.codecs import Codec, codec_for
+from corgi.client.results.ids import JobAddress
+from corgi.client.results.journal import Journal
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.shell import Shell
+from corgi.wire.flow_messages import ReadFlow, ReadFlowReply, SendValue, SendValueReply
+
+
+def step_name(name: object) -> str:
+    """Validate the name of a step. Raises "invalid-argument"."""
+    if not (isinstance(name, str) and 0 < len(name) <= flows.NAME_CHARACTERS_MAX and name.isprintable()):
+        text = f"the name of a step must be 1 to {flows.NAME_CHARACTERS_MAX} printable characters, not {name!r:.300}"
+        raise CorgiError("invalid-argument", text)
+    return name
+
+
+def check_size(value: bytes, subject: str) -> None:
+    if len(value) > flows.VALUE_BYTES_MAX:
+        text = f"{subject} has {len(value)} bytes; the limit is {flows.VALUE_BYTES_MAX}"
+        raise CorgiError("record-too-large", text, hint="store it elsewhere, and pass on its location")
+
+
+async def read_flow(shell: Shell, address: JobAddress) -> tuple[Journal, ReadFlowReply]:
+    """Return a job's journal without its values, and the last reply."""
+    route = await route_of(shell, address.topic)
+    journal = Journal(address.query.token)
+    while True:
+        request = ReadFlow(route.topic, address.partition, journal.token, journal.count)
+        reply = await ask_for(shell, request, ReadFlowReply, group=int(route.groups[address.partition]))
+        for entry in () if reply.flow is None else reply.flow.entries:
+            journal.add(entry)
+        if reply.flow is None or journal.count >= reply.flow.count:
+            return journal, reply
+
+
+async def send_value(shell: Shell, address: JobAddress, name: str, value: object) -> bool:
+    """Implement ``SubmittedJob.send``, for an address with a partition."""
+    encoded = _any_json().encode(value)
+    check_size(encoded, f"the value for {step_name(name)!r}")
+    route = await route_of(shell, address.topic)
+    if address.partition >= route.partitions:
+        return False
+    request = SendValue(route.topic, address.partition, address.query, Entry(EntryKind.SENT, name, encoded))
+    return (await ask_for(shell, request, SendValueReply, group=int(route.groups[address.partition]))).counts
+
+
+@cache
+def _any_json() -> Codec[Any]:
+    return codec_for(Any, "json")

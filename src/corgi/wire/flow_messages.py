@@ -1,0 +1,172 @@
+"""Requests about flows: reading and extending their journals, submitting their children, and sending them values."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from corgi.base.errors import CorgiError
+from corgi.base.flows import ENTRIES_MAX, STEPS_MAX, Entry, EntryKind, Parent
+from corgi.base.ids import Offset, TopicId
+from corgi.base.job_results import TOKEN_CHARACTERS
+from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.outcome_messages import AwaitJobs, JobQuery
+from corgi.wire.ranges import I64, check_batches, check_partition, check_range
+
+FLOWS_MAX = 500  # in one request
+ENTRIES_PER_REQUEST = 2_000
+CHILDREN_PER_REQUEST = 500
+_WRITTEN_BY_WORKERS = frozenset(EntryKind) - {EntryKind.SENT}
+
+
+def _check_token(token: bytes) -> None:
+    check_range("the length of a job's token", len(token), TOKEN_CHARACTERS, TOKEN_CHARACTERS)
+
+
+class FlowUpdate(WireMessage, frozen=True, array_like=True, gc=False):
+    """What one attempt asks of its journal.
+
+    Attributes:
+        offset: The offset of the message that it runs.
+        known: The number of entries that it has, of the journal that began at ``born_ms``.
+        entries: The entries to append.
+        awaits: End the job's postponement after this many further entries, unless the reply has entries of others.
+    """
+
+    token: bytes
+    offset: Offset
+    known: int = 0
+    born_ms: int = 0
+    entries: tuple[Entry, ...] = ()
+    awaits: int = 0
+
+
+class FlowState(WireMessage, frozen=True, array_like=True, gc=False):
+    """A journal's entries from ``first`` on. It has ``count`` in all, but a large reply omits the last ones.
+
+    The new entries of the request come last, and have no values here. ``run`` counts how often the job was reopened.
+    """
+
+    error: int = 0
+    message: str = ""
+    first: int = 0
+    entries: tuple[Entry, ...] = ()
+    count: int = 0
+    born_ms: int = 0
+    run: int = 0
+
+
+class UpdateFlows(WireRequest, frozen=True, array_like=True, gc=False):
+    """Appends to the journals of running jobs in one partition, and returns the entries that each attempt lacks."""
+
+    TYPE: ClassVar[int] = 372
+    topic: TopicId
+    partition: int
+    flows: tuple[FlowUpdate, ...]
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the number of flows", len(self.flows), 1, FLOWS_MAX)
+        check_range("the number of entries", sum([len(flow.entries) for flow in self.flows]), 0, ENTRIES_PER_REQUEST)
+        for flow in self.flows:
+            _check_token(flow.token)
+            check_range("an offset", flow.offset, 0, I64)
+            check_range("known", flow.known, 0, I64)
+            check_range("awaits", flow.awaits, 0, STEPS_MAX)
+            if any(entry.kind not in _WRITTEN_BY_WORKERS for entry in flow.entries):
+                raise CorgiError("invalid-argument", "a worker cannot write this kind of entry")
+
+
+class UpdateFlowsReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``now_ms`` is the leader's time, by which sleeps and timeouts end."""
+
+    TYPE: ClassVar[int] = 500
+    error: int
+    message: str = ""
+    flows: tuple[FlowState, ...] = ()
+    now_ms: int = 0
+
+
+class SubmitChildren(WireRequest, frozen=True, array_like=True, gc=False):
+    """Stores those jobs of the payload's batch whose tokens are new. Their outcomes will go to the parent's journal.
+
+    Attributes:
+        mark: The ``mark`` of a reply that preceded the parent's last UpdateFlows, or 0.
+        stores: If False, this only reports which of the jobs are known.
+    """
+
+    TYPE: ClassVar[int] = 373
+    topic: TopicId
+    partition: int
+    parent: Parent
+    length: int
+    mark: int = 0
+    stores: bool = True
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+
+    def check_payload(self, payload: memoryview) -> None:
+        check_batches([self.length], payload)
+
+
+class SubmitChildrenReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``offsets`` has each job's offset, -1 if that is not known, or None if the job is unknown and was not stored.
+
+    It is empty if the request's mark was too old. The caller must then update the parent's journal, and ask again.
+    """
+
+    TYPE: ClassVar[int] = 501
+    error: int
+    message: str = ""
+    offsets: tuple[int | None, ...] = ()
+    mark: int = 0
+
+
+class SendValue(WireRequest, frozen=True, array_like=True, gc=False):
+    """Appends a SENT entry to the journal of an unfinished job, unless it has one with this name."""
+
+    TYPE: ClassVar[int] = 374
+    topic: TopicId
+    partition: int
+    job: JobQuery
+    entry: Entry
+
+    def check(self) -> None:
+        AwaitJobs(self.topic, self.partition, (self.job,)).check()
+        _check_token(self.job.token)
+        check_range("the kind of the entry", self.entry.kind, EntryKind.SENT, EntryKind.SENT)
+
+
+class SendValueReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``counts`` is False if another value was sent under this name first."""
+
+    TYPE: ClassVar[int] = 502
+    error: int
+    message: str = ""
+    counts: bool = False
+
+
+class ReadFlow(WireRequest, frozen=True, array_like=True, gc=False):
+    """Returns a journal's entries from ``first`` on, without the values of steps, senders and children."""
+
+    TYPE: ClassVar[int] = 375
+    topic: TopicId
+    partition: int
+    token: bytes
+    first: int = 0
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        _check_token(self.token)
+        check_range("first", self.first, 0, 2 * ENTRIES_MAX)
+
+
+class ReadFlowReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``is_waiting``: the job is postponed. ``is_busy``: the leader has notices or wake-ups left in this partition."""
+
+    TYPE: ClassVar[int] = 503
+    error: int
+    message: str = ""
+    flow: FlowState | None = None
+    is_waiting: bool = False
+    is_busy: bool = False

@@ -1,0 +1,140 @@
+"""The steps of plain functions, and flows under the pytest fixture."""
+
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+import corgi
+from corgi.testing.plugin import corgi_embedded
+
+__all__ = ["corgi_embedded"]
+pytestmark = pytest.mark.long
+
+
+def double(number: int) -> int:
+    return 2 * number
+
+
+def thread_name() -> str:
+    return threading.current_thread().name
+
+
+def states(job):
+    status = job.status()
+    return status.state, {step.name: step.state for step in status.steps}
+
+
+def test_plain_function_takes_every_kind_of_step(corgi_embedded):
+    app, runs = corgi.App("shop"), Counter()
+    child = app.job()(double)
+
+    def once(name: str) -> bool:
+        runs[name] += 1
+        return threading.current_thread() is runs["thread"]
+
+    @app.job(attempts=1)
+    def flow(job: corgi.Context) -> list[int | bool]:
+        runs["thread"] = threading.current_thread()
+        with suppress(Exception):
+            in_own_thread = job.sync.step("a", once, "a")
+            job.sync.sleep("nap", "30d")
+            results = [job.sync.call("b", child, 1), *job.sync.call_all("c", child, [2, 3])]
+            return [in_own_thread, *results, job.sync.wait_for("d", int, timeout=None)]
+        return []
+
+    job = flow.sync.submit()
+    corgi_embedded.run_until_idle_sync(app, skip_sleeps=False)
+    assert states(job) == ("waiting", {"a": "succeeded", "nap": "waiting"})
+    corgi_embedded.run_until_idle_sync(app)
+    assert states(job) == ("waiting", dict.fromkeys(("a", "nap", "b", "c"), "succeeded") | {"d": "waiting"})
+    assert job.send("d", 8)
+    corgi_embedded.run_until_idle_sync(app, skip_sleeps=False)
+    assert job.result() == [True, 2, 4, 6, 8]
+    assert runs["a"] == 1
+
+
+def test_several_threads_take_steps_at_once(corgi_embedded):
+    app, together = corgi.App("shop"), threading.Barrier(2)
+    child = app.job()(double)
+
+    def meet() -> int:
+        together.wait(60)
+        return 1
+
+    @app.job(attempts=1)
+    def flow(job: corgi.Context) -> int:
+        def branch(number):
+            return job.sync.step(f"meet{number}", meet) + job.sync.call(f"child{number}", child, number)
+
+        with ThreadPoolExecutor(2) as pool:
+            return sum(pool.map(branch, (1, 2)))
+
+    job = flow.sync.submit()
+    corgi_embedded.run_until_idle_sync(app)
+    assert job.result() == 8
+
+
+def test_failed_step_of_a_plain_function_is_listed_and_repeated(corgi_embedded):
+    app = corgi.App("shop")
+
+    def fail() -> None:
+        raise TimeoutError("too slow")
+
+    @app.job(attempts=2)
+    def flow(job: corgi.Context) -> None:
+        with suppress(TimeoutError):
+            job.sync.step("a", fail)
+        job.sync.step("a", fail)
+
+    job = flow.sync.submit()
+    assert corgi_embedded.run_until_idle_sync(app).failed == 2
+    assert states(job) == ("dead", {"a": "failed"})
+
+
+async def test_fixture_can_let_a_childs_wait_time_out(corgi_embedded):
+    app = corgi.App("shop")
+
+    @app.job()
+    async def ask(job: corgi.Context) -> str:
+        assert await job.step("thread", thread_name) != thread_name()
+        try:
+            return await job.wait_for("answer", str, timeout="7d")
+        except corgi.WaitTimeoutError:
+            return "no answer"
+
+    @app.job()
+    async def flow(job: corgi.Context) -> str:
+        return await job.call("ask", ask)
+
+    job = await flow.submit()
+    await corgi_embedded.run_until_idle(app)
+    assert (await job.status()).state == "waiting"
+    await corgi_embedded.run_until_idle(app, skip_timeouts=True)
+    assert await job.result() == "no answer"
+
+
+async def test_blocking_step_in_a_coroutine_is_refused(corgi_embedded):
+    app = corgi.App("shop")
+
+    @app.job()
+    async def flow(job: corgi.Context) -> None:
+        job.sync.sleep("nap", "1s")
+
+    job = await flow.submit()
+    await corgi_embedded.run_until_idle(app)
+    assert "would block the worker" in (await job.status()).error
+
+
+def test_direct_call_of_a_plain_function():
+    app = corgi.App("shop")
+    child = app.job()(double)
+
+    @app.job()
+    def flow(job: corgi.Context) -> int:
+        job.sync.sleep("nap", "1d")
+        return job.sync.step("a", double, 1) + job.sync.call("b", child, 2)
+
+    assert flow() == 6
