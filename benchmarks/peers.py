@@ -4,9 +4,11 @@
     python benchmarks/peers.py --install --write     also record it, and update the README and the performance page
     python benchmarks/peers.py --install --peers nats,redis --tests throughput,small,latency,jobs,gap
     python benchmarks/peers.py --install --peers job-systems --systems celery,dramatiq
+    python benchmarks/peers.py --install --peers dbos --rounds 5
 
 The peer "job-systems" runs Celery, Dramatiq and Taskiq on Corgi and on Redis, and the SDK beside arq, SAQ and BullMQ.
-It needs redis-server, and has its own workload (benchmarks/job_systems). The rest of this text is about the others.
+It needs redis-server, and has its own workload (benchmarks/job_systems). The peer "dbos" runs flows of three steps,
+and needs PostgreSQL (benchmarks/flow_systems). The rest of this text is about the others.
 
 Only Corgi and one peer run at a time. Kafka first works alone for --compile-minutes, because its JVM compiles for so
 long. For each workload, both then warm up until their rounds agree, and take turns.
@@ -68,6 +70,7 @@ from benchmarks.brokers.servers.nats import Nats
 from benchmarks.brokers.servers.rabbitmq import RabbitMQ
 from benchmarks.brokers.servers.redis import Redis
 from benchmarks.brokers.turns import ROOT, Client, Plan, Turns
+from benchmarks.flow_systems import rounds as flow_rounds
 from benchmarks.job_systems import catalog, rounds, tables
 
 import corgi
@@ -107,9 +110,8 @@ def main() -> None:
     try:
         if options.install:
             packages.install(options.peers)
-        measured = [
-            compare_jobs(options) if peer == JOB_SYSTEMS else compare(peer, options, packages) for peer in options.peers
-        ]
+        own = {JOB_SYSTEMS: compare_jobs, flow_rounds.DBOS: compare_flows}
+        measured = [own[peer](options) if peer in own else compare(peer, options, packages) for peer in options.peers]
     except (subprocess.CalledProcessError, PeerError) as error:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
@@ -143,7 +145,7 @@ def write_jobs(root: Path, recorded: results.Run) -> None:
 def arguments() -> argparse.ArgumentParser:
     """Build the argument parser."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    peers = [JOB_SYSTEMS, *PEERS]
+    peers = [JOB_SYSTEMS, flow_rounds.DBOS, *PEERS]
     systems = list(dict.fromkeys(system.key for system in catalog.SYSTEMS))
     parser.add_argument("--peers", type=names_of(peers), default=RECORDED, help="of " + ",".join(peers))
     parser.add_argument("--systems", type=names_of(systems), default=[], help="only these of " + ",".join(systems))
@@ -255,6 +257,21 @@ def compare_jobs(options: argparse.Namespace) -> bool:
     print(*tables.page(run), sep="\n\n", flush=True)
     if options.write:
         write_jobs(options.write, run)
+    return True
+
+
+def compare_flows(options: argparse.Namespace) -> bool:
+    """Make one run of Corgi and DBOS. Return False if that or PostgreSQL is missing. Raises PeerError."""
+    packages = options.packages.resolve()
+    if flow_rounds.postgres_programs() is None:
+        tell("DBOS is left out: there is no PostgreSQL; on Debian: apt install postgresql")
+        return False
+    if options.install:
+        flow_rounds.install(packages)
+    if not (packages / flow_rounds.DBOS).is_dir():
+        tell("DBOS is left out: it is not here; --install fetches it")
+        return False
+    print(*flow_rounds.compare(options.rounds, options.seconds, packages, tell), sep="\n", flush=True)
     return True
 
 
