@@ -88,3 +88,21 @@ def blocking_calls(order: Order) -> None:
     assert_type(resize.sync.job("id").result(), bytes)
     bill.sync.submit("order")  # type: ignore[arg-type]
     bill.sync.submit_batch([7])  # type: ignore[list-item]
+
+
+async def count(order: Order) -> int:
+    return order.pieces
+
+
+async def steps(order: Order, job: corgi.Context) -> None:
+    assert_type(await job.step("a", count, order), int)
+    assert_type(await job.step("b", str.upper, "text", returns=str), str)
+    assert_type(await job.call("c", bill, order, key="a"), float)
+    assert_type(await job.call("d", sweep), None)
+    assert_type(await job.call_all("e", resize, ["cat"]), list[bytes])
+    assert_type(await job.call_all("f", bill, [order], return_failures=True), list[float | corgi.JobFailed])
+    assert_type(await job.wait_for("g", Order, timeout="1d"), Order)
+    assert_type(job.sync.call("h", render, [1]), int)
+    await job.step("i", count, 7)  # type: ignore[arg-type]
+    await job.call("j", bill, 7)  # type: ignore[misc]
+    await job.call_all("k", bill, [7])  # type: ignore[misc]

@@ -6,12 +6,25 @@ import asyncio
 import concurrent.futures
 import inspect
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from queue import SimpleQueue
 from types import SimpleNamespace
-from typing import Annotated, Any, Literal, NamedTuple, Protocol, TypeVar, TypeVarTuple, cast, get_type_hints, overload
+from typing import (
+    Annotated,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    Protocol,
+    TypeVar,
+    TypeVarTuple,
+    cast,
+    get_type_hints,
+    overload,
+)
 from uuid import uuid4
 
 from corgi.base import flows
@@ -31,21 +44,23 @@ from corgi.wire.queue_bounds import DELAY_MS_MAX
 A = TypeVarTuple("A")
 V = TypeVar("V")
 R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
 Items = Iterable[V | tuple[Key, V] | Message[V]]
 _INFERRED: Any = object()
 _running: set[asyncio.Task[Any]] = set()  # the steps of threads; an event loop refers to its tasks only weakly
 _in_step: ContextVar[str] = ContextVar("corgi_step", default="")
 
 
-class Callee(Protocol[*A, R_co]):
-    """A `Function`."""
+class Callee(ABC, Generic[*A, R]):
+    """A `Function`, as a step calls it."""
 
+    @abstractmethod
     def _call_of(self, *argument: *A, key: Key, headers: Headers | None, priority: int | None) -> Call: ...
 
+    @abstractmethod
     def _calls_of(self, items: Iterable[Any], priority: int | None) -> Call: ...
 
-    async def _run_here(self, job: Message[bytes]) -> R_co: ...
+    @abstractmethod
+    async def _run_here(self, job: Message[bytes]) -> R: ...
 
 
 class Attempt(Protocol):

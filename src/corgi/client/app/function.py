@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.client.app.children import Call
-from corgi.client.app.context import Context
+from corgi.client.app.context import Callee, Context
 from corgi.client.app.declarations import Declaration, missing_topic, resolve
 from corgi.client.app.following import following, running_job
 from corgi.client.app.link import Link
@@ -60,7 +60,7 @@ class Execution(NamedTuple):
     timeout_s: float
 
 
-class Function(Generic[*A, R]):
+class Function(Callee[*A, R]):
     """A function that runs as a job. `App.job` returns one, whose type is `Function[Argument, Result]`.
 
     Its first submit connects, and creates its topic if that is missing.
