@@ -56,6 +56,14 @@ async def test_job_url_works_on_another_gateway(site: Site) -> None:
         assert (await http.post(JOBS, content=b"x")).headers["location"].startswith("/mq/v1/job?id=")
 
 
+async def test_unique_name_returns_the_unfinished_job(site: Site) -> None:
+    first, again = [(await site.http.post(f"{JOBS}?unique=sync&key=k", content=b"x")).json() for _ in range(2)]
+    assert again == first | {"duplicate": True}
+    await site.http.delete(first["url"])
+    assert not (await site.http.post(f"{JOBS}?unique=sync&key=k", content=b"x")).json()["duplicate"]
+    assert problem(await site.http.post(f"{JOBS}?unique=", content=b"x")) == (400, "invalid-argument")
+
+
 async def test_each_kind_of_ending_is_reported(site: Site) -> None:
     urls = [(await site.http.post(JOBS, content=value)).json()["url"] for value in ("binary", "none", "", "bad")]
     async with working(site.mq, by_value, **WORKER):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from corgi.base import dead_letters
 from corgi.base.job_headers import EXPIRES_AT, PRIORITY
 from corgi.base.job_results import IDENTITY
-from corgi.base.origin_headers import DEDUP_ID
+from corgi.base.origin_headers import DEDUP_ID, UNIQUE
 from corgi.base.records import RecordFields
 
 REASON = "corgi-ended"  # one of the three below
@@ -27,7 +27,7 @@ PURGED = "purged"
 EXPIRED = "expired"
 
 # In a copy, these headers would apply to the notice.
-_DROPPED = frozenset((REASON, JOB, TOPIC_ID, RUNNING, DUE, BULK, PRIORITY, EXPIRES_AT, DEDUP_ID, *IDENTITY))
+_DROPPED = frozenset((REASON, JOB, TOPIC_ID, RUNNING, DUE, BULK, PRIORITY, EXPIRES_AT, DEDUP_ID, UNIQUE, *IDENTITY))
 
 
 def notice_of(

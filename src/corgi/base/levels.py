@@ -148,6 +148,7 @@ OUTBOX_JOBS = Level(9)  # the results topic records the offsets of jobs from an 
 ATOMIC_ENDINGS = Level(9)  # the command that cancels, purges or expires a job also stores that in its results topic
 RECORDED_ENDINGS = Level(9)  # settlements record why jobs end; a standby copies that, and which groups have not started
 FLOWS = Level(9)  # leaders keep the journals of jobs with steps, and pass notices between parents and children
+UNIQUE_JOBS = Level(9)  # a deduplication entry can hold a name until its job has ended
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

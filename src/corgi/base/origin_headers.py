@@ -11,6 +11,7 @@ SCHEDULE = "corgi-schedule"  # the schedule's name
 SCHEDULED_AT = "corgi-scheduled-at"  # the time that the message stands for, in ms since 1970 as decimal text
 SEND_ID = "corgi-send-id"  # identifies one send of a delayed task, so that its sender can find it after an outage
 TIMER = "corgi-timer"  # a timer has held this task, so it is due, whatever time its framework has written into it
+UNIQUE = "corgi-unique"  # the name with which a job was submitted
 
 TIMER_NAME_BYTES_MAX = 54
 _NAMED = b"\0name\0"  # followed by the topic id, because the timers of all topics in a Paxos group share one table

@@ -36,6 +36,7 @@ def submit(
     priority: int | None = None,
     expires: str | None = None,
     dedup_id: str | None = None,
+    unique: str | None = None,
     wait: str | None = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
@@ -69,6 +70,8 @@ def submit(
         Do not start the job after this time, such as 10m.
     dedup_id
         If a recent job has this ID, use that job instead of submitting another.
+    unique
+        If an unfinished job has this name and the same key, use that job instead.
     wait
         How long to wait for the job to end, such as 30s. Its progress goes to stderr.
     """
@@ -84,10 +87,11 @@ def submit(
         async with connected(cluster) as mq:
             job = await mq.submit(
                 topic, content, key=key, headers=headers, delay=delay, priority=priority, expires=expires,
-                dedup_id=dedup_id,
+                dedup_id=dedup_id, unique=unique,
             )  # fmt: skip
             if job.duplicate:
-                say("an earlier job has this --dedup-id, so nothing was submitted")
+                option = "--dedup-id" if unique is None else "--unique name"
+                say(f"an earlier job has this {option}, so nothing was submitted")
             if wait is not None:
                 say(f"waiting for {job.id}")
                 return _print_result(await _follow_submitted(job, wait_s), output)

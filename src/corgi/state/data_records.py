@@ -14,7 +14,7 @@ from corgi.base.command import FORMAT_VERSION, Item
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.levels import Level
-from corgi.state.dedup import BatchEntry, DedupEntry, Freed, ReservedEntry, RetryEntry
+from corgi.state.dedup import BatchEntry, DedupEntry, Freed, Published, ReservedEntry, RetryEntry, UniqueEntry
 from corgi.state.freeze import check_not_frozen
 from corgi.state.group_state import GroupState
 from corgi.state.outcomes import AppendResult
@@ -22,6 +22,7 @@ from corgi.state.reset_steps import ResetStep, stage_step
 from corgi.state.schedules import Deleted, Fired, Phase, Schedule, Transition
 from corgi.state.settled import with_ranges
 from corgi.state.settlement_records import SettledKey
+from corgi.state.unique_names import has_ended
 
 Record = DedupEntry | Freed | Schedule | Fired | Deleted | Transition | ResetStep
 Commit = Callable[[Sequence[AppendResult]], None]
@@ -40,6 +41,7 @@ class DataRecordKind(IntEnum):
     RETRY_ENTRY = 37
     BATCH_ENTRY = 38
     RESET_STEP = 39
+    UNIQUE_ENTRY = 40
 
 
 _TYPES: dict[int, type[Record]] = {
@@ -53,6 +55,7 @@ _TYPES: dict[int, type[Record]] = {
     DataRecordKind.RETRY_ENTRY: RetryEntry,
     DataRecordKind.BATCH_ENTRY: BatchEntry,
     DataRecordKind.RESET_STEP: ResetStep,
+    DataRecordKind.UNIQUE_ENTRY: UniqueEntry,
 }
 _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.DEDUP_FREED: levels.FREED_IDS,
@@ -61,6 +64,7 @@ _LATER_LEVELS: dict[int, Level] = {
     DataRecordKind.RETRY_ENTRY: levels.CONTINUED_JOBS,
     DataRecordKind.BATCH_ENTRY: levels.BATCH_IDS,
     DataRecordKind.RESET_STEP: levels.ORDERED_RESETS,
+    DataRecordKind.UNIQUE_ENTRY: levels.UNIQUE_JOBS,
 }
 _KINDS = {form: kind for kind, form in _TYPES.items()}
 _DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
@@ -93,7 +97,8 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
         raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed") from None
     if isinstance(record, DedupEntry):
         horizon_ms = state.advance_retry_horizon()
-        state.dedup_ids.check(record, state.elapsed_ms, state.level, horizon_ms)
+        job_has_ended = partial(has_ended, state) if state.level >= levels.UNIQUE_JOBS else None
+        state.dedup_ids.check(record, state.elapsed_ms, state.level, horizon_ms, job_has_ended)
         if isinstance(record, BatchEntry):
             state.dedup_ids.check(record.uncommitted(), state.elapsed_ms, state.level, horizon_ms)
         return partial(_add_entry, state, record)
@@ -130,6 +135,11 @@ def _add_entry(state: GroupState, entry: DedupEntry, results: Sequence[AppendRes
     state.dedup_ids.add(entry, offset, state.elapsed_ms, state.log_time_ms, state.level)
     if state.level >= levels.ELAPSED_TIME:
         state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + entry.window_ms)
+    if isinstance(entry, UniqueEntry):
+        job = Published(entry.token, -1, offset if entry.due_ms < 0 else -1, entry.due_ms)
+        state.dedup_ids.put_name(entry.name, job)
+        # The table counts as in use, for the warning at its limit, while it remembers this call.
+        state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + levels.remembered_ms(state.level))
     if isinstance(entry, RetryEntry) and results:
         _settle_copy(state, entry, offset)
 

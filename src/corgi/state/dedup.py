@@ -13,12 +13,14 @@ From feature level 6, an ID can be freed. Its entry stays, so that a late retry 
 From feature level 8, a batch of jobs takes its ID before its transaction commits, and adds a second entry for its
 offset. The commit moves that one to its ``commit_key``, where it proves the commit after the message is deleted.
 
+From feature level 9, an entry can hold the name of a unique job, and then has no window (``unique_names``).
+
 Invariant: the table holds at most IDS_MAX + RESERVED_MAX entries, and its layout is the same on every replica.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
 from struct import Struct
 from typing import Annotated, NamedTuple
@@ -37,12 +39,16 @@ RESERVED_MAX = 100_000  # further entries, which only a ``ReservedEntry`` can ta
 ID_BYTES = 16
 TOKEN_BYTES = 12
 SWEEPS_WHEN_FULL = 64  # buckets
+SWEEPS_PER_NAME_SWEEP = 8  # which costs more, as it checks the job of each name in its bucket
 
 _TIME_BYTES = 6
 _TIME_MAX = (1 << 8 * _TIME_BYTES) - 1
 _HEAD = Struct(f">{_TIME_BYTES}s{_TIME_BYTES}sq{TOKEN_BYTES}s")  # expiry, log time, result, token
 _PORTABLE = Struct(f">IH{ID_BYTES}s")  # topic, partition, digest
 _SWEEP_CYCLE = 1 << 24
+_NAME_EXPIRY_MS = 1 << 47  # in thousands of years. On a standby, it differs by the elapsed times of the two clusters.
+_WINDOW_EXPIRY_MS_MAX = 1 << 46
+_WINDOWS_END = _WINDOW_EXPIRY_MS_MAX.to_bytes(_TIME_BYTES, "big")  # the records of names sort after this
 
 
 class DedupEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -86,6 +92,12 @@ class BatchEntry(DedupEntry, frozen=True, array_like=True, gc=False):
         return DedupEntry(_uncommitted_key(key), self.token, self.window_ms)
 
 
+class UniqueEntry(DedupEntry, frozen=True, array_like=True, gc=False):
+    """The entry of a job that also takes the portable key ``name`` (level 9). ``id`` recognises its call's retries."""
+
+    name: Annotated[bytes, Meta(min_length=_PORTABLE.size, max_length=_PORTABLE.size)] = bytes(_PORTABLE.size)
+
+
 class Freed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The record that ends the windows of these keys. With a ``token``, the entries of other calls stay."""
 
@@ -100,6 +112,9 @@ class Published(NamedTuple):
     timestamp_ms: int
     offset: int
     due_ms: int
+
+
+HasEnded = Callable[[TopicId, int, Published], bool]  # given the topic and the partition of a unique job
 
 
 class DedupSection(msgspec.Struct, frozen=True, array_like=True):
@@ -163,6 +178,26 @@ class DedupIds:
         expires, _, _, token = _HEAD.unpack_from(record)
         return bytes(token) if expires > _time(elapsed_ms + self._ahead_ms) else None
 
+    def find_name(self, key: bytes) -> Published | None:
+        """Return the latest job with a unique name. A delayed job keeps its ``due_ms`` when it gets an offset."""
+        found = self.find(key)
+        return found and Published(found.token, -1, found.offset, found.timestamp_ms - 1)
+
+    def name_holder(self, key: bytes) -> Published | None:
+        """Like ``find_name``, unless a sweep has found that the job has ended."""
+        return self.find_name(key) if (self._table.get(key) or b"") > _WINDOWS_END else None
+
+    def refuses_name(self, entry: UniqueEntry, has_ended: HasEnded) -> bool:
+        """Return whether an unfinished job has the entry's name, or its own call has taken the name before."""
+        holder = self.name_holder(entry.name)
+        if holder is None:
+            return False
+        topic, partition, _ = _PORTABLE.unpack(entry.name)
+        return holder.token == entry.token or not has_ended(topic, partition, holder)
+
+    def put_name(self, key: bytes, job: Published, expires_ms: int = _NAME_EXPIRY_MS) -> None:
+        self._put(key, expires_ms, job.due_ms + 1, job.offset, job.token)
+
     def free(self, freed: Freed, elapsed_ms: int) -> None:
         for key in freed.keys:
             holder = self.holder(key, elapsed_ms)
@@ -171,15 +206,23 @@ class DedupIds:
                 _, stored, result, _ = _HEAD.unpack_from(record)
                 self._put(key, elapsed_ms, int.from_bytes(stored, "big"), result, holder)
 
-    def check(self, entry: DedupEntry, elapsed_ms: int, level: Level, horizon_ms: int) -> None:
+    def check(
+        self, entry: DedupEntry, elapsed_ms: int, level: Level, horizon_ms: int, has_ended: HasEnded | None = None
+    ) -> None:
         """Raise CorgiError "duplicate" or "too-many-dedup-ids" unless the entry may be added."""
         now_ms, records = elapsed_ms + self._ahead_ms, list(map(self._table.get, entry.keys(level)))
         for record in filter(None, records):
             expires, _, _, token = _HEAD.unpack_from(record)
             if token == entry.token or expires > _time(now_ms):
                 raise CorgiError("duplicate")
+        if isinstance(entry, UniqueEntry) and has_ended is not None and self.refuses_name(entry, has_ended):
+            raise CorgiError("duplicate")
         if records[0] is None:
+            if has_ended is not None:
+                self._sweep_names(elapsed_ms, has_ended)
             reserve = RESERVED_MAX if isinstance(entry, ReservedEntry) else 0
+            if isinstance(entry, UniqueEntry):
+                reserve = -1  # its name takes a second record
             self._make_space(min(elapsed_ms - remembered_ms(level), horizon_ms), level, reserve)
 
     def add(self, entry: DedupEntry, offset: int, elapsed_ms: int, log_time_ms: int, level: Level = NEWEST) -> None:
@@ -205,12 +248,25 @@ class DedupIds:
             if self._table.get(key) is None:
                 self._make_space(elapsed_ms - remembered_ms(level), level)
             self._put(key, elapsed_ms + left_ms, stored_ms, result, token)
-            until_ms = max(until_ms, min(elapsed_ms + left_ms, _TIME_MAX))
+            if left_ms < _WINDOW_EXPIRY_MS_MAX:
+                until_ms = max(until_ms, elapsed_ms + left_ms)
         return until_ms
 
     def _put(self, key: bytes, expires_ms: int, stored_ms: int, result: int, token: bytes) -> None:
         self._table.pop(key)
         self._table.add(_HEAD.pack(_time(expires_ms + self._ahead_ms), _time(stored_ms), result, token), key)
+
+    def _sweep_names(self, elapsed_ms: int, has_ended: HasEnded) -> None:
+        """Let the names of ended jobs expire, in the buckets that are due. A standby sees that as a change."""
+        sweeps = SWEEPS_WHEN_FULL if len(self._table) >= IDS_MAX - 1 else 1
+        for number in range(self._next_bucket, self._next_bucket + sweeps):
+            if number % SWEEPS_PER_NAME_SWEEP:
+                continue
+            for key in self._table.ids_above(_PORTABLE.size, number // SWEEPS_PER_NAME_SWEEP, _WINDOWS_END):
+                topic, partition, _ = _PORTABLE.unpack(key)
+                job = self.find_name(key)
+                if job is not None and has_ended(topic, partition, job):
+                    self.put_name(key, job, elapsed_ms)
 
     def _make_space(self, forgotten_ms: int, level: Level, reserve: int = 0) -> None:
         """Free entries that expired before this time. An entry outlives its window, for the retries of its call."""

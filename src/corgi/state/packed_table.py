@@ -128,6 +128,15 @@ class PackedTable:
         buckets = self._by_length.get(id_bytes)
         return 0 if buckets is None else buckets.trim(number % len(buckets.buckets), below)
 
+    def ids_above(self, id_bytes: int, number: int, above: bytes) -> list[bytes]:
+        """Return the ids of those records of one bucket that sort after ``above``."""
+        one = self._by_length.get(id_bytes)
+        bucket = b"" if one is None else one.buckets[number % len(one.buckets)]
+        size = self._head_bytes + id_bytes
+        if bucket[-size:] <= above:
+            return []
+        return [record[self._head_bytes :] for record in _split(bucket, size) if record > above]
+
     def freeze(self) -> FrozenTable:
         """Return the current contents. This copies one reference per bucket."""
         return FrozenTable(self._head_bytes, {length: one.buckets[:] for length, one in self._by_length.items()})

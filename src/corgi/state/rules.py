@@ -47,6 +47,7 @@ from corgi.state.legacy_log_time import set_time_back
 from corgi.state.outcomes import AppendResult
 from corgi.state.reclaim import apply_trim_settled
 from corgi.state.transaction_rules import apply_open
+from corgi.state.unique_names import follow_fired
 
 UNSUPPORTED = errors.BY_CODE["unsupported-version"].number
 MALFORMED = errors.INVALID_ARGUMENT
@@ -101,6 +102,8 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
     state.keep()
     if commit is not None:
         commit(results)
+    elif accepted:
+        follow_fired(state, value, data.appends, results)
     return _DONE, tuple(results)
 
 

@@ -26,6 +26,7 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
         due_ms: The due time of a delayed message. If it is -1, ``delay_ms`` applies, unless that is -1 too.
         timer_name: Refuses other calls with this name in this partition while the timer is pending.
         settled_for: If set, these ``cleanup_groups`` and all undeclared groups do not get the message (level 8).
+        unique: The message is a job whose header `corgi-unique` refuses other calls until it has ended (level 9).
     """
 
     TYPE: ClassVar[int] = 108
@@ -41,6 +42,7 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     repeat_until_ms: int = 0  # as in ``PublishLater``
     settled_for: tuple[str, ...] | None = None
+    unique: bool = False
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
@@ -54,6 +56,8 @@ class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("the length of settled_for", len(self.settled_for or ()), 0, GROUPS_MAX)
         if self.settled_for is not None and max(self.due_ms, self.delay_ms) >= 0:
             raise CorgiError("invalid-argument", "settled_for cannot be combined with a delay")
+        if self.unique and (self.dedup_id or self.timer_name or self.settled_for is not None):
+            raise CorgiError("invalid-argument", "unique cannot be combined with dedup_id, timer_name or settled_for")
         if self.timer_name and (self.dedup_id or max(self.due_ms, self.delay_ms) < 0):
             raise CorgiError("invalid-argument", "timer_name needs a delay, and cannot be combined with dedup_id")
 

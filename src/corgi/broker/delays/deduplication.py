@@ -1,8 +1,9 @@
-"""The service that publishes messages with a deduplication ID or a timer name, and frees IDs, on any node."""
+"""The service that publishes messages with a deduplication ID, a timer name or a unique name, and frees IDs."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from hashlib import blake2b
 
 from msgspec.structs import asdict
@@ -12,6 +13,8 @@ from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId
+from corgi.base.job_results import token_of
+from corgi.base.origin_headers import UNIQUE
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import on_topic
@@ -29,10 +32,11 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_capacity, check_not_mirrored, check_plain_batch, check_writable
 from corgi.broker.service.waits import write
 from corgi.state.data_records import data_record
-from corgi.state.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, portable_key
+from corgi.state.dedup import ID_BYTES, DedupEntry, Freed, Published, RetryEntry, UniqueEntry, portable_key
 from corgi.state.outcomes import Outcome
 from corgi.state.timer_keys import is_topic_key, name_holders, new_key, public_id
 from corgi.state.timers import encode_timer
+from corgi.state.unique_names import has_ended, name_key, plain_messages
 from corgi.wire.dedup_messages import FreeDedupId, FreeDedupIdReply, PublishOnce, PublishOnceReply
 
 DUPLICATE = BY_CODE["duplicate"].number
@@ -64,6 +68,8 @@ class Deduplication(Service):
         dedup_entry = DedupEntry(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
         if message.settled_for is not None:
             dedup_entry = self._retry_entry(route.group, message, dedup_entry)
+        if message.unique:
+            dedup_entry = self._unique_entry(route.group, message, payload, dedup_entry)
         named = b""
         if message.timer_name:
             named = new_key(message.topic, message.partition, message.timer_name, self._host.groups[route.group].level)
@@ -93,13 +99,24 @@ class Deduplication(Service):
             **asdict(entry), topic=message.topic, partition=message.partition, settled_for=message.settled_for or ()
         )
 
+    def _unique_entry(self, group: GroupId, message: PublishOnce, batch: memoryview, entry: DedupEntry) -> UniqueEntry:
+        self._host.require_level(self._host.groups[group].level, levels.UNIQUE_JOBS, "unique jobs")
+        if not self._host.meta.topics.by_id[message.topic].settings.results_group:
+            raise CorgiError("invalid-argument", "unique needs a topic that was created with results")
+        match plain_messages(batch):
+            case [job] if dict(job.headers).get(UNIQUE) and token_of(job.headers) == message.token.hex().encode():
+                return UniqueEntry(**asdict(entry), name=name_key(message.topic, message.partition, job))
+        raise CorgiError("invalid-argument", "unique needs one uncompressed job, with its name and the request's token")
+
     async def _after_refusal(
         self, group: GroupId, message: PublishOnce, dedup_entry: DedupEntry, named: bytes, outcome: Outcome
     ) -> PublishOnceReply:
         """Return the result of the first publish, or raise the error of the command."""
         wait_s = timeout_s(message.timeout_ms)
         first: Published | None = None
-        if outcome.error == DUPLICATE:
+        if outcome.error == DUPLICATE and isinstance(dedup_entry, UniqueEntry):
+            first = await self._queries.query_one(UNIQUE_JOB, group, (dedup_entry.id, dedup_entry.name), wait_s)
+        elif outcome.error == DUPLICATE:
             is_portable = self._host.groups[group].level >= levels.STANDBY_JOBS
             keys = dedup_entry.id + (dedup_entry.portable if is_portable else b"")
             first = await self._queries.query_one(PUBLISHED, group, keys, wait_s)
@@ -159,6 +176,8 @@ def _is_duplicate(group: PaxosGroup, entry: DedupEntry, named: bytes) -> bool:
         first = machine.dedup_ids.find(key)
         if first is not None and (first.token == entry.token or machine.dedup_ids.holder(key, machine.elapsed_ms)):
             return True
+    if isinstance(entry, UniqueEntry):
+        return machine.dedup_ids.refuses_name(entry, partial(has_ended, machine))
     return bool(named and name_holders(machine.timers.by_id, named))
 
 
@@ -181,6 +200,13 @@ def _published(group: PaxosGroup, keys: bytes) -> Iterator[Published | None]:
     yield ids.find(keys[ID_BYTES:]) or ids.find(keys[:ID_BYTES])
 
 
+def _unique_job(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[Published | None]:
+    """Yield the job that an earlier attempt of the call has stored, or else the latest job with the name."""
+    call, name = keys
+    ids = group.machine.dedup_ids
+    yield ids.find(call) or ids.find_name(name)
+
+
 def _holder(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[bytes | None]:
     machine = group.machine
     holders = [machine.dedup_ids.holder(key, machine.elapsed_ms) for key in keys]
@@ -189,3 +215,4 @@ def _holder(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[bytes | No
 
 PUBLISHED = QueryKind(30, bytes, Published, _published)
 HOLDER = QueryKind(40, tuple[bytes, bytes], bytes, _holder)
+UNIQUE_JOB = QueryKind(61, tuple[bytes, bytes], Published, _unique_job)

@@ -24,7 +24,7 @@ from corgi.broker.consumers.requests import GroupRequests
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.share_offsets import ShareOffsets
 from corgi.broker.consumers.terms import Terms
-from corgi.broker.delays.deduplication import HOLDER, PUBLISHED, Deduplication
+from corgi.broker.delays.deduplication import HOLDER, PUBLISHED, UNIQUE_JOB, Deduplication
 from corgi.broker.delays.early import EarlyRelease
 from corgi.broker.delays.release import Release
 from corgi.broker.delays.replanning import Replanning
@@ -151,6 +151,7 @@ KINDS: tuple[QueryKind[Any, Any], ...] = (
     TIMERS,
     PUBLISHED,
     HOLDER,
+    UNIQUE_JOB,
     SCHEDULES,
     SCHEDULE_COPIES,
     OPENED,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.origin_headers import DEDUP_ID, TIMER_NAME_BYTES_MAX
+from corgi.base.origin_headers import DEDUP_ID, TIMER_NAME_BYTES_MAX, UNIQUE
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import Duration, Time, milliseconds, seconds, short_id, topic_name
 from corgi.client.messages import Receipt
@@ -69,6 +69,7 @@ async def send_once(
     once: Once,
     token: bytes,
     timeout_s: float,
+    unique: bytes = b"",
 ) -> tuple[int, PublishOnceReply]:
     """Publish a key, a value and headers. Return the partition, and the result of the first publish."""
     key, value, headers = fields
@@ -78,14 +79,17 @@ async def send_once(
     expected_ms = int(shell.wall() * 1000) + delay_ms if due_ms < 0 else due_ms
     # A copy of a consumed message carries the header of the publish that it came from.
     headers = [header for header in headers if header[0] != DEDUP_ID] + [(DEDUP_ID, id_)] * bool(id_)
+    if unique:
+        headers = [header for header in headers if header[0] != UNIQUE] + [(UNIQUE, unique)]
     batch = encode_batch([(key, value, headers, expected_ms if timestamp is None else milliseconds(timestamp))])
     began = shell.loop.time()
     route = await route_of(shell, topic_name(topic), timeout_s)
     timeout_s = time_left(shell, timeout_s, began)
-    partition = partition_of_id(route, id_ or name or token, key, partition)
+    partition = partition_of_id(route, id_ or name or unique or token, key, partition)
     request = PublishOnce(
-        token, route.topic, partition, len(batch), id_, window_ms, due_ms, delay_ms if delayed else -1, name
-    )
+        token, route.topic, partition, len(batch), id_, window_ms, due_ms, delay_ms if delayed else -1, name,
+        unique=bool(unique),
+    )  # fmt: skip
     reply = await ask_for(
         shell, request, PublishOnceReply, group=int(route.groups[partition]), payload=(batch,),
         timeout_s=timeout_s or shell.options.publish_timeout_s,
@@ -100,7 +104,7 @@ def _identity(
     if dedup_id is None:
         if dedup_for is not None:
             raise CorgiError("invalid-argument", "dedup_for needs a dedup_id")
-        if not delayed:
+        if timer_id is not None and not delayed:
             raise CorgiError("invalid-argument", "timer_id needs delay or deliver_at")
         return b"", 0, b"" if timer_id is None else short_id(timer_id, "timer_id", TIMER_NAME_BYTES_MAX)
     if timer_id is not None:

@@ -33,10 +33,11 @@ class SubmitApi(Publisher):
             topic: A topic that was created with `results`.
             value: The job's value.
             **options: These options of `publish`: `key`, `headers`, `partition`, `timeout`, `priority`, `expires`,
-                `delay`, `deliver_at`, `dedup_id`, `dedup_for`, `timer_id` and `replace`.
+                `delay`, `deliver_at`, `dedup_id`, `dedup_for`, `timer_id` and `replace`. Also `unique`, a name:
+                nothing is submitted while a job with this name and the same key is unfinished (feature level 9).
 
         Returns:
-            The job or, for a duplicate `dedup_id` or `timer_id`, the first job.
+            The job or, for a duplicate `dedup_id`, `timer_id` or `unique` name, the first job.
 
         Raises:
             CorgiError: As for `publish`, or `invalid-argument` for a topic without results. `duplicate` if

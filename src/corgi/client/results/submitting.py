@@ -10,12 +10,12 @@ from typing import NamedTuple, TypedDict, TypeVar, cast
 
 from msgspec.structs import replace
 
-from corgi.base import job_results
+from corgi.base import job_results, levels
 from corgi.base.errors import CorgiError, write_error
 from corgi.base.job_headers import check_job_options, expiry_of
 from corgi.base.records import Header
 from corgi.base.settlements import EXPIRED_LETTER, NOT_RECEIVED_IN_TIME, NOT_STARTED_IN_TIME
-from corgi.client.arguments import Duration, Headers, OwnHeaders, Time, as_bytes, seconds, topic_name
+from corgi.client.arguments import Duration, Headers, OwnHeaders, Time, as_bytes, seconds, short_id, topic_name
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
 from corgi.client.publish.direct import can_be_read_again
@@ -27,9 +27,11 @@ from corgi.client.results.ids import JobAddress, new_token
 from corgi.client.results.job import JobFailed, SubmittedJob, current_query
 from corgi.client.results.watch import JobWatch
 from corgi.client.trace.context import with_current_trace
-from corgi.client.transport.requests import route_of, time_left
+from corgi.client.transport.requests import ask_for, route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT, write_call
+from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX
+from corgi.wire.messages import Metadata, MetadataReply
 from corgi.wire.outcome_messages import JobQuery, scope_of
 
 R = TypeVar("R")
@@ -61,6 +63,7 @@ class SubmitOptions(RequestOptions, total=False):
     dedup_for: Duration | None
     timer_id: str | None
     replace: bool
+    unique: str | None
 
 
 class PreparedJob(NamedTuple):
@@ -111,6 +114,8 @@ class Submitter:
         if options:
             check_job_options(topic, route.settings, priority, expires=expires is not None)
         once = Once(*map(options.get, Once._fields)) if options else _NOT_ONCE  # type: ignore[arg-type]
+        if options.get("unique") is not None:
+            return await self._submit_once(topic, value, decode, options, headers, once, _unique_name(options))
         if options.get("replace", False) is not False:
             return await self._replace(topic, value, decode, options, headers, once)
         if once != _NOT_ONCE:
@@ -232,15 +237,23 @@ class Submitter:
         options: SubmitOptions,
         headers: list[Header],
         once: Once,
+        unique: bytes = b"",
     ) -> SubmittedJob[R]:
-        """Submit a delayed or deduplicated job. Its token is that of the request, which the cluster remembers."""
+        """Submit a delayed, deduplicated or unique job. Its token is the request's, which the cluster remembers."""
         token = job_results.token_of(headers) or b""
         timeout = options.get("timeout")
+        timeout_s = 0.0 if timeout is None else seconds(timeout, "timeout")
+        if unique and self._shell.core.routing.level < levels.UNIQUE_JOBS:  # an older node would ignore the name
+            began = self._shell.loop.time()
+            metadata = await ask_for(self._shell, Metadata((topic,)), MetadataReply, timeout_s=timeout_s)
+            if metadata.level < levels.UNIQUE_JOBS:
+                raise levels.not_active("unique jobs", levels.UNIQUE_JOBS)
+            timeout_s = time_left(self._shell, timeout_s, began)
         fields = as_bytes(options.get("key"), "key"), as_bytes(value, "value"), with_current_trace(headers) or []
         for _ in range(NAME_ATTEMPTS):
             partition, reply = await send_once(
                 self._shell, topic, fields, None, options.get("partition"), once, bytes.fromhex(token.decode()),
-                0.0 if timeout is None else seconds(timeout, "timeout"),
+                timeout_s, unique,
             )  # fmt: skip
             query = JobQuery(reply.token.hex().encode(), reply.offset, reply.timer, max(reply.due_ms, 0))
             address = JobAddress(topic, partition, replace(query, scope=self._scope(topic)))
@@ -261,6 +274,16 @@ async def _withdraw(submitting: asyncio.Task[SubmittedJob[R]]) -> None:
         await (await submitting).cancel()
     except CorgiError as error:
         logger.debug("an abandoned request was not cancelled, and will expire: %s", error)
+
+
+def _unique_name(options: SubmitOptions) -> bytes:
+    """Validate the options of a unique job, and return its name."""
+    given = [name for name in ("dedup_id", "dedup_for", "timer_id", "partition") if options.get(name) is not None]
+    if options.get("replace", False) is not False:
+        given.append("replace")
+    if given:
+        raise CorgiError("invalid-argument", f"unique cannot be combined with {' or '.join(given)}")
+    return short_id(options.get("unique"), "unique", DEDUP_ID_BYTES_MAX)
 
 
 def _check_options(options: RequestOptions, allowed: frozenset[str], call: str) -> None:
