@@ -35,6 +35,7 @@ from corgi.base.command import (
     split_commands,
 )
 from corgi.base.errors import BY_CODE, CorgiError
+from corgi.base.flows import Entry, EntryKind, Parent
 from corgi.base.gossip import Kind, Packet, Rumour, Status
 from corgi.base.ids import META, Ballot, GroupId, NodeId, Offset, Slot, TopicId, make_origin
 from corgi.base.limits import KIB, MIB
@@ -74,10 +75,12 @@ from corgi.state.machine import Machine
 from corgi.state.snapshot import Capture
 from corgi.state.snapshot_restore import Restorer
 from corgi.state.topics import TopicRecord, encode_topic_record
+from corgi.wire import flow_messages
 from corgi.wire import messages as m
 from corgi.wire.client_session import CallerSession
 from corgi.wire.codec import Codec
 from corgi.wire.frame import encode_frame
+from corgi.wire.outcome_messages import JobQuery
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import ServerSession
 from fuzz import kafka_target, mirror_target, schema_target, sign_in_target, sqs_target, tls_target
@@ -138,6 +141,18 @@ def client_streams() -> list[bytes]:
         frames(HELLO, (m.CreateTopic("t", 3, {"a": "b"}, "", -1, 1000), b""), (m.DeleteTopic("t", 1000), b"")),
         frames(HELLO, (m.Subscribe(1, TopicId(16), 0, Offset(0), 1000), b""), (m.Credit(((1, 500),)), b"")),
         frames(HELLO, (m.ListOffsets(((TopicId(16), 0, -1),)), b""), (m.AlterTopic("t", 4, {}, 1000), b"")),
+        *flow_streams(plain),
+    ]
+
+
+def flow_streams(children: bytes) -> list[bytes]:
+    topic, token = TopicId(16), b"0123456789abcdef01234567"
+    update = flow_messages.FlowUpdate(token, Offset(5), entries=(Entry(EntryKind.STEP, "step", b"1"),), awaits=1)
+    submit = flow_messages.SubmitChildren(topic, 0, Parent("parent", 0, token), len(children))
+    send = flow_messages.SendValue(topic, 0, JobQuery(token, 5), Entry(EntryKind.SENT, "approval", b"true"))
+    return [
+        frames(HELLO, (flow_messages.UpdateFlows(topic, 0, (update,)), b""), (submit, children)),
+        frames(HELLO, (send, b""), (flow_messages.ReadFlow(topic, 0, token), b"")),
     ]
 
 

@@ -10,7 +10,7 @@ import json
 import struct
 import time
 from collections import defaultdict
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 from datetime import UTC, datetime
 from functools import partial
 
@@ -841,7 +841,62 @@ async def _check_endings(mq, topic):
     assert [(await mq.job(id_).status()).state for id_ in ids] == ["expired", "no_result", "cancelled"]
 
 
+def _flow_app(mq, name, prices):
+    """Return an app and its flow, whose step and child each take one of the prices."""
+    app = corgi.App(name, connection=corgi.connect(mq.servers, user="admin", password=PASSWORD, **PATIENT))
+
+    @app.job()
+    async def price() -> int:
+        return prices.pop(0)
+
+    @app.job()
+    async def order(job: corgi.Context) -> list[int]:
+        stored = await job.step("stored", prices.pop, 0, returns=int)
+        called = await job.call("called", price)
+        sent = await job.wait_for("sent", int, timeout=None)
+        return [stored, called, sent, await job.wait_for("awaited", int, timeout=None)]
+
+    return app, order
+
+
+@asynccontextmanager
+async def _working(app):
+    stop = asyncio.Event()
+    worker = asyncio.create_task(app.run(stop=stop))
+    try:
+        yield
+    finally:
+        stop.set()
+        await worker
+        await (await app.client()).close()
+
+
+async def _write_flow(mq, name):
+    """Leave a flow waiting, with a step's value, a child's result and a sent value."""
+
+    async def is_waiting():
+        status = await job.status()
+        return status.state == "waiting" and status.steps[-1].name == "awaited"
+
+    app, order = _flow_app(mq, name, [1, 2])
+    await mq.topics.create(f"{name}-ids", partitions=1, retention_ms=-1)
+    async with _working(app):
+        job = await order.submit()
+        await job.send("sent", 3)
+        await eventually(is_waiting)
+    await mq.publish(f"{name}-ids", job.id)
+
+
+async def _check_flow(mq, name):
+    [job_id] = [message.value.decode() async for message in mq.replay(f"{name}-ids")]
+    app, order = _flow_app(mq, name, [])
+    async with _working(app):
+        assert await order.job(job_id).send("awaited", 4)
+        assert await order.job(job_id).result(PATIENCE_S) == [1, 2, 3, 4]
+
+
 async def write_level_9(mq, prefix):
+    await _write_flow(mq, f"{prefix}-flow")
     await _write_endings(mq, f"{prefix}-endings")
     await _write_outbox_job(mq, f"{prefix}-outbox")
     await _write_resets(mq, f"{prefix}-reset")
@@ -855,6 +910,7 @@ async def write_level_9(mq, prefix):
 async def check_level_9(mq, prefix):
     assert (await mq.job(f"{prefix}-outbox~{OUTBOX_TOKEN}").status()).state == "ready"
     await _check_endings(mq, f"{prefix}-endings")
+    await _check_flow(mq, f"{prefix}-flow")
     await _check_resets(mq, f"{prefix}-reset")
     await _check_protected_group(mq, f"{prefix}-protected")
     await _check_group_with_member(mq, f"{prefix}-left")

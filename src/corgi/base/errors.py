@@ -31,8 +31,9 @@ Code = Literal[
     "permission-denied", "unknown-user", "user-exists", "unknown-token", "quota-exceeded", "last-administrator",
     "directory-full", "cluster-replaced", "namespace-in-use",
     "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused", "job-over",
+    "unknown-job", "too-many-steps", "invalid-step",
     "object-unavailable", "store-unusable", "backup-incomplete", "topic-frozen", "store-moving",
-    "job-failed", "result-expired", "no-worker", "unknown-job", "too-many-steps", "invalid-step",
+    "job-failed", "result-expired", "no-worker",
 ]  # fmt: skip
 
 

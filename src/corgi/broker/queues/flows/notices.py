@@ -133,9 +133,9 @@ class Finisher:
             await self._finish(dict.fromkeys(gone[:JOBS_MAX], -1))
 
     def _ended(self) -> dict[bytes, int]:
-        log = self._part.log
-        settled = self._host.groups[self._part.group].machine.settled_set(log.settings.results_group, log)
-        ended = self._journals.watched.ended(settled, log.start, log.end)
+        part = self._part
+        settled = self._host.groups[part.group].machine.settled_set(part.log.settings.results_group, part.log)
+        ended = self._journals.watched.ended(settled, part.log.start, part.log.end)
         return dict(islice((job for job in ended if job[0] not in self._finishing), JOBS_MAX))
 
     async def _finish_portion(self, jobs: dict[bytes, int], then: Callable[[], object]) -> None:
@@ -175,9 +175,10 @@ class Finisher:
                 round_.put(token, replace(head, is_finished=True, wake_at=0, wake=0))
 
     def _reason(self, offset: int) -> Reason | None:
-        if not 0 <= offset < self._part.log.end:
+        part = self._part
+        if not 0 <= offset < part.log.end:
             return Reason.FORGOTTEN
-        return self._host.groups[self._part.group].machine.ending_of(self._part.log, offset)
+        return self._host.groups[part.group].machine.ending_of(part.log, offset)
 
     async def _add_outcomes(
         self, outgoing: dict[Destination, list[tuple[bytes, Notice]]], children: dict[bytes, Head]
