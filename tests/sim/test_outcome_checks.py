@@ -22,7 +22,7 @@ def ledger_with(received: dict[bytes, list[Outcome]]) -> tuple[OutcomeLedger, li
     [
         ([DONE, DONE], Evidence(1, ["done"], [b"r"]), []),
         ([Outcome("expired")], Evidence(1, ["done"], [None]), []),
-        ([DEAD, FORGOTTEN], Evidence(1, ["unknown"], []), []),
+        ([DEAD, FORGOTTEN], Evidence(1, ["unknown"], []), ["outcome-differs"]),
         ([DEAD, FORGOTTEN], Evidence(1, ["dead"], []), ["outcome-differs"]),
         ([DONE, Outcome("succeeded", b"again")], Evidence(1, ["done"], [b"r"]), ["outcome-differs"]),
         ([DONE], Evidence(1, ["done"], [b"r", b"again"]), ["outcome-differs"]),
