@@ -45,6 +45,12 @@ async def echo(message: corgi.Delivered[bytes]) -> bytes:
     return message.value
 
 
+async def test_unique_name_returns_the_unfinished_job(job: Shell) -> None:
+    submit = "submit", TOPIC, "--value", "x", "--unique", "sync", "-o", "json"
+    first, again = [json.loads((await job(*submit))[1]) for _ in range(2)]
+    assert again == first | {"duplicate": True}
+
+
 async def test_exit_codes_follow_the_state(job: Shell) -> None:
     submit = "submit", TOPIC, "--value", "x", "--dedup-id", "once"
     code, out, _ = await job(*submit)

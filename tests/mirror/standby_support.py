@@ -33,10 +33,10 @@ def job_state_of(broker, name="jobs"):
     return end, sets, timers, schedules, ids
 
 
-async def same(world):
+async def same(world, topic="jobs"):
     def check():
         with suppress(KeyError, StopIteration):
-            return job_state_of(world.source_broker) == job_state_of(world.target_broker)
+            return job_state_of(world.source_broker, topic) == job_state_of(world.target_broker, topic)
         return False
 
     await eventually(check)

@@ -118,6 +118,21 @@ async def test_freed_deduplication_id_is_free_after_a_promotion(world):
     assert not (await world.target.publish("jobs", b"replacement", dedup_id="order-1", key="k")).duplicate
 
 
+async def test_unique_names_survive_until_their_jobs_end(world):
+    await world.source.topics.create("tasks", partitions=1, queues=True, keyless=True, results="1h")
+    delays = {"waiting": None, "delayed": "1h", "ended": None}
+    jobs = {name: await world.source.submit("tasks", b"", unique=name, delay=delay) for name, delay in delays.items()}
+    await jobs["ended"].cancel()
+    async with world.mirror():
+        await same(world, "tasks")
+        await world.promote()
+    again = {name: await world.target.submit("tasks", b"", unique=name) for name in jobs}
+    assert [name for name in jobs if again[name].id == jobs[name].id] == ["waiting", "delayed"]
+    for name in jobs:
+        assert await again[name].cancel()
+        assert not (await world.target.submit("tasks", b"", unique=name)).duplicate
+
+
 async def test_deduplication_ids_names_and_pauses_survive(world):
     first = await world.source.publish("jobs", b"once", dedup_id="order-1", dedup_for="1h", key="k")
     named = await world.source.publish("jobs", b"later", delay="1h", timer_id="reminder", key="k")

@@ -53,7 +53,7 @@ STATE_TREATMENTS: dict[type, dict[str, StateTreatment]] = {
         "settled": PROGRESS,
         "timers": StateTreatment("restored, and paused", "copied; none fires", "lets them fire", "they can then end"),
         "schedules": COPIED._replace(standby="copied; none fires", promotion="lets them fire"),
-        "dedup_ids": COPIED._replace(deletion="they expire with their windows"),
+        "dedup_ids": COPIED._replace(deletion="they expire with their windows, and unique names are swept"),
         "consumer_groups": OF_CLUSTER._replace(
             backup="restored without members; an open reset is then completed",
             deletion="removed with the consumer group",

@@ -127,6 +127,53 @@ class Publish(_Publishing):
         return "stored"
 
 
+class SubmitUnique(_Publishing):
+    """Submit a job with a unique name."""
+
+    calls = ("Corgi.submit",)
+    weights = (0, 2, 6)
+
+    job: int
+    key: str | None = "a"
+    plan: str = ""
+    delay_s: float = 0.0
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        delay_s = chance.choice((0.0, DELAY_S, LONG_S)) if state.has("delays") else 0.0
+        return cls(next(run.numbers), _key(chance, state), _plan(chance, state), delay_s)
+
+    def applies(self, state):
+        return self._publish().applies(state)
+
+    def apply(self, state):
+        holder = state.name_holder(self.key)
+        view = holder and holder.views.get(MAIN)
+        if view and view.may_end and either():
+            state.settle(holder, MAIN, view.may_end)
+        elif holder:
+            return "duplicate"
+        self._publish().apply(state)
+        job = state.timer(self.job) or state.job(self.job)
+        job.holds_name = not (job.views and job.views[MAIN].settled)  # a filter ends it at once
+        return "stored"
+
+    def amend(self, result, state):
+        self._publish().amend(result, state)
+
+    async def perform(self, run, state):
+        run.plan([self.job], PLANS[self.plan])
+        options = {"key": self.key, "headers": {"task": "x"}, "delay": self.delay_s or None}
+        job = await run.mq.submit(TOPIC, str(self.job), unique="name", **options)
+        if job.duplicate:
+            return "duplicate"
+        run.follow(self.job, job)
+        return "stored"
+
+    def _publish(self):
+        return Publish(self.job, self.key, submit=True, delay_s=self.delay_s)
+
+
 class FreeDedupId(Step):
     calls = ("Topics.free_dedup_id",)
     is_repeatable = True
@@ -611,7 +658,7 @@ class EndTransaction(Step):
 STEPS = (
     Publish, FreeDedupId, PublishToLimitedTopic, Request, FollowUp, PublishMany, PublishNowait, PublishAtomically,
     SubmitBatch, SubmitManyBatches, RepeatBatch, CancelBatch, CancelBatchJobs, KillSubmitter, Prepare, Decide,
-    PublishUncommitted, EndTransaction,
+    PublishUncommitted, EndTransaction, SubmitUnique,
 )  # fmt: skip
 
 

@@ -75,6 +75,7 @@ class Job(msgspec.Struct):
     id: str = ""  # known once a client has seen it
     timer_id: str = ""
     timer_name: str = ""
+    holds_name: bool = False  # the model uses one unique name
     due: float = inf
     expires: float = inf
     stored_at: float = 0.0  # the earliest time from which its age may count

@@ -74,6 +74,11 @@ class JobModel(State, kw_only=True):
         name = self.timer_names.get(number)
         return next((job for job in self.timers if job.timer_name == name), self.timer(number))
 
+    def name_holder(self, key):
+        """Return the job that holds the unique name for a key. It gives the name up with its first ending."""
+        jobs = [job for job in (*self.timers, *self.log) if job.holds_name and not job.deleted]
+        return next((job for job in jobs if job.key == key), None)
+
     def view(self, number, group):
         job = self.job(number)
         return job and job.views.get(group)
@@ -289,6 +294,7 @@ class JobModel(State, kw_only=True):
             self.groups[group].letters.sort()
             self.groups[group].rejected_at[job.key] = self.now
         if group == MAIN:
+            job.holds_name = False
             self.tell_caller(job.number, ending)
             keeps_previous_ending = ending == "skipped" or (job.deleted and ending != "succeeded")
             if job.continued_by and not keeps_previous_ending:
