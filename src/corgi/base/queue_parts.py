@@ -85,8 +85,7 @@ _NAMED_IN_SETTING = _LETTERS._replace(rights="own")
 TREATMENTS: Mapping[PartRole, Treatment] = {
     PartRole.RESULTS: _COMPANION,
     PartRole.BATCHES: _COMPANION,
-    # It exists only once a job has taken a step, which a standby cannot know. A promotion sees that of the source.
-    PartRole.STEPS: _COMPANION._replace(status="nothing"),
+    PartRole.STEPS: _COMPANION,  # it exists only once a job has taken a step, and is not missed before that
     PartRole.DEAD_LETTERS: _LETTERS,
     PartRole.REDRIVE: _NAMED_IN_SETTING,
     # A standby cannot know whether a consumer group uses a retry topic. A promotion sees those of the source.

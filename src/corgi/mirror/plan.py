@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -11,7 +11,7 @@ from corgi.base import mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.mirrors import EVERYTHING
 from corgi.base.part_names import holds_letters, is_bookkeeper, tracked_group
-from corgi.base.queue_parts import TREATMENTS, parts_of_topic
+from corgi.base.queue_parts import TREATMENTS, PartRole, parts_of_topic
 from corgi.base.topic_names import check_topic_name
 from corgi.mirror.source import Settings, SourceTopic
 from corgi.state.settings import check_compatible, check_partition_count
@@ -122,10 +122,13 @@ def plan_topic(source: SourceTopic, target: TopicInfo | None, settings: Settings
     return TopicPlan(source, target, action, settings, changes)
 
 
-def companions(info: TopicInfo) -> list[str]:
-    """Return the parts without which a topic's jobs cannot run: their results and batches."""
-    parts = parts_of_topic(info.name, info.config)
-    return [part.name for part in parts if TREATMENTS[part.role].promotion == "refuses"]
+def companions(info: TopicInfo, listed: Collection[str]) -> list[str]:
+    """Return the parts without which a topic's jobs cannot run: their results, their batches and any steps.
+
+    ``listed`` names the source's topics, because only a topic whose jobs have taken a step has steps.
+    """
+    parts = [part for part in parts_of_topic(info.name, info.config) if TREATMENTS[part.role].promotion == "refuses"]
+    return [part.name for part in parts if part.role is not PartRole.STEPS or part.name in listed]
 
 
 def relation(source: SourceTopic, target: TopicInfo) -> tuple[Action, str]:

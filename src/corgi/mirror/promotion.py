@@ -367,7 +367,8 @@ class _Promoter:
         opened = {name for name, info in (await self._target.topics()).items() if not info.settings.is_following}
         findings = self._result.warnings if self._force else self._result.problems
         for info in self._topics:
-            if left := [name for name in companions(info) if not (name in opened or self._is_wanted(name))]:
+            needed = companions(info, self._listed or ())
+            if left := [name for name in needed if not (name in opened or self._is_wanted(name))]:
                 findings.append(f"the jobs of {info.name} need {' and '.join(left)}; mirror and promote these too")
 
     async def _check_gaps(self, source: Source) -> str:
@@ -403,6 +404,7 @@ class _Promoter:
             changed = [name for name, one in after.items() if len(one.leaders) != counts.get(name)]
             late = [name for name in sorted(changed) if self._is_wanted(name)]
             result.problems += [f"the source's {name} was created or expanded meanwhile; try again" for name in late]
+            await self._check_companions()  # likewise the first step
             result.warnings += await self._uncommitted(source)
         return frozen
 

@@ -326,7 +326,7 @@ class Mirror:
                 found.copies.append(
                     Copy(plan.target, problem if plan.action == "follow" else "", plan.settings.dropped)
                 )
-                for name in companions(plan.target):
+                for name in companions(plan.target, self._listed):
                     if name in self._listed and not (name in self._present or self._selection.has_topic(name)):
                         found.missing[name] = f"the jobs of {plan.source.name} need it, but it is not selected"
         for name in filter(self._selection.has_topic, self._listed.keys() - {plan.source.name for plan in plans}):
