@@ -48,7 +48,14 @@ from corgi.client.publish.timers import same_timer
 from corgi.client.publish.transaction_api import prepared_messages_of
 from corgi.client.results.ids import is_job_id, unlocated
 from corgi.client.results.outbox_jobs import OutboxJobOptions, check_outbox_jobs, record_outbox_jobs
-from corgi.client.results.snapshots import JobSnapshot, await_snapshot, snapshot_of, submitted_id
+from corgi.client.results.snapshots import (
+    JobSnapshot,
+    await_snapshot,
+    notable_children,
+    send_or_refuse,
+    snapshot_of,
+    submitted_id,
+)
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport import oauth
 from corgi.client.transport.provider_http import check_url, provider_timeout_s, request_json
@@ -119,6 +126,7 @@ __all__ = [
     "limits",
     "may_connect_again",
     "milliseconds",
+    "notable_children",
     "oauth",
     "open_lender",
     "options_of",
@@ -136,6 +144,7 @@ __all__ = [
     "same_timer",
     "seconds",
     "seconds_in",
+    "send_or_refuse",
     "session_milliseconds",
     "settler_of",
     "snapshot_of",

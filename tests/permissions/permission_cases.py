@@ -609,6 +609,12 @@ cases(
     'POST /v1/topics/calls/job-batches {"jobs":[{"value":"x"}]}',
 )
 cases("write calls", {}, "POST /v1/topics/calls/requests?wait=60s {}", ends="no-worker")
+cases(
+    "write calls",
+    {},
+    *("corgi job send $job approval --value 1", 'POST /v1/job/values?id=$job {"name":"approval","value":1}'),
+    given=a_submitted_job,
+)
 cases("write calls", {}, "corgi job cancel $job", "DELETE /v1/job?id=$job", given=a_submitted_job)
 cases(
     "write|read calls",

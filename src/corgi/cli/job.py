@@ -42,7 +42,7 @@ corgi job run-now mail --all --group senders""",
 )
 SHOWN_CHARACTERS = 40  # of a key or a value in a table
 
-for _command in (job_results.submit, job_results.status, job_results.result):
+for _command in (job_results.submit, job_results.status, job_results.result, job_results.send):
     app.command(_command, help_epilogue="")
 
 

@@ -1,11 +1,13 @@
-"""``corgi job submit``, ``status`` and ``result``: jobs whose outcome a caller can wait for."""
+"""``corgi job submit``, ``status``, ``result`` and ``send``: jobs whose outcome a caller can wait for."""
 
 from __future__ import annotations
 
 import json
 import os
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
+from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
@@ -16,12 +18,15 @@ from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.input_files import STDIN, unreadable
 from corgi.cli.message_format import bytes_field, harmless
-from corgi.cli.output import OutputOption, print_json, print_value
+from corgi.cli.output import OutputOption, print_json, print_table, print_value, report_done
 from corgi.cli.terminal import one_line, say
 
 if TYPE_CHECKING:
     from corgi.client.results.job import SubmittedJob
+    from corgi.client.results.journal import JobStep
     from corgi.client.results.snapshots import JobSnapshot
+
+CHILDREN_SHOWN = 20  # of each call, in a table
 
 
 def submit(
@@ -104,7 +109,7 @@ def submit(
 def status(
     job: str, /, *, wait: str | None = None, cluster: ClusterOption = None, output: OutputOption = "table"
 ) -> int:
-    """Show the state, progress and result of a submitted job or batch.
+    """Show the state, progress, steps and result of a submitted job or batch.
 
     The exit code is 0 if it has succeeded, 6 if it has not ended, and 7 if it
     has ended without a result.
@@ -113,6 +118,8 @@ def status(
 
     JSON: {"id", "state", "ended", "error", "progress", "result"}. A binary
     result is in "result_base64". A finished batch adds "jobs" and "failed".
+    A job with steps adds "steps": [{"name", "kind", "state", "started",
+    "ended", "due", "error", "children": [{"id", "state", "error", "ended"}]}].
 
     Parameters
     ----------
@@ -127,6 +134,10 @@ def status(
     else:
         for name, text in _fields(snapshot).items():
             print(f"{name + ':':<10}{one_line(text)}")
+        if steps := snapshot.status.steps:
+            print()
+            rows = [row for step in steps for row in _step_rows(step)]
+            print_table(("step", "kind", "state", "started", "ended", "detail"), rows)
     return _exit_of(snapshot)
 
 
@@ -150,6 +161,38 @@ def result(
         How long to wait for the job to end, such as 30s. Its progress goes to stderr.
     """
     return _print_result(_look_up(job, wait, cluster), output)
+
+
+def send(job: str, name: str, /, *, value: str, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Send a value to a job that waits for it, or will.
+
+    Only the first value for each name counts, and repeating it is harmless.
+
+    Example: corgi job send "$JOB" approval --value true
+
+    JSON: {"id", "name"}
+
+    Parameters
+    ----------
+    job
+        The ID of a submitted job.
+    name
+        The name that the job passes to wait_for.
+    value
+        The value, as JSON.
+    """
+    import msgspec
+
+    from corgi.client.results.snapshots import send_or_refuse
+
+    try:
+        decoded = msgspec.json.decode(os.fsencode(value))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        hint = "a text needs double quotes, as in --value '\"yes\"'"
+        raise CorgiError("invalid-argument", f"--value must be JSON, not {value!r:.100}", hint=hint) from error
+    call(cluster, lambda mq: send_or_refuse(mq.job(job), name, decoded))
+    report_done(output, {"id": job, "name": name}, f"sent {name} to {job}")
+    return Exit.OK
 
 
 def _look_up(job: str, wait: str | None, cluster: str | None) -> JobSnapshot:
@@ -233,12 +276,32 @@ def _fields(snapshot: JobSnapshot) -> dict[str, str]:
     return fields
 
 
+def _step_rows(step: JobStep) -> Iterator[tuple[str, ...]]:
+    from corgi.client.results.snapshots import notable_children
+
+    due = f"until {_time(step.due)}" if step.due and step.state == "waiting" else ""
+    yield step.name, step.kind, step.state, _time(step.started), _time(step.ended), one_line(step.error) or due
+    for position, child in notable_children(step, CHILDREN_SHOWN):
+        detail = one_line(f"{child.id or ''} {child.error}".strip())
+        yield f"  {position}", "child", child.state, "", _time(child.ended), detail
+    if (omitted := len(step.children) - CHILDREN_SHOWN) > 0:
+        yield "", "", "", "", "", f"and {omitted:,} more, which --output json lists"
+
+
+def _time(time: datetime | None) -> str:
+    return "" if time is None else time.astimezone().isoformat(" ", "seconds")
+
+
 def _document(snapshot: JobSnapshot) -> dict[str, Any]:
+    import msgspec
+
     current = snapshot.status
     document = {"id": snapshot.id, "state": current.state, "ended": current.ended, "error": current.error}
     document |= {"progress": current.progress, **bytes_field("result", snapshot.result)}
     if snapshot.batch is not None:
         document |= {"jobs": snapshot.batch.jobs, "failed": snapshot.batch.failed}
+    if current.steps:
+        document["steps"] = msgspec.to_builtins(current.steps)
     return document
 
 

@@ -1,11 +1,10 @@
 """The rights that steps need, with the users of a real node."""
 
-import asyncio
 from contextlib import AsyncExitStack
 
 import msgspec
 import pytest
-from app_support import until_state, working
+from app_support import working
 
 import corgi
 from corgi.base.flows import Entry, EntryKind, Parent
@@ -15,6 +14,7 @@ from corgi.client.transport.requests import ask_for, route_of
 from corgi.testing.embedded import Broker
 from corgi.wire import flow_messages as f
 from results_support import error_of, failure_of
+from waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -62,11 +62,15 @@ async def users(tmp_path):
 
 async def waiting_flow(users):
     """Return the job of "web" once it has stored a step's value, a child's result and a sent value."""
+
+    async def is_at_the_last_step():
+        status = await job.status()
+        return status.state == "waiting" and status.steps[-1].name == "last"
+
     job = await users["web"].submit(FLOW, None)
     assert await job.send("sent", "secret approval")
-    async with working(shop(), users["worker"]), asyncio.timeout(120):
-        while (await until_state(job, "waiting")).steps[-1].name != "last":
-            await asyncio.sleep(0.05)
+    async with working(shop(), users["worker"]):
+        await eventually(is_at_the_last_step)
     return job
 
 

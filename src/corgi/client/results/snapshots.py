@@ -12,6 +12,7 @@ from corgi.client.messages import Message
 from corgi.client.results.batch_format import BatchResult, decode_result
 from corgi.client.results.ids import job_id_of
 from corgi.client.results.job import JobFailed, JobStatus, SubmittedJob
+from corgi.client.results.journal import JobChild, JobStep
 from corgi.client.transport.requests import route_of
 
 
@@ -31,7 +32,7 @@ async def snapshot_of(job: SubmittedJob[bytes], status: JobStatus) -> JobSnapsho
     try:
         result = await job.result()
     except JobFailed as failure:  # it has just expired, or its topic was deleted
-        return JobSnapshot(job.id, JobStatus(failure.state, failure.error, status.progress))
+        return JobSnapshot(job.id, JobStatus(failure.state, failure.error, status.progress, status.steps))
     if await _is_batch(job):
         return JobSnapshot(job.id, status, batch=decode_result(result))
     return JobSnapshot(job.id, status, result)
@@ -49,6 +50,23 @@ async def await_snapshot(job: SubmittedJob[bytes], wait_s: float = 0.0) -> JobSn
                 raise
         status = await job.status()
     return await snapshot_of(job, status)
+
+
+def notable_children(step: JobStep, limit: int) -> list[tuple[int, JobChild]]:
+    """Return some children with their positions, in order. Failed ones are preferred, and then unfinished ones."""
+    ranks = {"unfinished": 1, "succeeded": 2}
+    ranked = sorted(enumerate(step.children), key=lambda pair: ranks.get(pair[1].state, 0))
+    return sorted(ranked[:limit], key=lambda pair: pair[0])
+
+
+async def send_or_refuse(job: SubmittedJob[bytes], name: str, value: object) -> None:
+    """Like ``job.send``, but raise "job-over" or "invalid-step" if the job does not get the value."""
+    if await job.send(name, value):
+        return
+    if (await job.status()).ended:
+        raise CorgiError("job-over", "the job has already ended", hint="its status shows how")
+    text = f"the job was already sent another value for {name!r}"
+    raise CorgiError("invalid-step", text, hint="only the first value for each name counts")
 
 
 def submitted_id(message: Message[bytes], timer: str = "", due_ms: int = 0) -> str:

@@ -12,8 +12,9 @@ from litestar import Response, delete, get, post
 from litestar.params import JSONBody, QueryParameter
 from msgspec import Meta
 
-from corgi import CorgiError, JobStatus, Message, SubmittedJob
-from corgi._internal import JobSnapshot, await_snapshot, finish_with_result, snapshot_of
+from corgi import CorgiError, JobStatus, JobStep, Message, SubmittedJob
+from corgi._internal import JobSnapshot, await_snapshot, finish_with_result, send_or_refuse, snapshot_of
+from corgi.base.flows import NAME_CHARACTERS_MAX
 from corgi.base.job_results import State
 from corgi.gateway.api.common import DURATION_PATTERN, Client, Name, Shared, TopicPath, bytes_of, seconds_of
 from corgi.gateway.api.publishing import ABSENT, Options, single_message, value_of
@@ -87,6 +88,7 @@ class JobOutcome(JobReply, kw_only=True):
         progress: The JSON value that its handler has last reported, or null.
         jobs: For a batch that has succeeded, the ID of each of its jobs.
         failed: For such a batch, the state of each job that has not succeeded, by its position in `jobs`.
+        steps: If the job has steps, each one with its children, but without its value.
     """
 
     id: str
@@ -96,6 +98,19 @@ class JobOutcome(JobReply, kw_only=True):
     progress: Any
     jobs: list[str] | None = None
     failed: dict[str, State] | None = None
+    steps: list[JobStep] | None = None
+
+
+class SentValue(msgspec.Struct, forbid_unknown_fields=True):
+    """A value for a job that waits for it, or will.
+
+    Attributes:
+        name: The name that the job passes to `wait_for`.
+        value: Any JSON, of at most 512 KiB.
+    """
+
+    name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
+    value: Any
 
 
 class BatchItem(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -198,7 +213,8 @@ async def read_job(
 ) -> Encoded[JobOutcome]:
     """Read a submitted job
 
-    Returns its state, progress and result, once it has ended or the wait is over. The status is 200 in every state.
+    Returns its state, progress, steps and result, once it has ended or the wait is over. The status is 200 in every
+    state.
     """
     wait_s = seconds_of(wait, "wait", WAIT_S_MAX)
     job = mq.job(job_id)
@@ -229,6 +245,16 @@ async def cancel_submitted_job(mq: Client, job_id: JobId) -> None:
     """
     if not await mq.job(job_id).cancel():
         raise CorgiError("job-over", "the job has already ended", hint="read the job to see how")
+
+
+@post("/job/values", status_code=204)
+async def send_value(mq: Client, job_id: JobId, data: JSONBody[SentValue]) -> None:
+    """Send a value to a job
+
+    The right to publish is enough. Repeating the request is harmless. The error is `job-over` if the job has ended
+    without this value, and `invalid-step` if it was sent another one under this name.
+    """
+    await send_or_refuse(mq.job(job_id), data.name, data.value)
 
 
 @post("/topics/{topic:str}/results", status_code=204, opt={"raw_value": True})
@@ -287,10 +313,20 @@ def _outcome(snapshot: JobSnapshot) -> JobOutcome:
         id=snapshot.id, state=status.state, ended=status.ended, error=status.error, progress=status.progress
     )
     outcome.result, outcome.result_base64 = text_or_base64(snapshot.result)
+    outcome.steps = list(status.steps) or None
     if snapshot.batch is not None:
         outcome.jobs = snapshot.batch.jobs
         outcome.failed = {str(position): state for position, state in snapshot.batch.failed.items()}
     return outcome
 
 
-HANDLERS = (submit_job, submit_job_batch, request_reply, read_job, stream_job, cancel_submitted_job, store_result)
+HANDLERS = (
+    submit_job,
+    submit_job_batch,
+    request_reply,
+    read_job,
+    stream_job,
+    cancel_submitted_job,
+    send_value,
+    store_result,
+)

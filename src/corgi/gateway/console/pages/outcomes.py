@@ -1,4 +1,4 @@
-"""The state, progress and result of a submitted job."""
+"""The state, progress, steps and result of a submitted job."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from corgi import CorgiError, MessageTrace
-from corgi._internal import JobSnapshot, await_snapshot, submitted_id
+from corgi._internal import JobSnapshot, await_snapshot, notable_children, submitted_id
 from corgi.gateway.console.payloads import Payload, payload
 from corgi.gateway.console.visit import Download, Result, View, Visit, page
 
 FAILED_JOBS_MAX = 50  # of a batch that are listed
+CHILDREN_SHOWN = 5  # of each call in the list of steps, which links to the others
 _TONES = {"succeeded": "good", "dead": "bad"}
+_STEP_TONES = _TONES | {"failed": "bad"} | dict.fromkeys(("waiting", "sent", "unfinished"), "idle")
 
 
 class Outcome(NamedTuple):
@@ -29,7 +31,16 @@ class Outcome(NamedTuple):
 
 async def job(visit: Visit) -> Result:
     """How has this job ended? The page also works after its message is deleted."""
-    return page("job", outcome=_shown(await _snapshot(visit), visit.query["as"]))
+    snapshot = await _snapshot(visit)
+    steps = snapshot.status.steps
+    if chosen := [step for step in steps if step.name == visit.query["step"]]:
+        shown = visit.slice(list(enumerate(chosen[0].children)))
+        rows = [(chosen[0], shown.rows)]
+    else:
+        shown = visit.slice(steps)
+        rows = [(step, notable_children(step, CHILDREN_SHOWN)) for step in shown.rows]
+    outcome = _shown(snapshot, visit.query["as"])
+    return page("job", outcome=outcome, steps=rows, shown=shown, is_one_call=bool(chosen), tones=_STEP_TONES)
 
 
 async def result(visit: Visit) -> Result:
