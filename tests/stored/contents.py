@@ -895,7 +895,17 @@ async def _check_flow(mq, name):
         assert await order.job(job_id).result(PATIENCE_S) == [1, 2, 3, 4]
 
 
+async def _write_unique_jobs(mq, topic):
+    await mq.topics.create(topic, partitions=1, queues=True, keyless=True, results="3600d", results_group=topic)
+    await mq.submit(topic, b"", unique="waiting")
+
+
+async def _check_unique_jobs(mq, topic):
+    assert (await mq.submit(topic, b"", unique="waiting")).duplicate
+
+
 async def write_level_9(mq, prefix):
+    await _write_unique_jobs(mq, f"{prefix}-unique")
     await _write_flow(mq, f"{prefix}-flow")
     await _write_endings(mq, f"{prefix}-endings")
     await _write_outbox_job(mq, f"{prefix}-outbox")
@@ -908,6 +918,7 @@ async def write_level_9(mq, prefix):
 
 
 async def check_level_9(mq, prefix):
+    await _check_unique_jobs(mq, f"{prefix}-unique")
     assert (await mq.job(f"{prefix}-outbox~{OUTBOX_TOKEN}").status()).state == "ready"
     await _check_endings(mq, f"{prefix}-endings")
     await _check_flow(mq, f"{prefix}-flow")

@@ -215,15 +215,13 @@ class DedupIds:
             expires, _, _, token = _HEAD.unpack_from(record)
             if token == entry.token or expires > _time(now_ms):
                 raise CorgiError("duplicate")
-        if isinstance(entry, UniqueEntry) and has_ended is not None and self.refuses_name(entry, has_ended):
-            raise CorgiError("duplicate")
+        reserve = RESERVED_MAX if isinstance(entry, ReservedEntry) else 0
+        if has_ended is not None and isinstance(entry, UniqueEntry):
+            if self.refuses_name(entry, has_ended):
+                raise CorgiError("duplicate")
+            reserve = -1  # its name takes a second record
         if records[0] is None:
-            if has_ended is not None:
-                self._sweep_names(elapsed_ms, has_ended)
-            reserve = RESERVED_MAX if isinstance(entry, ReservedEntry) else 0
-            if isinstance(entry, UniqueEntry):
-                reserve = -1  # its name takes a second record
-            self._make_space(min(elapsed_ms - remembered_ms(level), horizon_ms), level, reserve)
+            self._make_space(min(elapsed_ms - remembered_ms(level), horizon_ms), level, reserve, elapsed_ms, has_ended)
 
     def add(self, entry: DedupEntry, offset: int, elapsed_ms: int, log_time_ms: int, level: Level = NEWEST) -> None:
         """Record an entry that ``check`` has accepted."""
@@ -256,23 +254,23 @@ class DedupIds:
         self._table.pop(key)
         self._table.add(_HEAD.pack(_time(expires_ms + self._ahead_ms), _time(stored_ms), result, token), key)
 
-    def _sweep_names(self, elapsed_ms: int, has_ended: HasEnded) -> None:
-        """Let the names of ended jobs expire, in the buckets that are due. A standby sees that as a change."""
-        sweeps = SWEEPS_WHEN_FULL if len(self._table) >= IDS_MAX - 1 else 1
-        for number in range(self._next_bucket, self._next_bucket + sweeps):
-            if number % SWEEPS_PER_NAME_SWEEP:
-                continue
-            for key in self._table.ids_above(_PORTABLE.size, number // SWEEPS_PER_NAME_SWEEP, _WINDOWS_END):
-                topic, partition, _ = _PORTABLE.unpack(key)
-                job = self.find_name(key)
-                if job is not None and has_ended(topic, partition, job):
-                    self.put_name(key, job, elapsed_ms)
+    def _sweep_names(self, bucket: int, elapsed_ms: int, has_ended: HasEnded) -> None:
+        """Let the names of ended jobs in one bucket expire. A standby sees that as a change."""
+        for key in self._table.ids_above(_PORTABLE.size, bucket, _WINDOWS_END):
+            topic, partition, _ = _PORTABLE.unpack(key)
+            job = self.find_name(key)
+            if job is not None and has_ended(topic, partition, job):
+                self.put_name(key, job, elapsed_ms)
 
-    def _make_space(self, forgotten_ms: int, level: Level, reserve: int = 0) -> None:
+    def _make_space(
+        self, forgotten_ms: int, level: Level, reserve: int = 0, elapsed_ms: int = 0, has_ended: HasEnded | None = None
+    ) -> None:
         """Free entries that expired before this time. An entry outlives its window, for the retries of its call."""
         forgotten = _time(forgotten_ms + self._ahead_ms)
         for _ in range(SWEEPS_WHEN_FULL):
             number = self._next_bucket
+            if has_ended is not None and not number % SWEEPS_PER_NAME_SWEEP:
+                self._sweep_names(number // SWEEPS_PER_NAME_SWEEP, elapsed_ms, has_ended)
             self._next_bucket = self._table.trim_bucket(ID_BYTES, number, forgotten)
             if level >= STANDBY_JOBS:
                 self._table.trim_bucket(_PORTABLE.size, number, forgotten)
