@@ -153,3 +153,16 @@ async def test_invalid_options_are_refused(virtual_cluster, options):
     mq = await connected(virtual_cluster)
     error = await error_of(submit(mq, **options))
     assert (error.code, "unique" in error.message) == ("invalid-argument", True)
+
+
+def test_function_takes_a_unique_name(corgi_embedded):
+    app = corgi.App("shop")
+
+    @app.job()
+    def double(number: int) -> int:
+        return 2 * number
+
+    first, again = [double.sync.submit(number, unique="sync") for number in (1, 2)]
+    assert corgi_embedded.run_until_idle_sync(app).handled == 1
+    assert (again.id, again.duplicate, again.result()) == (first.id, True, 2)
+    assert not double.sync.submit(3, unique="sync").duplicate

@@ -71,7 +71,7 @@ class JobBatch(Generic[R]):
 
     @property
     def duplicate(self) -> bool:
-        """Whether nothing was submitted, because this earlier job has the same `dedup_id` or `timer_id`."""
+        """Whether nothing was submitted, because this earlier job has the same `dedup_id`, `timer_id` or `unique`."""
         return self._batch.duplicate
 
     def status(self) -> JobStatus:
