@@ -80,6 +80,10 @@ async def jobs(mq, name):
     return counts.ready, counts.running, counts.retrying, counts.delayed, counts.dead
 
 
+async def journals(mq, name):
+    return [value for value in await messages(mq, f"{name}.steps") if b"approval" in (value or b"")]
+
+
 async def controls(mq, name):
     return await mq.queues.controls(name, **G)
 
@@ -89,7 +93,8 @@ async def lease_ends(mq, name):
 
 
 async def backoffs(mq, name):
-    return [job.due_ms for job in (await mq.jobs.list(name, state="retrying", **G)).items]
+    """Return whether each retry still waits. Its ``due_ms`` varies with the clock of the leader."""
+    return [job.due_ms > 0 for job in (await mq.jobs.list(name, state="retrying", **G)).items]
 
 
 async def rules(mq, name):
@@ -110,6 +115,12 @@ async def is_id_free(mq, name):
 
 async def two_messages(mq, name):
     return [await mq.publish(name, b"old", key=key) for key in KEYS]
+
+
+async def a_flow(mq, name):
+    job = await mq.submit(name, b"")
+    await job.send("first", 0)  # this creates the topic of the journals
+    return job
 
 
 async def a_timer(mq, name):
@@ -284,6 +295,7 @@ WRITES = {
     "Corgi.request": Write(request, messages, topic=RESULTS, is_batched=True),
     "Corgi.submit_batch": Write(lambda mq, n, _: mq.submit_batch(n, [b"a", b"b"]), messages, topic=RESULTS),
     "SubmittedJob.cancel": Write(lambda _, __, job: job.cancel(), jobs, lambda mq, n: mq.submit(n, b""), RESULTS),
+    "SubmittedJob.send": Write(lambda _, __, job: job.send("approval", 1), journals, a_flow, RESULTS),
     "JobBatch.cancel_jobs": Write(
         lambda _, __, batch: batch.cancel_jobs(), jobs, lambda mq, n: mq.submit_batch(n, [b"a", b"b"]), RESULTS
     ),
@@ -374,12 +386,14 @@ FORMS = {
     ),
     "Received.ack": "Received.retry Received.postpone Received.release",
     "SubmittedJob.cancel": "JobBatch.cancel",
+    "SubmittedJob.send": "JobBatch.send",
     "Nodes.invite": "Nodes.join",
 }
 
 # The public methods that store nothing, or whose writes the client repeats without reporting an error.
 NOT_WRITES = """
 App.client App.run Function.submit_in AsyncFunction.submit_in PlainFunction.submit_in
+Context.call Context.call_all Context.sleep Context.step Context.wait_for
 Corgi.answer Corgi.batch Corgi.close Corgi.dead_letters Corgi.events Corgi.flush Corgi.get Corgi.health Corgi.history
 Corgi.job Corgi.lateness Corgi.mirrors Corgi.open_group_subscription Corgi.open_queue Corgi.open_receiver
 Corgi.open_subscription Corgi.queue Corgi.ready Corgi.receiver Corgi.replay Corgi.replay_batches Corgi.run

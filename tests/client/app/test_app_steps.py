@@ -9,6 +9,10 @@ from app_support import Invoice, Order, app_of, steps_of, until_state, working
 
 import corgi
 from corgi.base import flows
+from corgi.base.ids import GroupId
+from corgi.broker.queues.flows.service import START_S
+from corgi.broker.queues.flows.steps_topics import StepsTopics
+from corgi.broker.service.waits import barrier
 from results_support import error_of, failure_of
 
 pytestmark = pytest.mark.long
@@ -473,3 +477,16 @@ async def test_direct_call_runs_every_step_here():
 
     assert await flow() == 6
     assert (await error_of(corgi.Context().wait_for("a", int, timeout=None))).code == "invalid-argument"
+
+
+async def test_first_request_continues_if_the_leader_starts_before_the_creation_returns(virtual_cluster, monkeypatch):
+    async def create_slowly(topics, source):
+        await create(topics, source)
+        await barrier(topics._host, GroupId(0), timeout_s=5)
+        await barrier(topics._host, GroupId(0), timeout_s=5)
+
+    create = StepsTopics._create
+    monkeypatch.setattr(StepsTopics, "_create", create_slowly)
+    mq = await corgi.connect(virtual_cluster.servers, request_timeout=START_S / 2)
+    await mq.topics.create("orders", kind="jobs", results="1h")
+    assert await (await mq.submit("orders", b"")).send("approval", True)
