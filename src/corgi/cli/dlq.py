@@ -64,7 +64,7 @@ class _Filter:
 
         if error == "":
             raise CorgiError("invalid-argument", "--error is empty", hint="omit it to select all dead letters")
-        self._ids, self._kind, self._error = LetterIds(ids) if ids else None, kind, error
+        self._ids, self._kind, self._error = LetterIds.of(ids) if ids else None, kind, error
         self._unseen = set(ids or ())
         self.select = self.matches if ids or kind is not None or error else None
 

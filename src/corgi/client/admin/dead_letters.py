@@ -119,17 +119,21 @@ class DeadLetter(Message[bytes], gc=False):
         return TracePlace(topic, partition, offset) if topic and min(partition, offset) >= 0 else None
 
 
-class LetterIds:
+class LetterIds(NamedTuple):
     """The IDs with which an operator selects letters: their own, or those of their submitted jobs."""
 
-    def __init__(self, ids: Iterable[str]) -> None:
-        self._ids: dict[str | bytes | None, list[str]] = {}
+    by_id_or_token: dict[str | bytes | None, list[str]]
+
+    @classmethod
+    def of(cls, ids: Iterable[str]) -> LetterIds:
+        found: dict[str | bytes | None, list[str]] = {}
         for id_ in ids:
-            self._ids.setdefault(parse_id(id_).query.token if is_submitted(id_) else id_, []).append(id_)
+            found.setdefault(parse_id(id_).query.token if is_submitted(id_) else id_, []).append(id_)
+        return cls(found)
 
     def naming(self, letter: DeadLetter) -> list[str]:
         """Return those that name this letter."""
-        return self._ids.get(letter.id, []) + self._ids.get(token_of(letter.headers), [])
+        return self.by_id_or_token.get(letter.id, []) + self.by_id_or_token.get(token_of(letter.headers), [])
 
 
 Selection = Callable[[DeadLetter], bool]

@@ -110,7 +110,7 @@ async def list_dead_letters(
 @post("/topics/{topic:str}/dead-letters/resolve", status_code=200)
 async def resolve_dead_letters(mq: Client, topic: TopicPath, group: Group, data: JSONBody[Resolution]) -> Resolved:
     """Retry, replay or drop dead letters"""
-    ids = None if data.ids is None else LetterIds(data.ids)
+    ids = None if data.ids is None else LetterIds.of(data.ids)
 
     def selected(letter: corgi.DeadLetter) -> bool:
         return (
