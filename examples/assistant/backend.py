@@ -63,7 +63,7 @@ async def generate(prompt: Prompt, job: corgi.Context) -> str:
 
 async def recall(conversation: str) -> list[str]:
     stored = await (await app.client()).get(HISTORY, conversation)
-    return [] if stored is None else list(json.loads(stored.value))
+    return [] if stored is None or stored.value is None else list(json.loads(stored.value))
 
 
 async def remember(conversation: str, questions: list[str]) -> None:
