@@ -27,6 +27,7 @@ from corgi.client.results.watch import is_outage
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import ask_for
 from corgi.wire.flow_messages import CHILDREN_PER_REQUEST, SubmitChildren, SubmitChildrenReply
+from corgi.wire.messages import Metadata, MetadataReply
 
 HELD_KEYS_MAX = 64  # of the nearest callers
 RETRY_S = 0.5
@@ -93,17 +94,30 @@ class Children:
     async def submit(
         self, route: TopicRoute, children: Sequence[Child], marks: dict[tuple[int, int], int], *, stores: bool
     ) -> dict[bytes, int | None] | None:
-        """Return what ``SubmitChildrenReply`` says of each token, or None if the journal must be read again."""
+        """Return what ``SubmitChildrenReply`` says of each token, or None if the journal or the route is outdated."""
         offsets: dict[bytes, int | None] = {}
-        for partition, tokens, batch in self._batches(route, children):
+        if not stores:  # a topic that was created again can have fewer partitions
+            children = [child for child in children if child[1] < route.partitions]
+        for partition, tokens, batch in self._batches(route, children, stores=stores):
             place = route.topic, partition
             request = SubmitChildren(*place, self._parent, len(batch), marks.get(place, 0), stores)
-            reply = await self._ask(request, int(route.groups[partition]), batch)
+            try:
+                reply = await self._ask(request, int(route.groups[partition]), batch)
+            except CorgiError as error:
+                if error.code != "unknown-topic" or not await self._forget(route):
+                    raise
+                return None
             self._updates.marks[place] = reply.mark
             if not reply.offsets:
                 return None
             offsets |= zip(tokens, reply.offsets, strict=True)
         return offsets
+
+    async def _forget(self, route: TopicRoute) -> bool:
+        """Look the topic up again, and return whether that has replaced or removed this route."""
+        for info in (await ask_for(self._shell, Metadata((route.name,)), MetadataReply)).topics:
+            self._shell.core.topic_updated(info)
+        return self._shell.core.routing.topics.get(route.name) is not route
 
     async def _ask(self, request: SubmitChildren, group: int, batch: bytes) -> SubmitChildrenReply:
         """Wait through an outage. A full queue fails the attempt instead, whose backoff frees the worker."""
@@ -115,7 +129,9 @@ class Children:
                     raise
             await asyncio.sleep(RETRY_S)
 
-    def _batches(self, route: TopicRoute, children: Sequence[Child]) -> Iterator[tuple[int, list[bytes], bytes]]:
+    def _batches(
+        self, route: TopicRoute, children: Sequence[Child], *, stores: bool
+    ) -> Iterator[tuple[int, list[bytes], bytes]]:
         bytes_max = min(route.batch_bytes_max, MIB) - HEADER_BYTES
         by_partition: dict[int, list[Child]] = {}
         for child in children:
@@ -125,7 +141,7 @@ class Children:
             size = 0
             for position, _, token in some:
                 key, _, _, _ = record = self._record(position, token)
-                if partition >= route.partitions or (key is not None and route.keyed[key] != partition):
+                if stores and (partition >= route.partitions or (key is not None and route.keyed[key] != partition)):
                     raise StepError(
                         "invalid-step", f"the keys of the call {self._name!r} differ from an earlier attempt's"
                     )

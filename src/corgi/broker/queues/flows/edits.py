@@ -17,9 +17,21 @@ from corgi.wire.outcome_messages import JobQuery
 DIGEST_BYTES = 8
 
 
-def update(round_: Round, flow: FlowUpdate) -> Head | CorgiError:
-    """Append the entries of an attempt whose job is open, and note what it waits for."""
-    head = run_at(round_, flow.token, flow.offset) or Head(round_.now_ms, flow.offset, flow.offset)
+def update(round_: Round, flow: FlowUpdate, *, is_postponed: bool) -> Head | CorgiError:
+    """Append the entries of an attempt whose job is open, and note what it waits for.
+
+    A job that runs although it ``is_postponed`` gets a wake-up. Otherwise:
+
+    1. An attempt decides to wait for a value, and stalls.
+    2. The value comes, and another worker continues the job.
+    3. The first attempt postpones the job for 30 days.
+    4. The second one begins a short sleep. Its postponement is ignored, because the job has one.
+    """
+    head = run_at(round_, flow.token, flow.offset)
+    if head is not None and is_postponed:
+        round_.put(flow.token, head := head.with_wake_up())
+    head = head or Head(round_.now_ms, flow.offset, flow.offset)
+    round_.read.append(flow.token)
     if not (flow.entries or flow.awaits):
         return head
     if (refusal := _over_limit(head, flow.entries)) is not None:

@@ -52,6 +52,7 @@ class Round:
     Attributes:
         heads: The heads that the changes have asked for, as they will be stored. None is no head.
         jobs: Batches for the partition of the jobs. ``job_offsets`` has their offsets once they are stored.
+        read: The tokens whose journals an attempt reads after this round.
     """
 
     def __init__(self, heads: dict[bytes, Head | None], cursors: Cursors, now_ms: int) -> None:
@@ -59,6 +60,7 @@ class Round:
         self.cursors = cursors
         self.now_ms = now_ms
         self.changed: dict[bytes, None] = {}
+        self.read: list[bytes] = []
         self.records: list[RecordFields] = []
         self.jobs: list[Buffer] = []
         self.job_offsets: list[int] = []
@@ -76,7 +78,7 @@ class Round:
             self.store(records.entry_key(token, number), encode(replace(entry, time_ms=self.now_ms)))
         head = replace(head, count=head.count + len(entries), size=head.size + sum([one.size for one in entries]))
         if 0 < head.wake_at <= head.count:
-            head = replace(head, wake_at=0, wake=head.count)
+            head = replace(head.with_wake_up(), wake_at=0)
         self.put(token, head)
         return head
 
@@ -134,6 +136,13 @@ class Journals:
     def reader(self, log: PartitionLog) -> JobReader:
         """Return a reader for a log in the same Paxos group."""
         return JobReader(self._host, self._read, self.part.group, log)
+
+    def is_postponed(self, offset: int) -> bool:
+        """Return whether a job has a postponement that has not ended, even if an attempt runs it."""
+        jobs = self.part.log
+        settled = self._host.groups[self.part.group].machine.settled_set(jobs.settings.results_group, jobs)
+        tried = settled.tries.get(offset)
+        return tried is not None and tried.postponed and tried.not_before_ms > self._host.elapsed_ms(self.part.group)
 
     def change(self, tokens: Collection[bytes], edit: Callable[[Round], T], weight: int = 0) -> Future[T]:
         """Call ``edit`` in a round that has these tokens' heads. The future has its value once the round is stored.
@@ -209,6 +218,8 @@ class Journals:
         before = await self.heads({token: None for change in changes for token in change.tokens})
         round_ = Round(dict(before), self.cursors, self._host.wall_ms())
         results = [change.edit(round_) for change in changes]
+        for token in round_.read:
+            self.watched.unread.pop(token, None)
         self._add_heads(round_, before)
         if round_.records or round_.cursors.swept != self.cursors.swept:
             error = await self._store(round_)
@@ -228,7 +239,7 @@ class Journals:
         for token in round_.changed:
             old, head = before[token], round_.heads[token]
             if head is not None:
-                wake = 0 if self.watched.woken.get(token) == head.wake else head.wake
+                wake = 0 if self.watched.is_done(token, head.wake) else head.wake
                 head = round_.heads[token] = replace(head, version=head.version + 1, wake=wake)
             round_.store(token, None if head is None else encode(head))
             was, watched = _watched(old), _watched(head)

@@ -33,6 +33,7 @@ from corgi.state.settled import Settled
 
 RETRY_S = 0.25
 IN_FLIGHT_S = 0.05  # before a job that is to be woken is checked again; its worker may return it without a write
+UNREAD_S = 1.0  # between checks of the woken jobs that have not run yet, EXPEDITED_MAX at a time
 CANCELLED_BY = "its parent"
 _UNTRIED = Try(0, 0)
 
@@ -76,6 +77,7 @@ class FlowLeader:
         driver.spawn(self._repeat(lambda: self._inbox.has_work, self._inbox.apply))
         driver.spawn(self._repeat(lambda: bool(watched.unlocated), self.finisher.locate))
         driver.spawn(self._repeat(lambda: bool(watched.waking), self._wake_jobs))
+        driver.spawn(self._repeat(lambda: bool(watched.unread), self._check_unread))
         driver.spawn(self._repeat(lambda: bool(watched.cancelling), self._cancel_jobs))
         driver.spawn(self._repeat(self._start_finishing, self._pause))
         driver.spawn(self._sweep())
@@ -151,12 +153,30 @@ class FlowLeader:
                 await end_backoffs(led, consumers, attempts, Cause.WAKE_UP)
             for token, job in jobs.items():
                 watched.note_woken(token, job)
+            if jobs:
+                self._wake_duties()
             self._woken += len(attempts)
             if self._woken >= max(EXPEDITED_MAX, len(tries)):
                 self._woken = 0
                 consumers.dispatch.rechecks.resume_waiting()  # it drops the timers of the ended postponements
         if not jobs:
             await self._tools.sleeps.at_most(self._next_change(), IN_FLIGHT_S)
+
+    async def _check_unread(self) -> None:
+        """Repeat the wake-ups that a late postponement has undone:
+
+        1. An attempt decides to wait, and its worker stalls until its session has ended.
+        2. A wake-up becomes due. The job is neither in flight nor postponed, so there is nothing to do.
+        3. The worker continues, and postpones the job.
+        """
+        await self._tools.sleeps.sleep(UNREAD_S)
+        watched = self.journals.watched
+        for token, offset in list(islice(watched.unread.items(), EXPEDITED_MAX)):
+            if self.journals.is_postponed(offset):
+                watched.wake_again(token)
+                self._wake_duties()
+            else:
+                watched.unread[token] = watched.unread.pop(token)  # it is checked again after all others
 
     async def _cancel_jobs(self) -> None:
         """Cancel the children of cancelled parents. An offset may be left from an earlier topic, so tokens decide."""

@@ -40,7 +40,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_finished: The job has ended, and its parent and its children have their notices.
         is_cancelled: Its parent was cancelled. Without a ``parent``, that has happened before it was submitted.
         wake_at: The ``count`` at which to end its postponement, or 0.
-        wake: The ``count`` at which that became due, or 0 once it is done.
+        wake: The ``version`` in which a wake-up became due, or 0 once it is done.
         sent: For each SENT entry, a digest of its name followed by one of its value.
         timer: The ID of a delayed job's timer, which is due at ``due_ms``.
         letter: The offset of its dead letter, or -1 if none has been found.
@@ -63,6 +63,10 @@ class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
     timer: bytes = b""
     due_ms: int = 0
     letter: int = -1
+
+    def with_wake_up(self) -> Head:
+        """Return this head with a new wake-up, for its next version."""
+        return msgspec.structs.replace(self, wake=self.version + 1)
 
     @property
     def watched(self) -> Watched | None:

@@ -84,10 +84,13 @@ class Flows(Service):
             journals = (await self._leader_of(part)).journals
             machine, log = self._host.groups[part.group].machine, part.log
 
+            def update(round_: Round, flow: f.FlowUpdate) -> Head | CorgiError:
+                if flow.offset >= log.end or machine.ending_of(log, flow.offset) is not None:
+                    return job_over(flow.offset)
+                return edits.update(round_, flow, is_postponed=journals.is_postponed(flow.offset))
+
             def edit(round_: Round) -> tuple[int, list[Head | CorgiError]]:
-                is_open = [one.offset < log.end and machine.ending_of(log, one.offset) is None for one in message.flows]
-                updates = zip(message.flows, is_open, strict=True)
-                return round_.now_ms, [edits.update(round_, one) if ok else job_over(one.offset) for one, ok in updates]
+                return round_.now_ms, [update(round_, flow) for flow in message.flows]
 
             weight = sum([1 + one.size // RECORD_BYTES for flow in message.flows for one in flow.entries])
             now_ms, heads = await journals.change([flow.token for flow in message.flows], edit, weight)
@@ -266,6 +269,7 @@ class Flows(Service):
             for topic in (source, await self._tools.topics.created(source)):
                 if topic.settings.is_following or topic.settings.is_frozen:
                     raise CorgiError("topic-mirrored" if topic.settings.is_following else "topic-frozen")
+        if key not in self._leaders.get(part.group, ()):  # the creation of the topic may have started the leader
             loaded: Future[None] = Future()
             self._loaded.setdefault(key, Future()).when_done(lambda _: loaded.finish())
             self._start(key)

@@ -19,6 +19,7 @@ class WatchList:
         waking: Those whose postponements are to be ended.
         cancelling: Those that are to be cancelled.
         woken: For a job that was woken since its head was written, the ``wake`` that is done.
+        unread: The offsets of those whose journals no attempt has read since. A late postponement can still undo that.
     """
 
     def __init__(self) -> None:
@@ -27,6 +28,7 @@ class WatchList:
         self.waking: dict[bytes, Watched] = {}
         self.cancelling: dict[bytes, Watched] = {}
         self.woken: dict[bytes, int] = {}
+        self.unread: dict[bytes, int] = {}
         self._tokens: dict[int, list[bytes]] = {}  # by offset; a topic that was created again can have several
         self._blocks: dict[int, int] = {}  # a bit for each of those offsets
 
@@ -38,6 +40,7 @@ class WatchList:
             self._remove(token, old)
         if new is None or not new.wake:
             self.woken.pop(token, None)
+            self.unread.pop(token, None)
         if new is None:
             return
         self.buckets.setdefault(new.bucket, {})[token] = new
@@ -61,6 +64,17 @@ class WatchList:
         if self.waking.get(token) == watched:
             del self.waking[token]
             self.woken[token] = watched.wake
+            self.unread[token] = watched.offset
+
+    def is_done(self, token: bytes, wake: int) -> bool:
+        """Return whether this wake-up has led to an attempt."""
+        return self.woken.get(token) == wake and token not in self.unread
+
+    def wake_again(self, token: bytes) -> None:
+        """Make the wake-up of an unread job due again."""
+        del self.unread[token], self.woken[token]
+        for watched in [bucket[token] for bucket in self.buckets.values() if token in bucket]:
+            self.waking[token] = watched
 
     def ended(self, settled: Settled, start: int, end: int) -> Iterator[tuple[bytes, int]]:
         """Yield the token and the offset of each job that is settled, or is outside its log."""
