@@ -1,9 +1,10 @@
-"""Mutation testing of the job model: it must catch the bugs in `model_mistakes.toml`, one at a time in a copy.
+"""Mutation testing of the models: they must catch the bugs in `model_mistakes.toml`, one at a time in a copy.
 
     python -m tools.model_mistakes            # all of them
     python -m tools.model_mistakes outcomes   # those whose description contains one of these words
 
-Each gets the same seeds, which must pass without a bug. It exits with 1 if fewer than nine in ten are caught.
+A model runs the same seeds for each, which must pass without a bug.
+It exits with 1 if fewer than nine in ten are caught.
 """
 
 import os
@@ -17,17 +18,21 @@ from pathlib import Path
 
 from tools.mistakes import ENOUGH, ROOT, Copy, Mistake
 
-SEEDS = 100
+SEEDS = {"jobs": 100, "flows": 30}
 
 
 def model_mistakes() -> list[Mistake]:
     entries = tomllib.loads((ROOT / "tools" / "model_mistakes.toml").read_text(encoding="utf-8"))["mistake"]
-    return [Mistake(**entry, noticed_by="tests/model") for entry in entries]
+    return [Mistake(**{"noticed_by": "tests/model/jobs"} | entry) for entry in entries]
 
 
-def first_failure(copy: Copy) -> str:
+def model_of(mistake: Mistake) -> str:
+    return Path(mistake.noticed_by).name
+
+
+def first_failure(copy: Copy, model: str) -> str:
     """Return the first seed that fails, with its rule, or "" if all pass."""
-    options = ["--model=jobs", "--seed=1", f"--seeds={SEEDS}", "--minutes=60", "--first", "--examples=0"]
+    options = [f"--model={model}", "--seed=1", f"--seeds={SEEDS[model]}", "--minutes=60", "--first", "--examples=0"]
     environment = os.environ | {"PYTHONPATH": "src:tests", "PYTHONHASHSEED": "1"}
     command = [sys.executable, "-m", "model", *options]
     done = subprocess.run(command, cwd=copy.root, env=environment, stdout=subprocess.PIPE, text=True, check=False)
@@ -42,12 +47,13 @@ def main(words: Sequence[str]) -> int:
     caught = 0
     with tempfile.TemporaryDirectory(prefix="corgi-mistakes-") as folder:
         copy = Copy(Path(folder))
-        if failure := first_failure(copy):
-            print(f"the model fails without any mistake: {failure}", file=sys.stderr)
-            return 1
+        for model in sorted(set(map(model_of, wanted))):
+            if failure := first_failure(copy, model):
+                print(f"the model of {model} fails without any mistake: {failure}", file=sys.stderr)
+                return 1
         for mistake in wanted:
             with copy.mutated(mistake):
-                failure = first_failure(copy)
+                failure = first_failure(copy, model_of(mistake))
             caught += bool(failure)
             print(f"{mistake}\n    {failure or 'NOT CAUGHT'}", flush=True)
     print(f"{caught} of {len(wanted)} caught")

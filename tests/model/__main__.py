@@ -9,6 +9,7 @@ from collections import Counter
 from functools import partial
 
 from model import known_failures, shrinking
+from model.flows.run import FlowRun
 from model.jobs.run import JobRun
 from model.reads.run import ReadRun
 from model.real.sites import SITES
@@ -17,9 +18,10 @@ from model.streams.run import StreamRun
 from model.virtual_site import VirtualSite
 
 INCONCLUSIVE_SHARE_MAX = 0.05
-MODELS = {"jobs": JobRun, "streams": StreamRun, "reads": ReadRun}
+MODELS = {"jobs": JobRun, "streams": StreamRun, "reads": ReadRun, "flows": FlowRun}
 STREAMS_EVERY = 5
 READS_EVERY = 11
+FLOWS_EVERY = 7
 
 
 def main():
@@ -60,13 +62,15 @@ def _model_of(seed, options):
         return JobRun
     if not seed % STREAMS_EVERY:
         return StreamRun
-    return JobRun if seed % READS_EVERY else ReadRun
+    if not seed % READS_EVERY:
+        return ReadRun
+    return JobRun if seed % FLOWS_EVERY else FlowRun
 
 
 def _parse_arguments():
     parser = argparse.ArgumentParser(prog="make model ARGS=", description=__doc__)
     add = parser.add_argument
-    add("--model", choices=MODELS, help="default: streams for every fifth seed, reads for every eleventh, else jobs")
+    add("--model", choices=MODELS, help="default: jobs for most seeds, and each of the others for some")
     add("--site", choices=SITES, help="run the job model on real processes, through this interface")
     add("--patience", type=float, default=0.0, help="further seconds for which a difference may last")
     add("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed (default: a random one)")

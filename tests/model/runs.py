@@ -130,6 +130,9 @@ class Run(ABC):
     async def look(self, *, thorough):
         """Read the product's state. Return a function that raises Mismatch for a model that differs from it."""
 
+    async def wind_up(self):  # noqa: B027 - optional
+        """Make the checks that follow the last step."""
+
     def can_race(self, first, second):
         """Return whether the manual promises that two steps take effect one after the other."""
         return first.is_atomic or second.is_atomic or self.program.partitions == 1
@@ -281,6 +284,7 @@ class Run(ABC):
                 self.taken.append(step)
                 await self._take(step)
         await self.agree(thorough=True)
+        await self.wind_up()
         self._end(None)
 
     async def _pass_deadlines(self, within_s):

@@ -229,6 +229,8 @@ class Produces(Service):
         is_deleted = self._host.meta.topics.deleted
         self.breaks.forget_topics(is_deleted)
         self._refused.forget_topics(is_deleted)
+        if any(self._host.meta.topics.get(name) is None for name in names):
+            self._known.forget_all(lambda key: is_deleted(key[0]))
 
     def client_closed(self, client: ClientSession) -> None:
         self.breaks.client_closed(client)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from corgi.base.ports import Clock
@@ -38,3 +39,7 @@ class ExpiringCache(Generic[K, V]):
 
     def forget(self, key: K) -> None:
         self._entries.pop(key, None)
+
+    def forget_all(self, is_obsolete: Callable[[K], bool]) -> None:
+        for key in list(filter(is_obsolete, self._entries)):
+            del self._entries[key]

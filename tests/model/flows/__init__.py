@@ -1,0 +1,1 @@
+"""The model of flows: random trees of steps, calls, sleeps and waits."""
