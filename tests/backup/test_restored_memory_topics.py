@@ -1,10 +1,7 @@
 """Topics with durability="memory" in a backup, which has only their settings."""
 
-import asyncio
-import sys
-from asyncio.subprocess import PIPE
-
 import pytest
+from tests.backup.restore_commands import command, restore
 from tests.server.founding_support import FixedCommandCluster
 
 import corgi
@@ -56,22 +53,5 @@ async def test_backup_omits_schedules_and_pauses(tmp_path):
             assert [await steering(topic) for topic in topics] == [(1, True), (1, True)]
 
 
-async def restore(cluster, backup):
-    config = cluster.node(1).config
-    cluster.down(1)
-    cluster.wipe(1)
-    config.write_text(config.read_text().replace(cluster.cluster_id, "ab" * 16))
-    await command("backup", "restore", backup, "--config", config)
-    await cluster.up(1)
-
-
 async def ignore(_message):
     pass
-
-
-async def command(*words):
-    """Run the command, and return its messages."""
-    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "corgi", *map(str, words), stderr=PIPE)
-    _, messages = await process.communicate()
-    assert process.returncode == 0, messages
-    return messages.decode()

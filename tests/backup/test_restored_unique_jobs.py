@@ -1,6 +1,7 @@
 """A restored cluster has the unique names of the jobs that were unfinished at the backup."""
 
 import pytest
+from tests.backup.restore_commands import command, restore
 from tests.server.founding_support import FixedCommandCluster
 
 import corgi
