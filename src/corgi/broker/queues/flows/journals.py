@@ -139,10 +139,10 @@ class Journals:
 
     def is_postponed(self, offset: int) -> bool:
         """Return whether a job has a postponement that has not ended, even if an attempt runs it."""
-        jobs = self.part.log
-        settled = self._host.groups[self.part.group].machine.settled_set(jobs.settings.results_group, jobs)
+        part = self.part
+        settled = self._host.groups[part.group].machine.settled_set(part.log.settings.results_group, part.log)
         tried = settled.tries.get(offset)
-        return tried is not None and tried.postponed and tried.not_before_ms > self._host.elapsed_ms(self.part.group)
+        return tried is not None and tried.postponed and tried.not_before_ms > self._host.elapsed_ms(part.group)
 
     def change(self, tokens: Collection[bytes], edit: Callable[[Round], T], weight: int = 0) -> Future[T]:
         """Call ``edit`` in a round that has these tokens' heads. The future has its value once the round is stored.

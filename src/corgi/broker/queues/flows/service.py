@@ -285,9 +285,11 @@ class Flows(Service):
             self.wake()
 
     def next_deadline(self) -> float | None:
-        return min(self._starting.values(), default=None)
+        return min(self._starting.values()) if self._starting else None
 
     def advance(self, now: float) -> None:
+        if not self._starting:
+            return
         for key in [key for key, at in self._starting.items() if at <= now]:
             del self._starting[key]
             topic, partition = key
