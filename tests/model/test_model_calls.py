@@ -27,6 +27,8 @@ EXEMPT = {
     "It sends nothing to the cluster.": (
         "Codec", "CorgiError", "DeadLetter", "Endpoint", "JobFailed", "Message", "Outcomes", "PendingReceipt",
         "Settlement", "TLS",
+        "App around job",
+        "Context idempotency_key",
         "Corgi batch dead_letters job ready topic",
         "Delivered extend header",
         "JobTopic batch job",
@@ -36,8 +38,17 @@ EXEMPT = {
         "Topic decoded result returning",
     ),
     "It encodes values, and makes the untyped call, which is a step.": (
+        "AsyncFunction", "BlockingFunction", "Function", "PlainFunction",
+        "App client run",
+        "Context progress",
         "JobTopic request submit submit_batch",
         "Topic publish publish_many publish_nowait queue receiver run run_batches",
+    ),
+    "The model of flows makes this call, or its form for coroutines.": (
+        "BlockingContext",
+        "Context call call_all sleep step wait_for",
+        "JobBatch send",
+        "SubmittedJob send",
     ),
     "A step makes this call through another: a context manager, `publish`, `queue` or `receiver`.": (
         "Corgi open_queue open_receiver",
