@@ -751,3 +751,17 @@ def test_filtered_copy_does_not_leave_its_job_dead_in_a_recreated_topic():
 def test_lease_of_a_purged_job_ends_late_after_restarts():
     restart = Fault("snapshot")
     JobRun.check(Publish(1), Poll(lease_s=SHORT_S), Purge(), restart, restart, Wait(), Fault("disconnect"), seed=7023)
+
+
+def test_waiting_caller_does_not_keep_the_backoff_of_an_earlier_failover():
+    JobRun.check(
+        Publish(21, submit=True),
+        Fault("isolate"),
+        Publish(33, submit=True),
+        RecreateTopic(),
+        seed=307511752,
+        features=[
+            "colocated", "expiry_letters", "few_slots", "names", "objects", "quick_handlers", "results",
+            "small_batches", "small_limits", "three_nodes", "two_groups",
+        ],
+    )  # fmt: skip

@@ -288,6 +288,8 @@ class RequestTracker:
         was_full = ask.last_error is not None and ask.last_error.code == "disk-full"
         if not (was_full and error.code == "not-leader"):  # a retry goes to another node, which only redirects it
             ask.last_error = error
+        if error.code == "not-leader" and self._clock.now() - sent_at > self._options.retry_max_s:
+            ask.backoff.reset()  # a leader has served this long poll, so its earlier failures are over
         ask.retry_at = 0.0 if lost else self._clock.now() + ask.backoff.next()
         del self._out[ask]
         self._hedged.pop(ask, None)
