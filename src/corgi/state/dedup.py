@@ -21,6 +21,7 @@ Invariant: the table holds at most IDS_MAX + RESERVED_MAX entries, and its layou
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from hashlib import blake2b
 from struct import Struct
 from typing import Annotated, NamedTuple
@@ -40,6 +41,7 @@ ID_BYTES = 16
 TOKEN_BYTES = 12
 SWEEPS_WHEN_FULL = 64  # buckets
 SWEEPS_PER_NAME_SWEEP = 8  # which costs more, as it checks the job of each name in its bucket
+SAMPLED_BUCKETS = 8  # from which the number of held names is estimated
 
 _TIME_BYTES = 6
 _TIME_MAX = (1 << 8 * _TIME_BYTES) - 1
@@ -187,13 +189,23 @@ class DedupIds:
         """Like ``find_name``, unless a sweep has found that the job has ended."""
         return self.find_name(key) if (self._table.get(key) or b"") > _WINDOWS_END else None
 
-    def refuses_name(self, entry: UniqueEntry, has_ended: HasEnded) -> bool:
-        """Return whether an unfinished job has the entry's name, or its own call has taken the name before."""
+    def refusing_job(self, entry: UniqueEntry, has_ended: HasEnded) -> Published | None:
+        """Return the job that has the entry's name, if it is unfinished or the entry's own call has stored it."""
         holder = self.name_holder(entry.name)
         if holder is None:
-            return False
+            return None
         topic, partition, _ = _PORTABLE.unpack(entry.name)
-        return holder.token == entry.token or not has_ended(topic, partition, holder)
+        return holder if holder.token == entry.token or not has_ended(topic, partition, holder) else None
+
+    def held_names(self, has_ended: HasEnded) -> int:
+        """Return the number of names whose jobs are unfinished. In a large table, this is an estimate."""
+        keys, total = self._table.sample(_PORTABLE.size, SAMPLED_BUCKETS)
+        held = 0
+        for key in keys:
+            topic, partition, _ = _PORTABLE.unpack(key)
+            job = self.name_holder(key)
+            held += job is not None and not has_ended(topic, partition, job)
+        return held * total // max(len(keys), 1)
 
     def put_name(self, key: bytes, job: Published, expires_ms: int = _NAME_EXPIRY_MS) -> None:
         self._put(key, expires_ms, job.due_ms + 1, job.offset, job.token)
@@ -209,19 +221,25 @@ class DedupIds:
     def check(
         self, entry: DedupEntry, elapsed_ms: int, level: Level, horizon_ms: int, has_ended: HasEnded | None = None
     ) -> None:
-        """Raise CorgiError "duplicate" or "too-many-dedup-ids" unless the entry may be added."""
+        """Raise CorgiError "duplicate" or "too-many-dedup-ids" unless the entry may be added.
+
+        A call that finds its unique name taken is remembered with that job, unless the table is full. Otherwise, a late
+        copy of its request would be stored once that job has ended, although its caller has received a duplicate.
+        """
         now_ms, records = elapsed_ms + self._ahead_ms, list(map(self._table.get, entry.keys(level)))
         for record in filter(None, records):
             expires, _, _, token = _HEAD.unpack_from(record)
-            if token == entry.token or expires > _time(now_ms):
+            if token == entry.token or expires > _time(now_ms) or isinstance(entry, UniqueEntry):
                 raise CorgiError("duplicate")
         reserve = RESERVED_MAX if isinstance(entry, ReservedEntry) else 0
-        if has_ended is not None and isinstance(entry, UniqueEntry):
-            if self.refuses_name(entry, has_ended):
-                raise CorgiError("duplicate")
-            reserve = -1  # its name takes a second record
+        forgotten_ms = min(elapsed_ms - remembered_ms(level), horizon_ms)
+        if has_ended is not None and isinstance(entry, UniqueEntry) and (job := self.refusing_job(entry, has_ended)):
+            with suppress(CorgiError):
+                self._make_space(forgotten_ms, level, 0, elapsed_ms, has_ended)
+                self._put(entry.id, elapsed_ms, 0, job.offset if job.due_ms < 0 else -job.due_ms - 1, job.token)
+            raise CorgiError("duplicate")
         if records[0] is None:
-            self._make_space(min(elapsed_ms - remembered_ms(level), horizon_ms), level, reserve, elapsed_ms, has_ended)
+            self._make_space(forgotten_ms, level, reserve, elapsed_ms, has_ended)
 
     def add(self, entry: DedupEntry, offset: int, elapsed_ms: int, log_time_ms: int, level: Level = NEWEST) -> None:
         """Record an entry that ``check`` has accepted."""

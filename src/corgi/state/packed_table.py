@@ -137,6 +137,14 @@ class PackedTable:
             return []
         return [record[self._head_bytes :] for record in _split(bucket, size) if record > above]
 
+    def sample(self, id_bytes: int, buckets: int) -> tuple[list[bytes], int]:
+        """Return the ids in the first buckets for this length, and the number of all ids of that length."""
+        one = self._by_length.get(id_bytes)
+        if one is None:
+            return [], 0
+        records = _split(b"".join(one.buckets[:buckets]), self._head_bytes + id_bytes)
+        return [record[self._head_bytes :] for record in records], one.count
+
     def freeze(self) -> FrozenTable:
         """Return the current contents. This copies one reference per bucket."""
         return FrozenTable(self._head_bytes, {length: one.buckets[:] for length, one in self._by_length.items()})

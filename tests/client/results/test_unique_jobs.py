@@ -7,6 +7,7 @@ import pytest
 
 import corgi
 from corgi.base import levels
+from corgi.broker.node.limit_table import limit_uses
 from corgi.client.results import submitting
 from corgi.state import dedup
 from results_support import GROUP, TOPIC, connected, error_of, stored, upper, working
@@ -118,6 +119,60 @@ async def test_repeated_request_returns_its_own_ended_job(virtual_cluster, monke
     monkeypatch.setattr(submitting, "send_once", lose_first_reply)
     job = await submit(mq)
     assert (job.duplicate, await job.result(), len(await stored(mq, TOPIC))) == (False, b"JOB", 2)
+
+
+@pytest.mark.parametrize("delay", [None, "1h"])
+async def test_late_copy_of_a_duplicate_stores_nothing(virtual_cluster, monkeypatch, delay):
+    mq = await connected(virtual_cluster, partitions=1)
+    first = await submit(mq, delay=delay)
+    send_once = submitting.send_once
+    sent = []
+
+    async def keep_a_copy(*arguments):
+        sent.append(arguments)
+        return await send_once(*arguments)
+
+    monkeypatch.setattr(submitting, "send_once", keep_a_copy)
+    await assert_holds(mq, first)
+    await first.cancel()
+    _, reply = await send_once(*sent[0])
+    assert reply.duplicate
+    assert not (await submit(mq)).duplicate
+
+
+async def test_expired_job_frees_the_name_without_a_worker(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1)
+    await submit(mq, expires="5s")
+    await asyncio.sleep(6)
+    jobs = await asyncio.gather(submit(mq), submit(mq))
+    assert sorted(job.duplicate for job in jobs) == [False, True]
+    await run_all(mq)
+    assert [await job.result() for job in jobs] == [b"JOB"] * 2
+
+
+async def test_running_job_keeps_the_name_past_its_expiry(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1)
+    async with working(mq, lambda _: asyncio.sleep(10)):
+        first = await submit(mq, expires="5s")
+        await asyncio.sleep(6)
+        await assert_holds(mq, first)
+
+
+async def test_limit_counts_names_while_their_jobs_wait(virtual_cluster, monkeypatch):
+    monkeypatch.setattr(dedup, "IDS_MAX", 10)
+    mq = await connected(virtual_cluster, partitions=1)
+
+    def ratio():
+        uses = limit_uses(virtual_cluster.nodes.process_of(1).node.services)
+        return next(use.ratio for use in uses if use.name == "dedup-ids")
+
+    for number in range(10):
+        await submit(mq, unique=str(number))
+        await asyncio.sleep(FORGOTTEN_S)
+        assert ratio() == (number + 1) / 10
+    assert (await error_of(submit(mq))).code == "too-many-dedup-ids"
+    await run_all(mq)
+    assert ratio() == 0
 
 
 async def test_full_table_frees_only_the_names_of_ended_jobs(virtual_cluster, monkeypatch):

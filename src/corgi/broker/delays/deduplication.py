@@ -177,7 +177,8 @@ def _is_duplicate(group: PaxosGroup, entry: DedupEntry, named: bytes) -> bool:
         if first is not None and (first.token == entry.token or machine.dedup_ids.holder(key, machine.elapsed_ms)):
             return True
     if isinstance(entry, UniqueEntry):
-        return machine.dedup_ids.refuses_name(entry, partial(has_ended, machine))
+        ids = machine.dedup_ids
+        return bool(ids.find(entry.id) or ids.refusing_job(entry, partial(has_ended, machine)))
     return bool(named and name_holders(machine.timers.by_id, named))
 
 
@@ -201,10 +202,11 @@ def _published(group: PaxosGroup, keys: bytes) -> Iterator[Published | None]:
 
 
 def _unique_job(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[Published | None]:
-    """Yield the job that an earlier attempt of the call has stored, or else the latest job with the name."""
+    """Yield the job that the call has stored or was refused for, or else the latest job with the name."""
     call, name = keys
-    ids = group.machine.dedup_ids
-    yield ids.find(call) or ids.find_name(name)
+    first = group.machine.dedup_ids.find(call)
+    latest = group.machine.dedup_ids.find_name(name)  # only this has the offset of a timer that has fired
+    yield latest if first is None or (latest is not None and latest.token == first.token) else first
 
 
 def _holder(group: PaxosGroup, keys: tuple[bytes, bytes]) -> Iterator[bytes | None]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple, TypeVar
 
 from corgi.base.directory import TokenRecord
@@ -24,6 +24,7 @@ from corgi.broker.service.host import PaxosGroup
 from corgi.state.retry_table import NO_RETRIES
 from corgi.state.settled import Settled
 from corgi.state.settlement_records import SettledKey
+from corgi.state.unique_names import has_ended
 
 FEW_SETTINGS = 8  # a topic with no more than these is far from its limits on labels
 
@@ -204,9 +205,11 @@ def schedule_bytes(led: LedGroup) -> Reading:
 
 
 def dedup_ids(led: LedGroup) -> Reading:
-    """Expired IDs are freed only as new ones arrive, so a table whose last window has ended counts as empty."""
-    is_in_use = led.state.dedup_until_ms > led.host.elapsed_ms(led.group.id)
-    return led.whole(len(led.state.dedup_ids) if is_in_use else 0)
+    """Expired IDs are freed only as new ones arrive, so after the last window only unique names count."""
+    ids = led.state.dedup_ids
+    if led.state.dedup_until_ms > led.host.elapsed_ms(led.group.id):
+        return led.whole(len(ids))
+    return led.whole(ids.held_names(partial(has_ended, led.state)))
 
 
 def transactional_ids(led: LedGroup) -> Reading:

@@ -25,9 +25,9 @@ from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.publish.timers import Timer, timer_parts
 from corgi.client.results.ids import JobAddress, new_token
 from corgi.client.results.job import JobFailed, SubmittedJob, current_query
-from corgi.client.results.watch import JobWatch
+from corgi.client.results.watch import JobWatch, ask_about
 from corgi.client.trace.context import with_current_trace
-from corgi.client.transport.requests import ask_for, route_of, time_left
+from corgi.client.transport.requests import ask_for, read_before_write, route_of, time_left
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import CANCELLED_IN_DOUBT, write_call
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX
@@ -39,6 +39,7 @@ logger = logging.getLogger("corgi.client")
 
 WORKER_WAIT_S = 0.5  # for a worker that is starting, or is attaching to a new leader
 REFUSAL_WAIT_S = 0.1  # for the end of a request's publish, which has the same timeout
+EXPIRY_WAIT_S = 2.0  # for the leader to end an overdue job that holds a unique name
 NAME_ATTEMPTS = 5  # for a timer's name whose holders keep ending
 _NOT_ONCE = Once(None, None, None, None, None)
 
@@ -115,7 +116,7 @@ class Submitter:
             check_job_options(topic, route.settings, priority, expires=expires is not None)
         once = Once(*map(options.get, Once._fields)) if options else _NOT_ONCE  # type: ignore[arg-type]
         if options.get("unique") is not None:
-            return await self._submit_once(topic, value, decode, options, headers, once, _unique_name(options))
+            return await self._submit_unique(topic, value, decode, options, headers, once)
         if options.get("replace", False) is not False:
             return await self._replace(topic, value, decode, options, headers, once)
         if once != _NOT_ONCE:
@@ -228,6 +229,32 @@ class Submitter:
         query = JobQuery(job_results.token_of(headers) or b"", timer=name, due_ms=timer.due, scope=self._scope(topic))
         return SubmittedJob(self.watch, JobAddress(topic, partition, query), decode)
 
+    async def _submit_unique(
+        self,
+        topic: str,
+        value: Value,
+        decode: Callable[[bytes], R],
+        options: SubmitOptions,
+        headers: list[Header],
+        once: Once,
+    ) -> SubmittedJob[R]:
+        """Submit a unique job. A holder that is past its expiry would never run, so it gives up the name."""
+        name = _unique_name(options)
+        timeout = options.get("timeout")
+        timeout_s = 0.0 if timeout is None else seconds(timeout, "timeout")
+        began = self._shell.loop.time()
+        job = await self._submit_once(topic, value, decode, options, headers, once, name)
+        if not job.duplicate:
+            return job
+        check = _expire_if_overdue(self._shell, job._address)
+        if not await read_before_write(self._shell, check, time_left(self._shell, timeout_s, began)):
+            return job
+        if timeout_s:
+            options = {**options, "timeout": time_left(self._shell, timeout_s, began)}
+        others = [header for header in headers if header[0] != job_results.TOKEN]
+        headers = with_token(others, new_token(self._shell))  # the cluster remembers the first token as a duplicate
+        return await self._submit_once(topic, value, decode, options, headers, once, name)
+
     @write_call
     async def _submit_once(
         self,
@@ -274,6 +301,18 @@ async def _withdraw(submitting: asyncio.Task[SubmittedJob[R]]) -> None:
         await (await submitting).cancel()
     except CorgiError as error:
         logger.debug("an abandoned request was not cancelled, and will expire: %s", error)
+
+
+async def _expire_if_overdue(shell: Shell, address: JobAddress) -> bool:
+    """Return whether a job has expired. Without a worker, only a request for its state makes the leader notice that."""
+    topic, partition, query = address
+    report = (await ask_about(shell, topic, partition, [query], 0, values=False)).reports[0]
+    if report.state not in ("ready", "retrying") or report.query is None:
+        return report.state == "expired"
+    if not 0 < report.query.expires_ms <= shell.wall() * 1000:
+        return False
+    reply = await ask_about(shell, topic, partition, [report.query], EXPIRY_WAIT_S, values=False)
+    return any(one.state not in job_results.UNFINISHED for one in reply.reports)
 
 
 def _unique_name(options: SubmitOptions) -> bytes:
