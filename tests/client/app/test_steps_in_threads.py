@@ -1,6 +1,7 @@
 """The steps of plain functions, and flows under the pytest fixture."""
 
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -138,3 +139,21 @@ def test_direct_call_of_a_plain_function():
         return job.sync.step("a", double, 1) + job.sync.call("b", child, 2)
 
     assert flow() == 6
+
+
+def test_cancelled_plain_function_starts_no_further_step(corgi_embedded):
+    app, charged = corgi.App("shop"), []
+
+    @app.job()
+    def flow(job: corgi.Context) -> None:
+        job.sync.step("first", double, 1)
+        flow.sync.job(job.id).cancel()
+        deadline = time.monotonic() + 60
+        while not job.cancelled and time.monotonic() < deadline:
+            time.sleep(0.01)
+        job.sync.step("charge", charged.append, 1, returns=None)
+
+    job = flow.sync.submit()
+    corgi_embedded.run_until_idle_sync(app)
+    assert states(job) == ("cancelled", {"first": "succeeded"})
+    assert not charged

@@ -24,3 +24,10 @@ class StepError(CorgiError, FinalError):
 
 class Interrupted(BaseException):
     """Ends a plain function whose job waits, or whose attempt is over. ``except Exception`` lets it pass."""
+
+
+def leaves(error: BaseException) -> list[BaseException]:
+    """Return the exceptions in a group and its subgroups, or else the exception itself."""
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for member in error.exceptions for leaf in leaves(member)]
+    return [error]

@@ -20,7 +20,7 @@ from corgi.base.flows import Entry, EntryKind
 from corgi.base.job_results import State
 from corgi.base.origin_headers import SCHEDULED_AT
 from corgi.client.app.children import Call, Children
-from corgi.client.app.errors import StepError, WaitTimeoutError
+from corgi.client.app.errors import FinalError, StepError, WaitTimeoutError, leaves
 from corgi.client.app.journal_updates import JournalUpdates
 from corgi.client.app.value_types import ValueType
 from corgi.client.consume.delivered import Delivered
@@ -76,7 +76,9 @@ class Flow:
         self._interrupt = interrupt
         self._journal = updates.journal_of(token_of_flow(job))
         self._repeated: dict[str, Entry] | None = None  # the failures of an earlier run, once the journal is read
+        self._unheeded: frozenset[tuple[str, int]] = frozenset()  # see ``_load``
         self._names: set[str] = set()
+        self._unconfirmed: set[str] = set()  # the steps whose values have been sent, but may not be stored
         self._active = 0
         self._waits: dict[asyncio.Future[None], _Wait] = {}
         self._seen_arrivals = 0
@@ -90,6 +92,8 @@ class Flow:
     async def step(self, name: str, type_: ValueType, work: Callable[[], Awaitable[Any]]) -> Any:
         with self._operation(name):
             await self._load()
+            if name in self._unconfirmed:
+                await self._update()
             if (stored := self._journal.get(EntryKind.STEP, name)) is None:
                 self._check_limit(name, 1)
                 began = self._loop.time()
@@ -100,7 +104,9 @@ class Flow:
                     raise
                 with _final():
                     check_size(value := type_.encode(returned), f"the value of the step {name!r}")
+                self._unconfirmed.add(name)
                 await self._update(Entry(EntryKind.STEP, name, value, int((self._loop.time() - began) * 1000)))
+                self._unconfirmed.remove(name)
                 stored = self._journal.get(EntryKind.STEP, name)
             assert stored is not None
             return _decoded(type_.decode, stored, name)
@@ -117,6 +123,8 @@ class Flow:
         """The order of the entries decides between a value and the timeout, so that all attempts agree."""
         with self._operation(name):
             journal, generation = self._journal, await self._generation_of(name)
+            if (name, generation) in self._unheeded and journal.received(name, generation) is None:
+                generation += 1
             begun = await self._begin(Entry(EntryKind.WAIT, name, number=timeout_ms, generation=generation))
             due_ms = inf if begun.number < 0 else 0 if self._skips.timeouts else begun.time_ms + begun.number
 
@@ -139,6 +147,8 @@ class Flow:
             if first is not None and (first.text, first.number) != (call.topic, len(call.jobs)):
                 text = f"the call {name!r} was stored with {first.number} jobs of {first.text}"
                 raise StepError("invalid-step", f"{text}, but now has {len(call.jobs)} of {call.topic}")
+            if raises and self._has_failed_unheeded(name, generation):
+                generation += 1
             tokens = await self._submit(name, generation, call)
 
             def missing() -> int:
@@ -150,6 +160,15 @@ class Flow:
             if raises and (failure := next((one for one in results if isinstance(one, JobFailed)), None)):
                 raise failure
             return results
+
+    def _has_failed_unheeded(self, name: str, generation: int) -> bool:
+        journal = self._journal
+        if not self._unheeded or (stored := journal.get(EntryKind.CALL, name, generation)) is None:
+            return False
+        outcomes = [journal.outcome(token) for _, _, token in flows.children_of(journal.token, stored)]
+        ended = [one for one in outcomes if one is not None]
+        has_failed = len(ended) == len(outcomes) and any(one.state != "succeeded" for one in ended)
+        return has_failed and any((one.name, one.generation) in self._unheeded for one in ended)
 
     async def _submit(self, name: str, generation: int, call: Call) -> list[bytes]:
         """Store a call and its children, unless that is done. Return the tokens of those without outcomes."""
@@ -192,7 +211,7 @@ class Flow:
 
     @contextmanager
     def _operation(self, name: str) -> Iterator[None]:
-        if self._is_closed:
+        if self._is_closed or (self._interrupt is None and self._job.cancelled):
             raise asyncio.CancelledError
         with _final():
             if step_name(name) in self._names:
@@ -202,19 +221,29 @@ class Flow:
         self._active += 1
         try:
             yield
-        except Exception as error:
-            self._errors[name] = error
+        except BaseException as error:
+            if isinstance(error, Exception):
+                self._errors[name] = error
+            if not isinstance(error, JobFailed | FinalError):  # such as a timeout around it, or a full queue
+                self._names.discard(name)
             raise
         finally:
             self._active -= 1
             self._changed()
 
     async def _load(self) -> None:
+        """Read the journal, and note what a retried dead letter starts again.
+
+        That is the call or wait which made the letter. Those that failed beside it would each make another one, so they
+        start again too, unless a later step may depend on their failures.
+        """
         if self._repeated is None:
             await self._update()
         if self._repeated is None:
             failures, run = self._journal.last_failures, self._journal.run
             self._repeated = {name: failure for name, failure in failures.items() if failure.number < run}
+            if any(failure.state for failure in self._repeated.values()):
+                self._unheeded = frozenset(self._journal.last_endings)
 
     async def _generation_of(self, name: str) -> int:
         """A call or a wait starts again if its failure has made the job a dead letter, which has been retried."""
@@ -320,9 +349,8 @@ class Flow:
         if entries and self._repeated is not None:
             with suppress(CorgiError):  # the attempt's own error matters more
                 await self._update(*entries)
-        raised = error.exceptions if isinstance(error, ExceptionGroup) else (error,)
-        final = [one for one in self._errors.values() if isinstance(one, JobFailed | StepError | WaitTimeoutError)]
-        return all(any(one is other for other in final) for one in raised)
+        of_children = {id(one) for one in self._errors.values() if isinstance(one, JobFailed)}
+        return all(isinstance(one, FinalError) or id(one) in of_children for one in leaves(error))
 
     def _failure(self, name: str) -> Entry:
         """Its ``state`` says whether a later run has to start the call or the wait again."""

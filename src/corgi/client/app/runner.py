@@ -14,7 +14,7 @@ from typing import Any, cast
 from corgi.base.errors import CorgiError
 from corgi.client.app.context import Context
 from corgi.client.app.declarations import GROUP, prepare_worker
-from corgi.client.app.errors import FinalError, Interrupted
+from corgi.client.app.errors import FinalError, Interrupted, StepError, leaves
 from corgi.client.app.flow import Flow, Skips
 from corgi.client.app.following import running_job
 from corgi.client.app.function import Function
@@ -152,13 +152,11 @@ class _Steps:
         try:
             returned = await function
         except BaseException as error:
-            if self._flow is None:
-                raise
             if self.is_waiting and _is_interruption(error):
                 if self._task is None and isinstance(error, asyncio.CancelledError):
                     raise
-            elif isinstance(error, Exception) and await self._flow.failed(error) and not isinstance(error, Rejected):
-                raise FinalError(error_text(error)) from error
+            elif isinstance(error, Exception) and await self._is_final(error) and not isinstance(error, Rejected):
+                raise FinalError(error_text(leaves(error)[0])) from error
             else:
                 raise
         finally:
@@ -172,11 +170,14 @@ class _Steps:
             raise Postponed(self._flow.postponement_s)
         return returned
 
+    async def _is_final(self, error: Exception) -> bool:
+        if self._flow is not None:
+            return await self._flow.failed(error)
+        return all(isinstance(one, StepError) for one in leaves(error))  # the first step was refused
+
 
 def _is_interruption(error: BaseException) -> bool:
-    if isinstance(error, BaseExceptionGroup):
-        return all(map(_is_interruption, error.exceptions))
-    return isinstance(error, asyncio.CancelledError | Interrupted)
+    return all(isinstance(one, asyncio.CancelledError | Interrupted) for one in leaves(error))
 
 
 class _FunctionRunner(ResultRunner):

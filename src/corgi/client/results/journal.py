@@ -14,7 +14,8 @@ from corgi.client.arguments import as_datetime
 from corgi.client.results.ids import JobAddress
 from corgi.wire.outcome_messages import JobQuery
 
-_NAMING = (EntryKind.STEP, EntryKind.FAILURE, EntryKind.SLEEP, EntryKind.WAIT, EntryKind.CALL, EntryKind.SENT)
+_OWN_STEPS = (EntryKind.STEP, EntryKind.SLEEP, EntryKind.WAIT, EntryKind.CALL)
+_NAMING = (*_OWN_STEPS, EntryKind.FAILURE, EntryKind.SENT)
 StepState = Literal["succeeded", "failed", "waiting", "timed_out", "sent", "abandoned"]
 
 
@@ -68,6 +69,7 @@ class Journal:
         steps: The number of steps, for ``STEPS_MAX``.
         size: The bytes of their values.
         last_failures: By name, the failures after which no attempt has stored anything.
+        last_endings: The names and generations of the outcomes and timeouts after which no step has been added.
     """
 
     def __init__(self, token: bytes) -> None:
@@ -79,6 +81,7 @@ class Journal:
         self.born_ms = born_ms
         self.count = self.arrivals = self.steps = self.size = 0
         self.last_failures: dict[str, Entry] = {}
+        self.last_endings: set[tuple[str, int]] = set()
         self._entries: dict[tuple[int, str, int], Entry] = {}
         self._generations: dict[str, int] = {}  # by name, in the order of the steps
         self._successes: dict[str, Entry] = {}  # by token, of the children that have succeeded after a failure
@@ -94,16 +97,21 @@ class Journal:
             self.last_failures[name] = self._entries[kind, name, entry.generation] = entry
         else:
             self.last_failures = {}
+        if kind in _OWN_STEPS:
+            self.last_endings.clear()
         if kind in _NAMING:
             self.steps += name not in self._generations
             self._generations[name] = max(self._generations.get(name, 0), entry.generation)
         if self._entries.setdefault((kind, name, entry.generation), entry) is not entry:
             if entry.state == "succeeded":
                 self._successes.setdefault(name, entry)
+        elif kind == EntryKind.OUTCOME:
+            self.last_endings.add((name, entry.generation))
         elif kind == EntryKind.CALL and not entry.generation:
             self.steps += max(entry.number - 1, 0)
         elif kind == EntryKind.ELAPSED and self.get(EntryKind.SENT, name) is None:
             self._late.add((name, entry.generation))
+            self.last_endings.add((name, entry.generation))
 
     def get(self, kind: EntryKind, name: str, generation: int = 0) -> Entry | None:
         return self._entries.get((kind, name, generation))

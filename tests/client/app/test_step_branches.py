@@ -1,0 +1,175 @@
+"""Steps under asyncio's timeouts, task groups and ``gather``, on a virtual cluster."""
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+from app_support import app_of, until_state, working
+
+import corgi
+from results_support import failure_of
+
+pytestmark = pytest.mark.long
+
+
+async def same(number: int) -> int:
+    return number
+
+
+@pytest.mark.parametrize("position", ["first", "later"])
+async def test_step_can_be_tried_again_after_a_timeout_around_it(virtual_cluster, position):
+    app, runs = app_of(virtual_cluster), []
+
+    async def work() -> int:
+        runs.append(1)
+        return len(runs)
+
+    @app.job(attempts=1)
+    async def flow(job: corgi.Context) -> int:
+        if position == "later":
+            await job.step("before", same, 0)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):  # while the journal is read, or the value is stored
+                await job.step("work", work)
+        return await job.step("work", work)
+
+    job = await flow.submit()
+    await app.run(until_idle=True)
+    assert await job.result() == 1
+    assert runs == [1]
+
+
+@pytest.mark.parametrize("cause", ["child", "step", "mistake"])
+async def test_final_error_is_final_in_nested_task_groups(virtual_cluster, cause):
+    app = app_of(virtual_cluster)
+
+    async def fail() -> None:
+        raise corgi.FinalError("no stock")
+
+    child = app.job()(fail)
+
+    @app.job(attempts=3)
+    async def flow(job: corgi.Context) -> None:
+        async def branch():
+            async with asyncio.TaskGroup() as inner:
+                if cause == "child":
+                    inner.create_task(job.call("child", child))
+                else:
+                    inner.create_task(job.step("step", fail) if cause == "step" else job.sleep("nap", "31d"))
+
+        async with asyncio.TaskGroup() as outer:
+            outer.create_task(branch())
+
+    job = await flow.submit()
+    assert (await app.run(until_idle=True)).retried == 0
+    assert ("30 days" if cause == "mistake" else "no stock") in (await failure_of(job)).error
+
+
+@pytest.mark.parametrize("style", ["gather", "task group"])
+@pytest.mark.parametrize("gap_s", [0, 5])
+async def test_one_retry_repeats_the_failed_calls_of_all_branches(virtual_cluster, style, gap_s):
+    app, runs, broken = app_of(virtual_cluster), Counter(), {0, 1, 2, 9}
+
+    @app.job()
+    async def child(number: int) -> int:
+        runs[number] += 1
+        await asyncio.sleep(1 + number * gap_s)
+        if number in broken:
+            raise corgi.FinalError("broken")
+        return number
+
+    @app.job()
+    async def flow(job: corgi.Context) -> list[int]:
+        await asyncio.gather(job.call("handled", child, 9), return_exceptions=True)
+        calls = [job.call(f"child-{number}", child, number) for number in range(4)]
+        if style == "gather":
+            return await asyncio.gather(*calls)
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(call) for call in calls]
+        return [task.result() for task in tasks]
+
+    job, mq = await flow.submit(), await app.client()
+    async with working(app):
+        await asyncio.sleep(80)
+        assert (await job.status()).state == "dead"
+        broken.clear()
+        await mq.dead_letters(flow.topic, group="workers").retry()
+        await asyncio.sleep(20)
+        assert await job.result() == [0, 1, 2, 3]
+    assert runs == {9: 1, 0: 2, 1: 2, 2: 2, 3: 1}
+
+
+async def test_one_retry_starts_the_waits_of_all_branches_again(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def flow(job: corgi.Context) -> list[int]:
+        return await asyncio.gather(*[job.wait_for(name, int, timeout="10s") for name in "abc"])
+
+    job, mq = await flow.submit(), await app.client()
+    async with working(app):
+        await failure_of(job)
+        await mq.dead_letters(flow.topic, group="workers").retry()
+        await until_state(job, "waiting")
+        for number, name in enumerate("abc"):
+            await job.send(name, number)
+        assert await job.result() == [0, 1, 2]
+
+
+async def test_retry_keeps_a_failure_that_another_branch_has_acted_on(virtual_cluster):
+    app, runs = app_of(virtual_cluster), Counter()
+
+    @app.job()
+    async def child(name: str) -> int:
+        runs[name] += 1
+        if runs[name] == 1:
+            raise corgi.FinalError("broken")
+        return 1
+
+    @app.job()
+    async def flow(job: corgi.Context) -> list[int]:
+        async def with_fallback():
+            try:
+                return await job.call("caught", child, "caught")
+            except corgi.JobFailed:
+                return await job.step("fallback", same, 2)
+
+        async def later():
+            await job.sleep("nap", "5s")
+            return await job.call("fatal", child, "fatal")
+
+        return await asyncio.gather(later(), with_fallback())
+
+    job, mq = await flow.submit(), await app.client()
+    await app.run(until_idle=True)
+    await mq.dead_letters(flow.topic, group="workers").retry()
+    await app.run(until_idle=True)
+    assert await job.result() == [1, 2]
+    assert runs == {"caught": 1, "fatal": 2}
+
+
+async def test_stored_winner_of_a_race_outlasts_a_late_value(virtual_cluster):
+    app, winners = app_of(virtual_cluster), set()
+
+    async def first_done(tasks) -> str:
+        return next(name for name, task in tasks.items() if task.done())
+
+    @app.job(attempts=1)
+    async def flow(job: corgi.Context) -> None:
+        tasks = {name: asyncio.create_task(job.wait_for(name, str, timeout="7d")) for name in ("approve", "reject")}
+        await asyncio.wait(tasks.values(), return_when=asyncio.FIRST_COMPLETED)
+        winner = await job.step("winner", first_done, tasks)
+        editor = await tasks.pop(winner)
+        for loser in tasks.values():
+            loser.cancel()
+        winners.add((winner, editor))
+        await job.sleep("later", "20s")
+
+    job = await flow.submit()
+    async with working(app):
+        for name, editor in (("reject", "ada"), ("approve", "bob")):
+            await asyncio.sleep(5)
+            await job.send(name, editor)
+        await job.result()
+    assert winners == {("reject", "ada")}
