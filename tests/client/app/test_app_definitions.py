@@ -103,6 +103,12 @@ def test_invalid_option_fails_at_import(options, text):
     assert text in refusal(lambda: corgi.App("shop").job(**options)(bill)).message
 
 
+def test_unknown_option_lists_the_known_ones():
+    hint = refusal(lambda: corgi.App("shop").job(retries=3)).hint
+    assert "attempts" in hint
+    assert "key_rate" in hint
+
+
 def test_two_functions_cannot_share_a_name():
     app = corgi.App("shop")
     app.job()(bill)

@@ -247,7 +247,9 @@ def _checked_name(name: object, subject: str) -> str:
 
 def _check_limits(limits: QueueLimits, partitions: int) -> None:
     if unknown := sorted(limits.keys() - QueueLimits.__annotations__.keys()):
-        raise CorgiError("invalid-argument", f"job has no option {', '.join(unknown)}")
+        options = [*(App.job.__kwdefaults__ or ()), *QueueLimits.__annotations__]
+        hint = f"the options are {', '.join(options)}"
+        raise CorgiError("invalid-argument", f"job has no option {', '.join(unknown)}", hint=hint)
     change_of(limits)
     if (limits.get("concurrency") or partitions) < partitions:
         raise CorgiError("invalid-argument", f"concurrency must be at least the number of partitions, {partitions}")
