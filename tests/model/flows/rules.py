@@ -68,6 +68,11 @@ class Flow:
             return True
         return not (self.deaths or self.has_returned) and self.parent is not None and self.parent.must_be_cancelled
 
+    @property
+    def has_waiting_child(self):
+        children = [child for some in self.children.values() for child in some]
+        return any(not (child.has_returned or child.deaths or child.may_be_cancelled) for child in children)
+
     def add_child(self, child):
         earlier = self.children[child.task.place]
         earlier.append(child)

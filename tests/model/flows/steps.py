@@ -50,6 +50,8 @@ class Send(Step):
 
 
 class Cancel(Step):
+    """Cancel a flow, and mostly one whose child would not end otherwise."""
+
     weights = (0, 1, 2)
 
     flow: int = 0
@@ -60,6 +62,8 @@ class Cancel(Step):
 
     async def perform(self, run, state):
         if flows := [flow for flow in run.flows.values() if not (flow.has_returned or flow.was_cancelled)]:
+            callers = [flow for flow in flows if flow.has_waiting_child]
+            flows = callers if callers and self.flow % 3 else flows
             flow = flows[self.flow % len(flows)]
             run.say(f"cancelling {flow.id}")
             flow.was_cancel_requested = True
