@@ -1,18 +1,22 @@
 """The steps of plain functions, and flows under the pytest fixture."""
 
+import asyncio
 import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import ContextVar
 
 import pytest
 
 import corgi
 from corgi.testing.plugin import corgi_embedded
+from waiting import PATIENCE_S
 
 __all__ = ["corgi_embedded"]
 pytestmark = pytest.mark.long
+customer = ContextVar("customer")
 
 
 def double(number: int) -> int:
@@ -157,3 +161,20 @@ def test_cancelled_plain_function_starts_no_further_step(corgi_embedded):
     corgi_embedded.run_until_idle_sync(app)
     assert states(job) == ("cancelled", {"first": "succeeded"})
     assert not charged
+
+
+async def test_plain_steps_of_a_coroutine_do_not_share_asyncios_few_threads(corgi_embedded):
+    app, together = corgi.App("shop"), threading.Barrier(40)
+
+    def meet() -> str:
+        together.wait(PATIENCE_S)
+        return customer.get()
+
+    @app.job(attempts=1)
+    async def flow(job: corgi.Context) -> set[str]:
+        customer.set("ada")
+        return set(await asyncio.gather(*[job.step(str(number), meet) for number in range(together.parties)]))
+
+    job = await flow.submit()
+    await corgi_embedded.run_until_idle(app)
+    assert await job.result() == {"ada"}

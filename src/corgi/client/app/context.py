@@ -8,7 +8,7 @@ import inspect
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import lru_cache, partial
 from queue import SimpleQueue
 from types import SimpleNamespace
@@ -67,6 +67,7 @@ class Attempt(Protocol):
     """The worker's side of a context. Only `loop` may be used outside that event loop."""
 
     loop: asyncio.AbstractEventLoop
+    step_threads: concurrent.futures.Executor
 
     def flow(self) -> Flow: ...
 
@@ -159,7 +160,9 @@ class Context:
             try:
                 if inspect.iscoroutinefunction(work):
                     return await work(*arguments)
-                returned = await asyncio.to_thread(future_safe(work), *arguments)
+                threads = None if self._attempt is None else self._attempt.step_threads
+                in_context = partial(copy_context().run, partial(future_safe(work), *arguments))
+                returned = await asyncio.get_running_loop().run_in_executor(threads, in_context)
                 return await returned if inspect.isawaitable(returned) else returned
             finally:
                 _in_step.reset(marked)

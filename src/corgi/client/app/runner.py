@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import operator
 from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -27,6 +28,7 @@ from corgi.client.consume.handlers.result_runner import ResultRunner
 from corgi.client.consume.handlers.results import Results
 from corgi.client.consume.handlers.runner import HandlerRunner, RunOptions, RunStatistics
 from corgi.client.consume.handlers.supervision import SupervisedRun
+from corgi.client.consume.handlers.threads import THREADS_MAX, DaemonPool
 from corgi.client.consume.leases.queue_source import Survivors
 from corgi.client.consume.options import DEFAULT_START, consume_options
 from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy, error_text
@@ -81,9 +83,13 @@ class AppRun(HandlerRun):
         self._hooks = hooks
         self._skips = skips
         self._updates = JournalUpdates(mq)
+        # The event loop's own executor has few threads, and the client needs them to resolve names.
+        pool = DaemonPool if SupervisedRun.supervision else ThreadPoolExecutor
+        self._step_threads = pool(THREADS_MAX, "corgi-step")
 
     async def run(self, *, until_idle: bool) -> RunStatistics:
-        with closing(self._updates):
+        with closing(self._updates), ExitStack() as stack:
+            stack.callback(self._step_threads.shutdown, wait=False, cancel_futures=True)
             return await run_supervised(self, self._execute, self._supervised, self._mq._idle_runs_if(until_idle))
 
     async def _execute(self, stop: asyncio.Event) -> RunStatistics:
@@ -117,7 +123,7 @@ class AppRun(HandlerRun):
             failures.topic_policies[topic] = replace(policy, backoff_s=0.0) if self._skips.backoffs else policy
         runner = _FunctionRunner(self._shell, self._run_options, failures, None, targets)
         runner.functions, runner.hooks = self._functions, self._hooks
-        runner.updates, runner.skips = self._updates, self._skips
+        runner.updates, runner.skips, runner.step_threads = self._updates, self._skips, self._step_threads
         return runner
 
     def _survivors(self) -> Mapping[str, Survivors]:
@@ -128,9 +134,15 @@ class _Steps:
     """The flow of one attempt, which begins with its first step. ``task`` runs the function, unless a thread does."""
 
     def __init__(
-        self, updates: JournalUpdates, job: Delivered[bytes], skips: Skips, task: asyncio.Task[None] | None
+        self,
+        updates: JournalUpdates,
+        job: Delivered[bytes],
+        skips: Skips,
+        task: asyncio.Task[None] | None,
+        step_threads: Executor,
     ) -> None:
         self.loop = updates.shell.loop
+        self.step_threads = step_threads
         interrupt = None if task is None else task.cancel
         self._new_flow: Callable[[], Flow] | None = partial(Flow, updates, job, skips, interrupt)
         self._task = task
@@ -187,6 +199,7 @@ class _FunctionRunner(ResultRunner):
     hooks: Hooks
     updates: JournalUpdates
     skips: Skips
+    step_threads: Executor
 
     def _is_in_thread(self, message: Delivered[Any]) -> bool:
         return self.functions[message.topic]._execution.in_thread
@@ -200,7 +213,8 @@ class _FunctionRunner(ResultRunner):
         running_job.set(copy)  # each attempt has a context of its own
         if not (function._signature.context_name or self.hooks.on_loop or self.hooks.in_place):
             return await self._run_function(attempt, function, Context(copy))
-        steps = _Steps(self.updates, copy, self.skips, None if function._execution.in_thread else attempt.task)
+        task = None if function._execution.in_thread else attempt.task
+        steps = _Steps(self.updates, copy, self.skips, task, self.step_threads)
         return await steps.around(self._run_function(attempt, function, Context(copy, steps)))
 
     async def _run_function(
