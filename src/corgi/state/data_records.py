@@ -98,6 +98,8 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
     if isinstance(record, DedupEntry):
         horizon_ms = state.advance_retry_horizon()
         job_has_ended = partial(has_ended, state) if state.level >= levels.UNIQUE_JOBS else None
+        if isinstance(record, UniqueEntry):  # even a refused call makes the table count as in use, for its warning
+            state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + levels.remembered_ms(state.level))
         state.dedup_ids.check(record, state.elapsed_ms, state.level, horizon_ms, job_has_ended)
         if isinstance(record, BatchEntry):
             state.dedup_ids.check(record.uncommitted(), state.elapsed_ms, state.level, horizon_ms)
@@ -138,8 +140,6 @@ def _add_entry(state: GroupState, entry: DedupEntry, results: Sequence[AppendRes
     if isinstance(entry, UniqueEntry):
         job = Published(entry.token, -1, offset if entry.due_ms < 0 else -1, entry.due_ms)
         state.dedup_ids.put_name(entry.name, job)
-        # The table counts as in use, for the warning at its limit, while it remembers this call.
-        state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + levels.remembered_ms(state.level))
     if isinstance(entry, RetryEntry) and results:
         _settle_copy(state, entry, offset)
 

@@ -172,7 +172,14 @@ async def test_limit_counts_names_while_their_jobs_wait(virtual_cluster, monkeyp
         assert ratio() == (number + 1) / 10
     assert (await error_of(submit(mq))).code == "too-many-dedup-ids"
     await run_all(mq)
+    await asyncio.sleep(FORGOTTEN_S)
     assert ratio() == 0
+    try:
+        await submit(mq)
+    except corgi.CorgiError:
+        assert ratio() == 1
+    await asyncio.sleep(FORGOTTEN_S)
+    await submit(mq)
 
 
 async def test_full_table_frees_only_the_names_of_ended_jobs(virtual_cluster, monkeypatch):
