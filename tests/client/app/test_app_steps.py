@@ -490,3 +490,16 @@ async def test_first_request_continues_if_the_leader_starts_before_the_creation_
     mq = await corgi.connect(virtual_cluster.servers, request_timeout=START_S / 2)
     await mq.topics.create("orders", kind="jobs", results="1h")
     assert await (await mq.submit("orders", b"")).send("approval", True)
+
+
+async def test_steps_have_the_label_that_patterns_of_older_clients_skip(virtual_cluster):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def flow(job: corgi.Context) -> None:
+        await job.step("a", same, 1)
+
+    await flow.submit()
+    await app.run(until_idle=True)
+    topics = {topic.name: topic for topic in await (await app.client()).topics.list()}
+    assert "label.notices_of" in topics["shop.flow.steps"].config

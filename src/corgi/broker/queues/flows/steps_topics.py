@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from corgi.base import end_notices
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import GroupId
 from corgi.base.job_results import SOURCE_LABEL, source_of
@@ -23,6 +24,7 @@ _CONFIG = {
     "retention_bytes": "-1",
     "max_batch_bytes": str(BATCH_BYTES_MAX),
     "max_compaction_lag_ms": "3600000",  # so that the steps of a deleted flow leave the disks
+    end_notices.SOURCE_LABEL: "",  # it names no queue, but the patterns of 0.8.0's consumers skip a topic that has it
 }
 
 
