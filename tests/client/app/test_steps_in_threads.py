@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -12,7 +11,7 @@ import pytest
 
 import corgi
 from corgi.testing.plugin import corgi_embedded
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually_sync
 
 __all__ = ["corgi_embedded"]
 pytestmark = pytest.mark.long
@@ -152,9 +151,7 @@ def test_cancelled_plain_function_starts_no_further_step(corgi_embedded):
     def flow(job: corgi.Context) -> None:
         job.sync.step("first", double, 1)
         flow.sync.job(job.id).cancel()
-        deadline = time.monotonic() + 60
-        while not job.cancelled and time.monotonic() < deadline:
-            time.sleep(0.01)
+        eventually_sync(lambda: job.cancelled)
         job.sync.step("charge", charged.append, 1, returns=None)
 
     job = flow.sync.submit()
