@@ -34,7 +34,8 @@ class Flow:
         seen: By name, the first value that an attempt has seen. ``seen_at`` has the time.
         reached_at: By name, when an attempt has first come there.
         offered: By name, the values that may have been sent. ``sent_at`` has the time at which one was accepted.
-        errors: How many attempts have raised an exception. ``deaths`` counts the final ones.
+        errors: How many attempts have raised an exception. ``died_at`` has the times of the final ones.
+        worked_at: By step, when its work has first begun.
     """
 
     def __init__(self, id_, task, parent):
@@ -51,11 +52,16 @@ class Flow:
         self.offered = defaultdict(list)
         self.sent_at = {}
         self.errors = 0
-        self.deaths = 0
+        self.died_at = []
+        self.worked_at = {}
         self.has_returned = False
         self.may_be_dropped = False
         self.was_cancel_requested = False
         self.was_cancelled = False
+
+    @property
+    def deaths(self):
+        return len(self.died_at)
 
     @property
     def may_be_cancelled(self):
@@ -87,13 +93,25 @@ class Flow:
         if number > 1 + self.errors + disturbances:
             raise Mismatch("a wait uses an attempt", self.id, number)
 
-    def begin_work(self, name, attempt_began):
+    def begin_work(self, name, attempt_began, now):
+        self.worked_at.setdefault(name, now)
         if self.seen_at.get(name, inf) < attempt_began:
             raise Mismatch("a stored step runs again", self.id, name)
 
     def see(self, name, value, now):
+        if self.seen.get(name, value) != value and self._may_repeat(name):
+            del self.seen[name], self.seen_at[name]
         self.seen_at.setdefault(name, now)
         expect("value in a later attempt", value, self.seen.setdefault(name, value), self.id, name)
+
+    def _may_repeat(self, name):
+        """A retried dead letter also repeats a caught failure, unless a step was stored after that."""
+        failed_at = self.seen_at[name]
+        died_at = next((at for at in self.died_at if at >= failed_at), None)
+        if died_at is None or self.seen[name] not in (TIMED_OUT, ["dead"], ["cancelled"]):
+            return False
+        stored = [step for step in self.worked_at if self.seen_at.get(step, inf) < died_at]
+        return all(self.worked_at[step] < failed_at for step in stored)
 
     def end_delay(self, name, seconds, now):
         if now < self.reached_at[name] + seconds - ROUNDING_S:

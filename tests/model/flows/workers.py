@@ -97,7 +97,7 @@ class _Attempt:
     def _failed(self, error):
         self._say(f"raises {error!r}")
         if isinstance(error, corgi.FinalError | corgi.JobFailed | corgi.WaitTimeoutError):
-            self._flow.deaths += 1
+            self._flow.died_at.append(self._now())
         elif isinstance(error, ConnectionRefusedError) or self._is_explained(error):
             self._flow.errors += 1
         else:
@@ -132,7 +132,7 @@ class _Attempt:
 
     async def _step(self, name, seconds, failures, error=None):
         async def work() -> int:
-            self._flow.begin_work(name, self._began)
+            self._flow.begin_work(name, self._began, self._now())
             await asyncio.sleep(seconds)
             if error is not None:
                 raise error
