@@ -152,6 +152,8 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
             entry for each message.
         retry_tracebacks: The tracebacks of messages in ``again``. They are stored from feature level 6 on.
         postponement_ids: (offset, a number above 1 that identifies this postponement) of messages in ``postponed``.
+        waits: The offsets in ``postponed`` whose handlers check by themselves whether they must still wait. If the
+            sender's lease has lapsed or is from an earlier leader, such a message is postponed without a delay.
     """
 
     TYPE: ClassVar[int] = 35
@@ -181,6 +183,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
     mode: int = Mode.SESSION
     retry_tracebacks: RetryTracebacks = ()
     postponement_ids: tuple[tuple[Offset, int], ...] = ()
+    waits: tuple[Offset, ...] = ()
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
@@ -195,6 +198,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
         check_range("reasons", len(self.reasons), 0, SETTLED_MAX)  # the leader validates each entry
         check_range("messages postponed", len(self.postponed), 0, SETTLED_MAX)
+        check_range("waits", len(self.waits), 0, len(self.postponed))
         check_range("attempts", len(self.attempts), 0, SETTLED_MAX)
         check_range("the length of a token", len(self.token or b""), 0, TOKEN_BYTES_MAX)
         check_range("the length of a worker's name", len(self.worker), 0, NAME_CHARS_MAX)

@@ -1,6 +1,7 @@
 """Flows that meet deleted topics, a stalled worker, a full disk and an older feature level."""
 
 import asyncio
+import contextlib
 from collections import Counter
 
 import pytest
@@ -108,8 +109,8 @@ async def test_stalled_attempt_submits_no_child_that_was_swept(virtual_cluster, 
 
 
 @pytest.mark.parametrize("key", [None, "ordered"])
-@pytest.mark.parametrize("has_other_worker", [False, True])
-async def test_late_postponement_loses_no_wake_up(virtual_cluster, has_other_worker, key):
+@pytest.mark.parametrize("other_worker", [None, "continues", "leaves in a step"])
+async def test_late_postponement_loses_no_wake_up(virtual_cluster, other_worker, key):
     """The worker stalls after it has decided to wait. Its session ends, and then the value comes."""
     stalls = []
 
@@ -136,8 +137,11 @@ async def test_late_postponement_loses_no_wake_up(virtual_cluster, has_other_wor
         await asyncio.sleep(30)
         app = new_app()
         await (await app.client()).job(id_).send("value", 1)
-        if has_other_worker:
+        if other_worker == "continues":
             await app.run(until_idle=True)
+        elif other_worker:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(app.run(), 5)
 
     app = new_app()
     job = await app.functions["flow"].submit(key=key)

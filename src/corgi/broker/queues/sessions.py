@@ -206,6 +206,7 @@ class WorkerSessions(Service):
             if queue is None:
                 work.resume_scan()
                 work.pooled += 1
+            worker.inherited.update(message.held)
             work.dispatch.handover.keep(worker, message.held, message.held_unordered)
             if message.held and not message.withdrawn:
                 self._revocations.inherited(worker)

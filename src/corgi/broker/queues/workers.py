@@ -59,6 +59,7 @@ class Worker:
             flight.
         continuing: When the jobs started that it has acknowledged and still runs, on the steady clock.
         cancelled: The messages that were cancelled while it held them; see ``to_cancel``.
+        inherited: Those that it held before it was attached here. Another worker may have run them meanwhile.
         ready: Its session is in the log, and this node was confirmed as the leader.
         named_at: When it became ready or was last named in a heartbeat.
         woken_at: When it last received messages while it had none, if it may sleep.
@@ -66,8 +67,8 @@ class Worker:
 
     __slots__ = (
         "_given", "_given_bytes", "_size", "_taken", "_waiting", "acknowledging", "at", "attachment", "cancelled",
-        "client", "continuing", "ended", "name", "named_at", "out", "queue", "queued", "ready", "scope", "started",
-        "woken_at",
+        "client", "continuing", "ended", "inherited", "name", "named_at", "out", "queue", "queued", "ready", "scope",
+        "started", "woken_at",
     )  # fmt: skip
     urgent = True
     run_max = RUN_MAX
@@ -84,6 +85,7 @@ class Worker:
         self.started: dict[Offset, int] = {}
         self.continuing: dict[Offset, int] = {}
         self.cancelled: set[Offset] = set()
+        self.inherited: set[Offset] = set()
         self.ready = False
         self.named_at = self.woken_at = 0.0
         self.ended = False

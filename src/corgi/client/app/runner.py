@@ -31,7 +31,7 @@ from corgi.client.consume.handlers.supervision import SupervisedRun
 from corgi.client.consume.handlers.threads import THREADS_MAX, DaemonPool
 from corgi.client.consume.leases.queue_source import Survivors
 from corgi.client.consume.options import DEFAULT_START, consume_options
-from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy, error_text
+from corgi.client.consume.retry_policy import Rejected, RetryPolicy, Waiting, error_text
 from corgi.client.consume.run import run_supervised
 from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
@@ -159,7 +159,7 @@ class _Steps:
         return self._flow is not None and self._flow.postponement_s is not None
 
     async def around(self, function: Awaitable[object]) -> object:
-        """Return the function's value. Raise Postponed if it has waited, even if it has caught its interruption."""
+        """Return the function's value. Raise Waiting if it has waited, even if it has caught its interruption."""
         returned = None
         try:
             returned = await function
@@ -179,7 +179,7 @@ class _Steps:
         if is_cancelled:
             raise asyncio.CancelledError
         if self._flow is not None and self._flow.postponement_s is not None:
-            raise Postponed(self._flow.postponement_s)
+            raise Waiting(self._flow.postponement_s)
         return returned
 
     async def _is_final(self, error: Exception) -> bool:

@@ -47,7 +47,7 @@ class FailureHandler:
         retried: Number of failed attempts that were scheduled for another attempt.
         dead: Number of messages that were dead-lettered.
         reject_at_leader: Has the leader dead-letter a message with a reason, and returns whether it could.
-        postpone_at_leader: Returns a message for a number of seconds. Only topics with queues have this.
+        postpone_at_leader: Returns a message without counting its attempt. Only topics with queues have this.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class FailureHandler:
         self.retried = 0
         self.dead = 0
         self.reject_at_leader: Callable[[Delivered[Any], str], Awaitable[bool]] | None = None
-        self.postpone_at_leader: Callable[[Delivered[Any], float], None] | None = None
+        self.postpone_at_leader: Callable[[Delivered[Any], Postponed], None] | None = None
         self._shell = shell
         self._writer = DeadLetterWriter(shell, group)
         self._reporter = FailureReporter(shell, group)
@@ -88,7 +88,7 @@ class FailureHandler:
         further attempt has left this consumer.
         """
         if isinstance(error, Postponed) and self.postpone_at_leader is not None:
-            self.postpone_at_leader(message, error.delay_s)
+            self.postpone_at_leader(message, error)
             return
         delay_s = self.policy_of(message.topic).decide(message.attempt, error)
         reason = reason or error_text(error)

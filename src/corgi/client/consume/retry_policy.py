@@ -51,6 +51,10 @@ class Postponed(Exception):
         self.delay_s = delay_s
 
 
+class Waiting(Postponed):
+    """A flow waits. An early redelivery is harmless, because its journal says whether the wait is over."""
+
+
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
     """Exponential backoff with jitter, up to a number of attempts.

@@ -40,10 +40,9 @@ class Watch:
         self._place = cast("QueuePartition", listener)
         retry = self._place.retry
 
-        def reported(message: QueueMessage, delay_s: float, reason: str, *, postponed: bool = False) -> None:
-            if not postponed:
-                leases.retries.reported(self._delivery(message.offset), message.attempt, delay_s)
-            retry(message, delay_s, reason, postponed=postponed)
+        def reported(message: QueueMessage, delay_s: float, reason: str) -> None:
+            leases.retries.reported(self._delivery(message.offset), message.attempt, delay_s)
+            retry(message, delay_s, reason)
 
         self._place.retry = reported  # type: ignore[method-assign]
 

@@ -315,6 +315,7 @@ class Settling(Service):
         now_ms = self._host.elapsed_ms(part.group)
         message, repeated = _new_attempts(message, settled, now_ms)
         message = _without_extended(message, part.works.get(message.group))
+        message = _without_late_delays(message, client, part.works.get(message.group))
         settlement = Settlement(
             ranges_of(message.done),
             self._retries(part, message, settled, now_ms),
@@ -461,6 +462,9 @@ class Settling(Service):
         dispatch.returns.done(done, client)
         if work.timed.leases:
             self._receipts.acknowledged(work, done, message.holder, client)
+        for offset in message.waits:
+            if isinstance(taker := dispatch.in_flight.taker_of(offset), Worker):
+                taker.inherited.discard(offset)
         now_ms = self._led.steady_ms()
         for offset, delay_ms in message.again if applied else ():
             if dispatch.settled.has(offset):  # it was purged, or it expired, while it was in flight
@@ -529,6 +533,20 @@ def _without_extended(message: SettleMessages, work: GroupConsumers | None) -> S
     again = tuple([entry for entry in message.again if entry[0] not in work.timed.leases])
     reasons = tuple([entry for entry in message.reasons if entry[0] not in work.timed.leases])
     return msgspec.structs.replace(message, again=again, reasons=reasons)
+
+
+def _without_late_delays(message: SettleMessages, client: ClientSession, work: GroupConsumers | None) -> SettleMessages:
+    """Remove the delay of each wait whose sender may have lost its job. Another attempt can use up its wake-up."""
+    if not message.waits:
+        return message
+
+    def is_held(offset: Offset) -> bool:
+        taker = None if work is None else work.dispatch.in_flight.taker_of(offset)
+        return isinstance(taker, Worker) and taker.client is client and offset not in taker.inherited
+
+    late = {offset for offset in message.waits if not is_held(offset)}
+    again = tuple([(offset, 0 if offset in late else delay_ms) for offset, delay_ms in message.again])
+    return msgspec.structs.replace(message, again=again)
 
 
 def _entry_of(message: SettleMessages) -> DedupEntry | None:

@@ -31,6 +31,7 @@ class PendingRetry(NamedTuple):
     reason: str
     postponement: int = 0
     traceback: str = ""
+    is_wait: bool = False
 
 
 class SettlementBatch(NamedTuple):
@@ -59,6 +60,7 @@ class SettlementBatch(NamedTuple):
             cause=Cause.CONSUMER,
             postponement_ids=_postponements_of(retries) if retries else (),
             retry_tracebacks=_tracebacks_of(retries) if retries else (),
+            waits=tuple([offset for offset, retry in retries.items() if retry.is_wait]) if retries else (),
         )
 
 

@@ -23,6 +23,7 @@ from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.consume.leases.held_messages import RESERVED, STARTED, HeldMessages, Lane, QueueMessage
 from corgi.client.consume.leases.pending_settlements import PendingRetry, PendingSettlements, SettlementBatch
 from corgi.client.consume.result_batches import pack
+from corgi.client.consume.retry_policy import Postponed, Waiting
 from corgi.client.consume.tracebacks import traceback_in
 from corgi.client.core.links import Answer
 from corgi.client.core.queue_workers import WorkerSpec
@@ -344,12 +345,18 @@ class QueuePartition(HeldMessages):
         self.advance(held.values())
         self._flush_soon()
 
-    def retry(self, message: Any, delay_s: float, reason: str, *, postponed: bool = False) -> None:
-        """Return a leased message, and the rest of its queue, with the next request. ``postponed`` costs no attempt."""
-        postponement = self._next_postponement() if postponed else 0
-        self._pending.retries[message.offset] = PendingRetry(
-            message.attempt, int(delay_s * 1000), reason[:REASON_MAX], postponement, traceback_in(reason)
-        )
+    def retry(self, message: Any, delay_s: float, reason: str) -> None:
+        """Return a leased message, and the rest of its queue, with the next request."""
+        delay_ms, traceback = int(delay_s * 1000), traceback_in(reason)
+        self._return(message, PendingRetry(message.attempt, delay_ms, reason[:REASON_MAX], traceback=traceback))
+
+    def postpone(self, message: Any, postponed: Postponed) -> None:
+        """Like ``retry``, but the attempt does not count."""
+        delay_ms, is_wait = int(postponed.delay_s * 1000), isinstance(postponed, Waiting)
+        self._return(message, PendingRetry(message.attempt, delay_ms, "", self._next_postponement(), is_wait=is_wait))
+
+    def _return(self, message: Any, retry: PendingRetry) -> None:
+        self._pending.retries[message.offset] = retry
         self.forget(message.with_followers())
         self._failed_queues[message.lane] = message.offset
         self._flush_soon()

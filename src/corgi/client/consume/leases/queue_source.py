@@ -93,7 +93,7 @@ class QueueSource:
         self._rejections = Rejections(shell, failures.policy_of)
         self._transactions = JobTransactions(shell)
         failures.reject_at_leader = self._reject
-        failures.postpone_at_leader = lambda message, delay_s: message.held.retry(message, delay_s, "", postponed=True)
+        failures.postpone_at_leader = lambda message, postponed: message.held.postpone(message, postponed)
         self._survivors = survivors
         self._rotation: deque[QueuePartition] = deque()  # partitions that may have ready messages
         self._in_rotation: set[QueuePartition] = set()
