@@ -73,11 +73,16 @@ async def explain(sources: Sources, jobs: Mapping[int, SettledJob], reasons: Map
     endings |= await _errors_in_traces(sources, {at: job for at, job in others.items() if endings[at].state == "dead"})
     unknown = {index: job.token for index, job in others.items() if endings[index] is _FORGOTTEN}
     endings |= await sources.stored_endings(
-        {at: token for at, token in unknown.items() if reasons[at] != Reason.RESULT}
+        {at: token for at, token in unknown.items() if not _supersedes_stored(jobs[at], reasons[at])}
     )
     may_have_copies = [index for index in unknown if reasons[index] in _READ]
     continued = set(may_have_copies).difference(await sources.search(may_have_copies))
     return {index: ending for index, ending in endings.items() if index not in continued}
+
+
+def _supersedes_stored(job: SettledJob, reason: Reason) -> bool:
+    """Return whether an ending in the results topic is an earlier one, which this reason has left there."""
+    return reason is Reason.RESULT or (bool(job.messages) and reason in (Reason.FILTERED, Reason.NO_RESULT))
 
 
 def _time_of(endings: EndingRanges, offset: int) -> tuple[int, int]:
