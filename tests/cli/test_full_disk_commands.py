@@ -24,6 +24,12 @@ pytestmark = pytest.mark.long
 
 PASSWORD = "a long password"
 LOGIN = {"user": "admin", "password": PASSWORD}
+APP = """
+import corgi
+app = corgi.App("shop")
+@app.job()
+def bill() -> None: ...
+"""
 # They run in this order. After "=>" is a text that the command must fail with.
 SCRIPT = """
 status => the disk of node 1 is full
@@ -53,6 +59,9 @@ job run-now jobs --all --state retrying --group workers
 job cancel jobs/0@4 --group workers
 job status {job}
 job result {job}
+job send {open_job} approval --value true
+app check full_app:app
+app apply full_app:app
 dlq list jobs workers
 dlq errors jobs workers
 dlq show jobs workers 0-0
@@ -196,6 +205,7 @@ def prepare(mq: corgi.sync.Corgi) -> dict[str, str]:
     mq.run(lambda _: stop.set() or b"answer", "calls", group="workers", results=True, stop=stop)
     return {
         "job": call.id,
+        "open_job": mq.submit("calls", b"open").id,
         "timer": mq.publish("events", b"later", delay="1h").id,
         "committed": mq.prepare("events", b"prepared", producer="shop").id,
         "rolled_back": mq.prepare("events", b"prepared", producer="shop").id,
@@ -211,6 +221,8 @@ def test_commands_on_a_full_cluster(
 
     (tmp_path / "password").write_text(PASSWORD)
     (tmp_path / "store").mkdir()
+    (tmp_path / "full_app.py").write_text(APP)
+    monkeypatch.syspath_prepend(tmp_path)
     configuration = f"""
         first_admin = "admin"
         first_admin_password_file = "{tmp_path}/password"

@@ -84,6 +84,11 @@ def in_transaction(outbox: Any) -> None:
         outbox.publish(connection, TOPIC, b"x")
 
 
+def submit_in_transaction(outbox: Any) -> None:
+    with outbox._engine.begin() as connection:
+        outbox.submit(connection, TOPIC, b"x")
+
+
 def celery_delay(app: celery.Celery) -> None:
     app.send_task("task", retry=False)
 
@@ -92,13 +97,22 @@ def add_to_django_outbox(outbox: Any) -> None:
     outbox.add(mock.AsyncMock(return_value=[]), mock.AsyncMock(), bool)
 
 
-def add_to_django_stored_outbox(outbox: Any) -> None:
-    """Insert a task, and run the callbacks of its commit."""
+def without_django_database(outbox: Any) -> AbstractContextManager[object]:
+    """Let an insert succeed, and run the callbacks of its commit."""
     transaction = mock.MagicMock(on_commit=lambda callback, using: callback())
-    with mock.patch.multiple(
+    return mock.patch.multiple(
         type(outbox).__module__, apps=mock.Mock(), connections=mock.MagicMock(), transaction=transaction
-    ):
+    )
+
+
+def add_to_django_stored_outbox(outbox: Any) -> None:
+    with without_django_database(outbox):
         outbox.add({}, {}, bool)
+
+
+def submit_to_django_stored_outbox(outbox: Any) -> None:
+    with without_django_database(outbox):
+        outbox.submit(SimpleNamespace(alias="default"), TOPIC, b"x")
 
 
 def kombu_publish(channel: Any) -> None:
@@ -131,6 +145,7 @@ TABLE = [
     *rows(REQUEST_S, "Corgi.connection_error", lambda mq: mq.connection_error),
     *rows(REQUEST_S, "Topic.subscribe queue receiver replay returning JobTopic.job batch"),
     *rows(REQUEST_S, "SubmittedJob.status cancel JobBatch.status cancel cancel_jobs"),
+    *rows(REQUEST_S, "SubmittedJob.send JobBatch.send", name="approval", value=True),
     *rows(REQUEST_S, "DeadLetters.unresolved page backlog drop replay retry"),
     *rows(REQUEST_S, "Topics.list describe offsets offset_totals fetch read free_dedup_id nodes Groups.oldest"),
     *rows(REQUEST_S, "Queues.list top describe peek stats pause resume configure controls purge_all purge reopen page"),
@@ -155,11 +170,13 @@ TABLE = [
     *rows(REQUEST_S, "Outbox.start"),
     *rows(REQUEST_S, "Outbox.publish", in_transaction),
     *rows(0, "StoredOutbox.publish", in_transaction),
+    *rows(0, "StoredOutbox.submit", submit_in_transaction),
     *rows(0, "StoredOutbox.start status"),
     *rows(OUTBOX_CLOSE_S, "Outbox.close StoredOutbox.close", is_quiet=True),
     *rows(REQUEST_S, "DjangoOutbox.add", add_to_django_outbox),
     *rows(PUBLISH_S, "DjangoOutbox._send", is_quiet=True, message_ids=["a"]),  # runs at the commit
     *rows(0, "DjangoStoredOutbox.add", add_to_django_stored_outbox),
+    *rows(0, "DjangoStoredOutbox.submit", submit_to_django_stored_outbox),
     *rows(0, "DjangoStoredOutbox.relay"),
     # The task frameworks
     *rows(PUBLISH_S, "celery.delay", celery_delay),

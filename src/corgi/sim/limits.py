@@ -60,12 +60,8 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.key_index.merging": {"FAN_IN": (2, 3), "STEP_POSTINGS": (2, 16)},
     "broker.key_index.census": {"STEP_POSTINGS": (2, 16), "SCALAR_MAX": (0, 2), "FIND_STEP": (1, 4)},
     "state.retry_table": {"PAGE_ENTRIES": (1, 2)},
-    "broker.queues.settlement.limits": {
-        "COMMAND_MESSAGES_MAX": (1, 3),
-        "COMMANDS_MAX": (1, 2),
-        "HELD_MAX": (1, 3),
-        "LETTERS_MAX": (2, 5),
-    },
+    "broker.queues.endings": {"SPANS_MAX": (1, 3), "NOTICED_MAX": (1, 3)},
+    "broker.queues.settlement.limits": {"DROPPED_MAX": (1, 6), "HELD_MAX": (1, 3), "LETTERS_MAX": (2, 5)},
     "broker.queues.settlement.dead_letters": {"COMMAND_LETTERS_MAX": (1, 3), "COMMAND_BYTES": (100, 500)},
     # Each of the next four limits the timers of one Paxos round. With smaller values, the workload outruns a slow link.
     "broker.delays.release": {"TIMERS_PER_COMMAND": (4, 6), "READ_AHEAD_TIMERS": (4, 6), "VISITS_PER_TURN": (5, 8)},

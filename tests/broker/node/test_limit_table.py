@@ -365,12 +365,12 @@ OF_ONE_ITEM = """
     settlement_records.EXAMINED_MAX timer_history.GENERATION_BYTES_MAX timers.ID_BYTES_MAX topic_size.GROUPS_MAX
     topic_size.RANGES_MAX transaction_records.BODY_BYTES_MAX transaction_records.NAME_BYTES_MAX
     transaction_rules.CHECKPOINTS_MAX transactions.PARTITIONS_MAX cluster_settings.EXPIRY_MS_MAX
-    cluster_settings.TRANSACTION_TIMEOUT_MS_MAX
+    cluster_settings.TRANSACTION_TIMEOUT_MS_MAX job_endings.RANGES_MAX
 """
 REPLACED_WHEN_FULL = """
     backups.CUTS_MAX catalog.JOURNAL_MAX early_progress.BITMAP_BYTES_MAX producer_names.NAMES_MAX
     session_table.CHANGES_MAX spooled.HOLES_MAX timeline.MARKS_MAX timers.ADDED_MAX topics.DELETED_NAMES_MAX
-    transaction_rules.EPOCH_MAX
+    transaction_rules.EPOCH_MAX ending_ranges.ENTRIES_MAX
 """
 LIFTED_WITHIN_HOURS = "transactions.OPEN_MAX transaction_records.IDS_MAX"
 PART_OF_A_ROW = "dedup.RESERVED_MAX store_ownership.LOST_MAX"

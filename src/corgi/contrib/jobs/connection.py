@@ -41,9 +41,10 @@ class Connection(LazyClient):
     """
 
     def __init__(self, url: str | None, options: dict[str, Any]) -> None:
-        super().__init__(connect(url, **options))
+        connecting = connect(url, **options)
+        super().__init__(connecting)
         self.options = options
-        self.client_options = options_of(self._connect)
+        self.client_options = options_of(connecting)
         self._url = url
         self._for_retries: Connection | None = None
         self._sole_client: Corgi | None = None  # a client that must also send the retries
