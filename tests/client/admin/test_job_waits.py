@@ -239,3 +239,15 @@ async def test_steering_needs_its_feature_level(mq, name, monkeypatch):
         with pytest.raises(corgi.CorgiError, match="corgi cluster level"):
             message.postpone("1s")
         await eventually(lambda: offsets_in(mq, name, "running"))
+
+
+async def test_job_in_its_backoff_is_not_traced_as_limited(mq, name):
+    await topic_with(mq, name, ("a", b"fail"))
+    await mq.queues.configure(name, rate="1000/s", **G)
+    assert await kinds_of(mq, name, 0) == ["limited"]
+    worker = Worker(mq, name, backoff="1m")
+    await worker.logs((0, 1))
+    await worker.stop()
+    assert await kinds_of(mq, name, 0) == ["failed"]
+    await asyncio.sleep(120)
+    assert await kinds_of(mq, name, 0) == ["failed", "limited"]

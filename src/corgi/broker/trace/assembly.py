@@ -100,6 +100,7 @@ class Assembly:
         for name, slice_ in cursors:
             self._slices[name] = max(self._slices.get(name, 0), slice_ + 1)
         holders = {offset: self._in_flight(*place, offset) for offset in self._timelines}
+        elapsed_ms = self._host.elapsed_ms(self._group.id)
         yield from self._read_history(self._history.end)
         for offset, timeline in self._timelines.items():
             for (name, slice_), cursor in cursors.items():
@@ -110,7 +111,9 @@ class Assembly:
             for name, settled in sets.items():
                 timeline.settled_state(name, now_ms, settled=settled.has(offset))
                 if not settled.has(offset) and name not in dict(holders[offset]):
-                    timeline.waiting_state(name, settled.controls, now_ms)
+                    tried = settled.tries.get(offset)
+                    is_due = tried is None or tried.not_before_ms <= elapsed_ms
+                    timeline.waiting_state(name, settled.controls, now_ms, is_due=is_due)
                 yield from self._spend(1)
             for name, worker in holders[offset]:
                 timeline.in_flight(name, worker, now_ms)

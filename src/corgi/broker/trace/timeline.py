@@ -235,8 +235,8 @@ class Timeline:
     def in_flight(self, name: str, worker: str, now_ms: int) -> None:
         self._current.append(EventInfo(now_ms, "in_flight", name, worker))
 
-    def waiting_state(self, name: str, controls: Controls, now_ms: int) -> None:
-        """Report the pause or the limits that apply to a message that waits for delivery."""
+    def waiting_state(self, name: str, controls: Controls, now_ms: int, *, is_due: bool) -> None:
+        """Report the pause that applies to a waiting message, or else the limits once its backoff has ended."""
         if self.record is None:
             return
         key = self.record.key
@@ -247,7 +247,7 @@ class Timeline:
         if controls.paused or key in controls.paused_keys:
             text = f"its {'consumer group' if controls.paused else 'key'} is paused"
             self._current.append(EventInfo(now_ms, "paused", name, text=text))
-        elif text := ", ".join([f"{limit}={value}" for limit, value in limits.items() if value]):
+        elif is_due and (text := ", ".join([f"{limit}={value}" for limit, value in limits.items() if value])):
             self._current.append(EventInfo(now_ms, "limited", name, text=f"it waits under {text}"))
 
     def _state(self, unexplained: EventInfo, *, settled: bool) -> None:
