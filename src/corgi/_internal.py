@@ -8,7 +8,7 @@ from corgi.client.admin.dead_letters import LetterIds, replay_copies
 from corgi.client.admin.job_fates import Fate, fates_of, is_replaced, was_run_now
 from corgi.client.admin.jobs import job_by_id, jobs_of_task, retries_of
 from corgi.client.admin.mirrors import consumer_groups
-from corgi.client.admin.queues import checked_stats, count_messages
+from corgi.client.admin.queues import checked_stats, count_messages, pause_check
 from corgi.client.admin.topics import feature_level, history_of
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import has_login, may_connect_again, renew_login
@@ -130,6 +130,7 @@ __all__ = [
     "oauth",
     "open_lender",
     "options_of",
+    "pause_check",
     "prepared_messages_of",
     "provider_timeout_s",
     "publish_first",

@@ -325,6 +325,22 @@ def test_terminal_shows_what_pub_or_sub_waits_for(corgi: Shell) -> None:
 
 
 @pytest.mark.long
+def test_lists_mark_paused_keys(corgi: Shell) -> None:
+    corgi("topic", "create", "mail", "--queues", "--partitions", "1")
+    with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
+        mq.publish_many("mail", [("ada", b"1"), ("ada", b"2"), ("bob", b"3")])
+        mq.queues.pause("mail", group="g", key="ada")
+    queues, jobs = ("queue", "list", "mail", "-g", "g"), ("job", "list", "mail", "-g", "g", "--state", "ready")
+    assert [line.split()[-1] for line in corgi(*queues)[1].splitlines()[1:]] == ["paused", "ready"]
+    assert ["paused" in line for line in corgi(*jobs)[1].splitlines()[1:]] == [True, True, False]
+    assert [queue["paused"] for queue in corgi.json(*queues)["queues"]] == [True, False]
+    assert [job["paused"] for job in corgi.json(*jobs)["jobs"]] == [True, True, False]
+    assert corgi("queue", "show", "mail", "ada", "-g", "g")[1].split()[-1] == "paused"
+    corgi("queue", "pause", "mail", "-g", "g")
+    assert corgi.json("queue", "show", "mail", "bob", "-g", "g")["paused"]
+
+
+@pytest.mark.long
 def test_jobs_are_listed_cancelled_and_run_now(corgi: Shell) -> None:
     corgi("topic", "create", "mail", "--queues", "--partitions", "1")
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:

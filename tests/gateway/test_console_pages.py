@@ -241,3 +241,14 @@ async def test_the_mirrors_page_shows_lag_and_problems(site: Site) -> None:
     await target.write([Write(info.groups[0], entry)])
     page = await page_with(site.http, "/mirrors", "kafka-1:9092")
     assert all(text in page for text in ("Stopped", "1,234", "partition 0: &lt;b&gt;", "invoices", "Unreadable"))
+
+
+async def test_lists_mark_paused_keys(site: Site) -> None:
+    await site.mq.topics.create("mail", queues=True, partitions=1)
+    await site.mq.publish_many("mail", [("ada", b"1"), ("bob", b"2")])
+    await site.mq.queues.pause("mail", group="g", key="ada")
+    for address in ("/queues?topic=mail&group=g", "/queues/jobs?topic=mail&group=g&state=ready"):
+        rows = re.findall(r"<tr.*?</tr>", await page_with(site.http, address, "Paused"), re.DOTALL)
+        marks = {(key, "Paused" in row) for row in rows for key in ("ada", "bob") if f">{key}<" in row}
+        assert marks == {("ada", True), ("bob", False)}
+    await page_with(site.http, "/message?topic=mail&partition=0&offset=0", "<strong>Paused</strong>")

@@ -15,11 +15,12 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
 from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done
-from corgi.cli.queue_controls import GroupOption
+from corgi.cli.queue_controls import GroupOption, call_with_pauses
 from corgi.cli.terminal import one_line, plural, printable, say
 
 if TYPE_CHECKING:
     from corgi.client.admin.jobs import Cancellation, Job
+    from corgi.client.corgi import Corgi
     from corgi.client.pages import Page
 
 app = App(
@@ -67,7 +68,7 @@ def list_(
 
     JSON: {"next", "jobs": [{"id", "state", "attempts", "due_ms", "worker",
     "running_ms", "cancelled", "error", "traceback", "postponed",
-    "task_id", "task_name", "message"}]}
+    "task_id", "task_name", "message", "paused"}]}
 
     Parameters
     ----------
@@ -90,19 +91,20 @@ def list_(
     """
     listed_state = state if task_id is None else None
 
-    async def work() -> Page[Job]:
-        async with connected_for_group(cluster, group) as mq:
-            return await mq.jobs.list(
-                topic, group=group, state=listed_state, after=after, limit=limit, task_id=task_id, task_name=task_name
-            )
+    async def query(mq: Corgi) -> Page[Job]:
+        return await mq.jobs.list(
+            topic, group=group, state=listed_state, after=after, limit=limit, task_id=task_id, task_name=task_name
+        )
 
-    page = run(work())
+    page, is_paused = call_with_pauses(cluster, topic, group, query)
     if output == "json":
-        print_json({"next": page.next, "jobs": [_document(job) for job in page.items]})
+        jobs = [_document(job) | {"paused": is_paused(job.message.key)} for job in page.items]
+        print_json({"next": page.next, "jobs": jobs})
         return Exit.OK
     if page.items:
         timing = "running for" if all(job.state == "running" for job in page.items) else "due"
-        print_table(("job", "key", ">failures", timing, "worker", "value"), [_row(job) for job in page.items])
+        rows = [_row(job, paused=is_paused(job.message.key)) for job in page.items]
+        print_table(("job", "key", ">failures", timing, "worker", "value"), rows)
         _print_failures(page.items, tracebacks=tracebacks)
     if page.next is not None:
         say(f"there may be more; continue with --after {page.next}")
@@ -256,7 +258,7 @@ def _document(job: Job) -> dict[str, Any]:
     return {name: getattr(job, name) for name in fields} | {"message": json.loads(as_json(job.message))}
 
 
-def _row(job: Job) -> tuple[str, str, int, str, str, str]:
+def _row(job: Job, *, paused: bool) -> tuple[str, str, int, str, str, str]:
     if job.state == "running":
         timing = "unknown" if job.running_ms is None else f"{job.running_ms / 1000:.1f} s"
         timing += ", cancelled" if job.cancelled else ""
@@ -266,6 +268,8 @@ def _row(job: Job) -> tuple[str, str, int, str, str, str]:
         )
         timing += ", postponed" if job.postponed else ""
         timing = f"after the transaction {one_line(job.held_by)}" if job.held_by else timing
+        if paused:
+            timing = "paused" if timing == "now" else f"{timing}, paused"
     return job.id, _shown(job.message.key), job.attempts, timing, one_line(job.worker), _content(job)
 
 

@@ -15,13 +15,13 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
 from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, report_done, table_in_place
-from corgi.cli.queue_controls import GroupOption
+from corgi.cli.queue_controls import GroupOption, call_with_pauses
 from corgi.cli.terminal import plural, printable, say
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from corgi.client.admin.queues import QueueDescription, QueueList, QueueRates
+    from corgi.client.admin.queues import QueueDescription, QueueRates
     from corgi.client.messages import Message
 
 app = App(
@@ -37,6 +37,7 @@ corgi queue peek inbox user-17 --group app""",
     help_format="plaintext",
 )
 NAME_CHARACTERS = 60
+COLUMNS = ("queue", ">partition", ">length", "state")
 
 for _command in (queue_controls.stats, queue_controls.pause, queue_controls.resume, queue_controls.configure):
     app.command(_command, help_epilogue="")
@@ -58,7 +59,7 @@ def list_(
     Example: corgi queue list inbox --group app --limit 5
 
     JSON: {"total", "exact", "queues": [{"key", "partition", "length",
-    "oldest_ms", "attempts", "not_before_ms", "worker"}]}
+    "oldest_ms", "attempts", "not_before_ms", "worker", "paused"}]}
 
     Parameters
     ----------
@@ -71,16 +72,14 @@ def list_(
     exact
         Count every message. By default, the total of a very large backlog is estimated.
     """
-
-    async def work() -> QueueList:
-        async with connected_for_group(cluster, group) as mq:
-            return await mq.queues.list(topic, group=group, limit=limit, exact=exact)
-
-    found = run(work())
+    found, is_paused = call_with_pauses(
+        cluster, topic, group, lambda mq: mq.queues.list(topic, group=group, limit=limit, exact=exact)
+    )
     if output == "json":
-        print_json({"total": found.total, "exact": found.exact, "queues": [_document(one) for one in found.longest]})
+        queues = [_document(one, paused=is_paused(one.key)) for one in found.longest]
+        print_json({"total": found.total, "exact": found.exact, "queues": queues})
     elif found.longest:
-        print_table(("queue", ">partition", ">length", "state"), [_row(one) for one in found.longest])
+        print_table(COLUMNS, [_row(one, paused=is_paused(one.key)) for one in found.longest])
         if found.total > len(found.longest):
             say(f"{'' if found.exact else 'about '}{found.total} queues have unsettled messages; --limit shows more")
     else:
@@ -174,16 +173,11 @@ def show(
     group
         The consumer group whose backlog is shown.
     """
-
-    async def work() -> QueueDescription:
-        async with connected_for_group(cluster, group) as mq:
-            return await mq.queues.describe(topic, key, group=group)
-
-    found = run(work())
+    found, is_paused = call_with_pauses(cluster, topic, group, lambda mq: mq.queues.describe(topic, key, group=group))
     if output == "json":
-        print_json(_document(found))
+        print_json(_document(found, paused=is_paused(found.key)))
     else:
-        print_table(("queue", ">partition", ">length", "state"), [_row(found)])
+        print_table(COLUMNS, [_row(found, paused=is_paused(found.key))])
     return Exit.OK
 
 
@@ -295,8 +289,11 @@ def _rates(found: QueueRates) -> dict[str, Any]:
     return {"total": found.total, "queues": queues}
 
 
-def _row(one: QueueDescription) -> tuple[object, ...]:
-    return _name(one.key), one.partition, one.length, _state(one)
+def _row(one: QueueDescription, *, paused: bool) -> tuple[object, ...]:
+    state = _state(one)
+    if paused:
+        state = "paused" if state == "ready" else f"paused, {state}"
+    return _name(one.key), one.partition, one.length, state
 
 
 def _state(one: QueueDescription) -> str:
@@ -307,7 +304,7 @@ def _state(one: QueueDescription) -> str:
     return "ready" if one.length else "empty"
 
 
-def _document(one: QueueDescription) -> dict[str, Any]:
+def _document(one: QueueDescription, *, paused: bool) -> dict[str, Any]:
     return {
         "key": None if one.key is None else one.key.decode(errors="replace"),
         "partition": one.partition,
@@ -316,4 +313,5 @@ def _document(one: QueueDescription) -> dict[str, Any]:
         "attempts": one.attempts,
         "not_before_ms": one.not_before_ms,
         "worker": one.worker,
+        "paused": paused,
     }

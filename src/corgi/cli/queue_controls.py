@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from cyclopts import Parameter
 
@@ -14,8 +14,12 @@ from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import printable, say
 
 if TYPE_CHECKING:
-    from corgi.client.admin.queue_controls import QueueControls, QueueStats
+    from collections.abc import Awaitable, Callable
 
+    from corgi.client.admin.queue_controls import QueueControls, QueueStats
+    from corgi.client.corgi import Corgi
+
+T = TypeVar("T")
 GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
 COUNTS = ("ready", "running", "failing", "postponed", "delayed", "dead")
 LIMITS = ("key_concurrency", "key_rate", "concurrency", "rate")
@@ -156,6 +160,19 @@ def configure(
         rows += [("paused", "yes" if found.paused else "no"), *[("paused key", printable(key)) for key in keys]]
         print_table(("control", "value"), rows)
     return Exit.OK
+
+
+def call_with_pauses(
+    cluster: str | None, topic: str, group: str, query: Callable[[Corgi], Awaitable[T]]
+) -> tuple[T, Callable[[bytes | None], bool]]:
+    """Return the result of a query, and a test of whether a key is paused."""
+    from corgi.client.admin.queues import pause_check
+
+    async def work() -> tuple[T, Callable[[bytes | None], bool]]:
+        async with connected_for_group(cluster, group) as mq:
+            return await query(mq), await pause_check(mq.queues, topic, group)
+
+    return run(work())
 
 
 def _set_paused(topic: str, key: str | None, group: str, cluster: ClusterOption, output: str, *, paused: bool) -> int:

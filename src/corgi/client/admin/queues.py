@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from itertools import dropwhile
 from typing import Unpack
@@ -496,6 +496,21 @@ async def count_messages(queues: Queues, topic: str, group: str) -> QueueStats:
 async def checked_stats(queues: Queues, topic: str, group: str) -> tuple[QueueStats, bool]:
     """Return `mq.queues.stats`, and whether the user may count its dead letters. Pass `mq.queues`."""
     return await (await queues._of(topic, group)).checked_stats()
+
+
+async def pause_check(queues: Queues, topic: str, group: str) -> Callable[[bytes | None], bool]:
+    """Return a test of whether a key or its whole consumer group is paused. Pass `mq.queues`.
+
+    A user who may list jobs can still be denied Describe on the group. Nothing counts as paused then.
+    """
+    try:
+        controls = await queues.controls(topic, group=group)
+    except CorgiError as error:
+        if error.code != "permission-denied":
+            raise
+        return lambda _: False
+    keys = frozenset(controls.paused_keys)
+    return lambda key: controls.paused or key in keys
 
 
 async def reopen_once(shell: Shell, topic: str, partition: int, offset: int, group: str, token: bytes) -> None:

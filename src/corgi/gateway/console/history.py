@@ -24,6 +24,8 @@ KINDS = {
     "done": ("Done", "good"),
     "dead": ("Dead-lettered", "bad"),
     "reopened": ("Queued again", "info"),
+    "paused": ("Paused", "warn"),
+    "limited": ("Limited", "info"),
     "postponed": ("Postponed", "info"),
     "expedited": ("Run now", "info"),
     "purged": ("Purged", "idle"),

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from corgi import Page
-from corgi._internal import is_job_id
+from corgi._internal import is_job_id, pause_check
 from corgi.gateway.console.formats import count, url
 from corgi.gateway.console.visit import ROWS, Redirect, Result, View, Visit, confirm, page
 
@@ -29,7 +29,10 @@ async def jobs(visit: Visit) -> Result:
     else:
         found = await listing(state=state, after=after, task_name=task)
     await visit.decoding.load([job.message for job in found.items])
-    return page("jobs", topic=topic, group=group, state=state, states=STATES, found=found, task=task)
+    is_paused = await pause_check(visit.mq.queues, topic, group)
+    return page(
+        "jobs", topic=topic, group=group, state=state, states=STATES, found=found, task=task, is_paused=is_paused
+    )
 
 
 async def cancel(visit: Visit) -> Result:

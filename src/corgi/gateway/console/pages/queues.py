@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 
 from msgspec.structs import asdict
 
 from corgi import Corgi, CorgiError, QueueDescription
-from corgi._internal import checked_stats, count_messages
+from corgi._internal import checked_stats, count_messages, pause_check
 from corgi.base.topic_settings import ParsedSettings
+from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.formats import count, text_of, url
 from corgi.gateway.console.pages.topics import consumers_of
 from corgi.gateway.console.visit import Redirect, Result, View, Visit, confirm, page
@@ -36,16 +38,17 @@ async def queues(visit: Visit) -> Result:
     hot = monitor.feed(("hot", topic), lambda mq: mq.queues.top(topic, limit=TOP))
     if not group:
         await visit.load(hot)
-        return page("queues", topic=topic, group="", hot=hot.value, longest=None, oldest=None, stats=None, failing=[])
+        return page("queues", topic=topic, group="", hot=hot.value, stats=None, is_paused=None)
     longest = monitor.feed(("longest", topic, group), lambda mq: mq.queues.list(topic, group=group, limit=TOP))
     oldest = monitor.feed(("oldest", topic, group), partial(_oldest, topic, group))
     stats = monitor.feed(("stats", (topic, group)), partial(_stats, topic, group))
-    await asyncio.gather(visit.load(longest, stats), hot.get(), oldest.get())
+    pauses = _pauses(visit, topic, group)
+    await asyncio.gather(visit.load(longest, stats, pauses), hot.get(), oldest.get())
     seen = {one.key: one for one in (*(longest.value.longest if longest.value else ()), *(oldest.value or ()))}
     failing = [one for one in seen.values() if one.attempts]
     return page(
         "queues", topic=topic, group=group, hot=hot.value, longest=longest.value, oldest=oldest.value,
-        stats=stats.value, failing=sorted(failing, key=lambda one: -one.attempts),
+        stats=stats.value, failing=sorted(failing, key=lambda one: -one.attempts), is_paused=pauses.value,
     )  # fmt: skip
 
 
@@ -94,7 +97,12 @@ async def control(visit: Visit) -> Result:
         await (api.resume if action == "resume" else api.pause)(topic, group=group, key=key)
         notice = f"{'Resumed' if action == 'resume' else 'Paused'} {what}."
     await visit.monitor.feed(("stats", (topic, group)), partial(_stats, topic, group)).renew()
+    await _pauses(visit, topic, group).renew()
     return Redirect(back, notice)
+
+
+def _pauses(visit: Visit, topic: str, group: str) -> Feed[Callable[[bytes | None], bool]]:
+    return visit.monitor.feed(("pauses", topic, group), lambda mq: pause_check(mq.queues, topic, group))
 
 
 async def _stats(topic: str, group: str, mq: Corgi) -> dict[str, object]:
