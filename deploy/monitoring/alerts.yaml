@@ -25,7 +25,7 @@ groups:
           severity: critical
         annotations:
           summary: "The node has no disk space for its log."
-          description: "Start the workers, shorten retention, delete topics, or add disk space."
+          description: "corgi status names its largest topics. Start the workers, shorten retention, delete topics, or add disk space."
       - alert: CorgiDiskFilling
         expr: corgi_disk_full_in_seconds < 6 * 3600 and corgi_log_full == 0
         for: 5m

@@ -34,6 +34,7 @@ _NAMES = {
     "corgi.client.admin.queues": ("QueueDescription", "QueueList", "QueueRate", "QueueRates"),
     "corgi.client.admin.schedules": ("Missed", "Schedule"),
     "corgi.client.admin.stop_check": ("StopCheck",),
+    "corgi.client.admin.stored_sizes": ("StoredSize",),
     "corgi.client.admin.topics": ("Fetched",),
     "corgi.client.admin.users": ("AuditEntry", "Denial", "Identity", "Permission", "Token", "TokenInfo", "UserInfo"),
     "corgi.client.app.app": ("App",),

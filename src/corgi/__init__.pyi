@@ -19,6 +19,7 @@ from corgi.client.admin.queue_controls import QueueControls, QueueStats
 from corgi.client.admin.queues import QueueDescription, QueueList, QueueRate, QueueRates
 from corgi.client.admin.schedules import Missed, Schedule
 from corgi.client.admin.stop_check import StopCheck
+from corgi.client.admin.stored_sizes import StoredSize
 from corgi.client.admin.topics import Fetched
 from corgi.client.admin.users import AuditEntry, Denial, Identity, Permission, Token, TokenInfo, UserInfo
 from corgi.client.app.app import App
@@ -139,6 +140,7 @@ __all__ = [
     "Schedule",
     "Settlement",
     "StopCheck",
+    "StoredSize",
     "SubmittedJob",
     "Subscription",
     "Timer",

@@ -409,6 +409,6 @@ Groups.describe Groups.filters Groups.get_filter Groups.idle Groups.list Groups.
 Nodes.groups Nodes.list Nodes.plan Nodes.safe_to_stop Nodes.settings Nodes.stop_checks Nodes.tls
 Queues.controls Queues.describe Queues.list Queues.page Queues.peek Queues.stats Queues.top
 Schedules.get Schedules.list Timers.list Timers.page Tokens.list
-Topics.describe Topics.fetch Topics.list Topics.nodes Topics.offset_totals Topics.offsets Topics.read
+Topics.describe Topics.fetch Topics.list Topics.nodes Topics.offset_totals Topics.offsets Topics.read Topics.sizes
 Users.audit Users.audit_page Users.denials Users.describe Users.list
 """

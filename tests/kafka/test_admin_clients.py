@@ -112,3 +112,18 @@ def test_kafka_python_administers_topics(cluster: ProcessCluster, topic: str) ->
     )
     assert ran.returncode == 0, ran.stderr
     assert json.loads(ran.stdout) == {"partitions": 4, "retention": True, "nodes": 3, "there": True, "left": False}
+
+
+async def test_kafka_python_sees_the_sdks_size_on_each_node(cluster: ProcessCluster, topic: str) -> None:
+    async with connect(cluster.native) as mq:
+        await mq.topics.create(topic, partitions=3)
+        for number in range(9):
+            await mq.publish(topic, b"x" * 100 * number, partition=number % 3)
+        size = (await mq.topics.sizes(topic, timeout=PATIENCE_S))[topic]
+    program = [sys.executable, "-W", "ignore", str(Path(__file__).with_name("kafka_python_sizes.py"))]
+
+    def reported() -> list[int]:
+        return json.loads(subprocess.check_output([*program, cluster.kafka, topic], timeout=PATIENCE_S))
+
+    assert size.disk_bytes
+    eventually_sync(lambda: reported() == [size.disk_bytes] * 3)

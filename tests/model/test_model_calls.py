@@ -21,7 +21,7 @@ EXEMPT = {
         "SubmittedJob follow result status",
         "Timers list page",
         "Topic get replay",
-        "Topics describe fetch list nodes offset_totals offsets read",
+        "Topics describe fetch list nodes offset_totals offsets read sizes",
         "Subscription",
     ),
     "It sends nothing to the cluster.": (

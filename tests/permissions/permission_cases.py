@@ -322,7 +322,14 @@ cases(
     *("corgi user whoami", "corgi tx list", "corgi topic list", "corgi group list", "corgi token list"),
     "corgi support-bundle --file $folder/bundle.zip",
     *("corgi mirror status", "corgi mirror unfreeze --topics none", "GET /mirrors"),
-    *("GET /v1/whoami", "GET /v1/topics", "GET /v1/groups", "GET /v1/tokens", "POST /v1/tokens {}"),
+    *(
+        "GET /v1/whoami",
+        "GET /v1/topics",
+        "GET /v1/topic-sizes",
+        "GET /v1/groups",
+        "GET /v1/tokens",
+        "POST /v1/tokens {}",
+    ),
     *("GET /", "GET /access", "GET /topics", "GET /groups", "GET /queues", "GET /dead-letters", "GET /scheduled"),
     f"POST /dead-letters/cancel?{DEAD}",
 )
@@ -366,8 +373,9 @@ cases(
         "topics.describe": lambda mq, _: mq.topics.describe("log"),
         "topics.offsets": lambda mq, _: mq.topics.offsets("log"),
         "topics.offset_totals": totals,
+        "topics.sizes": lambda mq, _: mq.topics.sizes("log"),
     },
-    *("corgi topic describe log", f"GET {LOG}", "GET /topic/settings?name=log"),
+    *("corgi topic describe log", f"GET {LOG}", f"GET {LOG}/size", "GET /topic/settings?name=log"),
 )
 
 # -- publishing -------------------------------------------------------------------------------------------------------

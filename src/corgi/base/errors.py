@@ -72,7 +72,7 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(14, "overloaded", True, "The node has reached its limit of pending requests or of memory.",
               "reduce the request rate, or add nodes"),
     ErrorKind(15, "disk-full", True, "Too many nodes are out of disk space, or of open files, for this write.",
-              "corgi status says which; for a full disk, trim or delete topics, shorten retention, or add space"),
+              "corgi status names them and their largest topics; trim or delete topics, shorten retention, or add space"),
     ErrorKind(16, "unsupported-version", False, "The request or data needs a newer release, or a feature level that is not active.",
               "corgi cluster level shows each node's release; upgrade any older node or client, then run: corgi cluster level --raise"),
     ErrorKind(17, "malformed-frame", False, "The data received is not a valid protocol frame.", "check that the port is Corgi's native port"),

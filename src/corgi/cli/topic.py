@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
+from corgi.base.formatting import format_bytes
 from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, report_done
 from corgi.cli.terminal import is_declined, plural, say
 
 if TYPE_CHECKING:
+    from corgi import Corgi, StoredSize
+    from corgi.base.queue_parts import QueuePart
     from corgi.client.messages import PartitionDescription, TopicDescription
 
 app = App(
@@ -26,6 +29,7 @@ corgi topic describe flights""",
     help_format="plaintext",
 )
 Settings = Annotated[tuple[str, ...], Parameter(name="--config", negative=())]
+SIZE_COLUMNS = (">on disk", ">in objects")
 Cleanup = Literal["", "delete", "compact", "compact,delete", "settled"]
 CleanupGroups = Annotated[
     tuple[str, ...],
@@ -126,27 +130,40 @@ def create(
 def list_(
     *,
     system: Annotated[bool, Parameter(negative=())] = False,
+    sort: Literal["name", "size"] = "name",
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """List the topics.
+    """List the topics and their sizes.
 
-    Example: corgi topic list -o json
+    Example: corgi topic list --sort size
 
-    JSON: a list of topics in the form that corgi topic create prints.
+    JSON: a list of topics in the form that corgi topic create prints, with
+    "disk_bytes", which each replica stores, and "object_bytes". An unknown size
+    is null, and ? in the table.
 
     Parameters
     ----------
     system
         Include Corgi's internal topics.
+    sort
+        size lists the topics with the most bytes on disk first.
     """
-    topics = call(cluster, lambda mq: mq.topics.list(system=system))
+    from corgi.client.admin.stored_sizes import largest_first
+
+    async def work(mq: Corgi) -> tuple[list[TopicDescription], dict[str, StoredSize]]:
+        topics = await mq.topics.list(system=system)
+        return topics, await mq.topics.sizes(*topics)
+
+    topics, sizes = call(cluster, work)
+    if sort == "size":
+        topics.sort(key=lambda topic: largest_first(sizes[topic.name]))
     if output == "json":
-        print_json([document(topic) for topic in topics])
+        print_json([document(topic) | _size_fields(sizes[topic.name]) for topic in topics])
     elif topics:
         print_table(
-            ("topic", ">partitions", "settings"),
-            [(topic.name, len(topic.partitions), _shown(topic.config)) for topic in topics],
+            ("topic", ">partitions", *SIZE_COLUMNS, "settings"),
+            [(one.name, len(one.partitions), *_size_cells(sizes[one.name]), _shown(one.config)) for one in topics],
         )
     else:
         say("there are no topics; create one: corgi topic create NAME --kind KIND --partitions N")
@@ -155,23 +172,25 @@ def list_(
 
 @app.command(help_epilogue="")
 def describe(name: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Show the leader, replicas and offsets of each partition of a topic.
+    """Show a topic's size, and the leader, replicas and offsets of each partition.
 
     Example: corgi topic describe flights
 
     JSON: as for corgi topic create, with the offsets "start" and "end" in each
     partition. Compacted topics add "compacted_to", the offset below which only
     the newest message of each key remains, and "dirty_ratio", the fraction of
-    bytes after that offset.
+    bytes after that offset. The sizes are as in corgi topic list. "parts" has
+    {"name", "role"} and the sizes of its results, dead letters and so on.
 
     Parameters
     ----------
     name
         The topic.
     """
-    topic = call(cluster, lambda mq: mq.topics.describe(name))
+    topic, parts, sizes = call(cluster, lambda mq: _describe(mq, name))
     if output == "json":
-        print_json(document(topic, offsets=True))
+        listed = [{"name": part.name, "role": part.role.value} | _size_fields(sizes[part.name]) for part in parts]
+        print_json(document(topic, offsets=True) | _size_fields(sizes[name]) | {"parts": listed})
         return Exit.OK
     rows = [
         (p.partition, p.group, p.leader or "?", ",".join(map(str, p.replicas)), p.start, p.end, *_contents(p))
@@ -179,6 +198,8 @@ def describe(name: str, /, *, cluster: ClusterOption = None, output: OutputOptio
     ]
     contents = (">compacted to", ">dirty") if _compacted(topic) else (">records",)
     print_table((">partition", ">group", ">leader", "replicas", ">start", ">end", *contents), rows)
+    roles = {name: "messages"} | {part.name: part.role.value for part in parts}
+    print_table(("topic", "holds", *SIZE_COLUMNS), [(one, roles[one], *_size_cells(sizes[one])) for one in roles])
     if topic.config:
         print(_shown(topic.config))
     return Exit.OK
@@ -365,6 +386,24 @@ def document(topic: TopicDescription, *, offsets: bool = False) -> dict[str, Any
                 row |= {"compacted_to": p.compacted_to, "dirty_ratio": p.dirty_ratio}
         partitions.append(row)
     return {"name": topic.name, "id": topic.id, "partitions": partitions, "config": topic.config}
+
+
+async def _describe(mq: Corgi, name: str) -> tuple[TopicDescription, list[QueuePart], dict[str, StoredSize]]:
+    """Return a topic, those of its parts that the user may see, and the sizes of all of them."""
+    from corgi.base.queue_parts import ExistingParts
+
+    topic = await mq.topics.describe(name)
+    topics = {one.name: one for one in await mq.topics.list()}
+    parts = ExistingParts(topics).of(name, topic.config)
+    return topic, parts, await mq.topics.sizes(topic, *[topics[part.name] for part in parts])
+
+
+def _size_fields(size: StoredSize) -> dict[str, Any]:
+    return {"disk_bytes": size.disk_bytes, "object_bytes": size.object_bytes}
+
+
+def _size_cells(size: StoredSize) -> list[str]:
+    return ["?" if count is None else format_bytes(count) for count in (size.disk_bytes, size.object_bytes)]
 
 
 def _contents(partition: PartitionDescription) -> tuple[object, ...]:

@@ -82,6 +82,18 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         ),
         "consumer_behind_seconds": MetricInfo("The age of the oldest unacknowledged message.", _CONSUMER),
     },
+    "Topic sizes": {
+        "topic_disk_bytes": MetricInfo(
+            "The bytes of a topic on this node's disk. The 1,000 largest topics are named, and the others are summed "
+            "under an empty name.",
+            ("topic",),
+        ),
+        "topic_object_bytes": MetricInfo(
+            "The bytes of a topic in the object store, in the partitions that this node leads; sum it over all nodes. "
+            "It names 1,000 topics too.",
+            ("topic",),
+        ),
+    },
     "Topic limits": {
         "topic_used_bytes": MetricInfo(
             "The size of a topic that has `max_bytes`, as its limit counts it. Each node reports the whole topic.",

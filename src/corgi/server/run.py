@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any, Protocol
 
 from corgi.base import levels
@@ -340,6 +341,7 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
     from corgi.server.metrics import MetricsServer
     from corgi.server.samples import samples
     from corgi.server.scrapers import may_scrape
+    from corgi.server.size_samples import size_samples
 
     def probe(reasons: Callable[[Node], list[str]]) -> Callable[[], list[str]]:
         return lambda: reasons(driver.node) if driver.running else ["the node is starting or has stopped"]
@@ -352,7 +354,7 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
 
     server = MetricsServer(
         lambda: samples(driver) if driver.running else (),
-        stepped=lambda: job_samples(driver.node) if driver.running else (),
+        stepped=lambda: chain(size_samples(driver.node), job_samples(driver.node)) if driver.running else (),
         probes=probes,
         tls=driver.tls,
         may_scrape=partial(may_scrape, driver),

@@ -425,6 +425,11 @@ class PartitionLog:
         """The total size of the indexed batches."""
         return self._sealed_bytes + (sum(self._tail.lengths) if self._tail is not None else 0)
 
+    @property
+    def local_bytes(self) -> int:
+        """How many of ``bytes`` are on disk."""
+        return self.bytes - self.remote_bytes
+
     def bytes_from(self, i: int, stop: int) -> int:
         """Return the total size of the entries with the indexes ``i:stop``."""
         return sum([block.bytes_of(first, last) for block, first, last in self._parts(i, stop)])

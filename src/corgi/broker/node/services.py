@@ -126,6 +126,7 @@ from corgi.broker.topics.propagation import OPENED
 from corgi.broker.topics.reclaiming import Reclaiming
 from corgi.broker.topics.requests import TopicRequests
 from corgi.broker.topics.retention import Retention
+from corgi.broker.topics.stored_sizes import StoredSizes
 from corgi.broker.topics.time_lookups import TimeLookups
 from corgi.broker.trace.find_together import FindTogetherService
 from corgi.broker.trace.provenance import provenances
@@ -385,6 +386,7 @@ class Services:
             JobReads(node, self.barriers, self.delivering.values, self.users.why_suspended, self.kept_jobs),
             JobWrites(node, self.router, self.users),
             offsets,
+            StoredSizes(node, self.barriers),
             self.time_lookups,
             Deletions(node, self.router, offsets),
             self.administration,

@@ -35,7 +35,7 @@ def due_batches(log: PartitionLog, now_ms: int, timeline: Timeline, object_bytes
     if first >= limit:
         return None
     stop = 0 if age_ms == UNLIMITED else log.find_since(now_ms - age_ms, now_ms, timeline)
-    if bytes_max != UNLIMITED and log.bytes - log.remote_bytes > bytes_max:
+    if bytes_max != UNLIMITED and log.local_bytes > bytes_max:
         stop = max(stop, log.find(log.excess(bytes_max)))
     stop = min(stop, limit)
     if first >= stop:

@@ -153,7 +153,7 @@ class Offloading(Service):
         local = remote = 0
         for group in led:
             for number, log in enumerate(_tiered_logs(group), 1):
-                local += log.bytes - log.remote_bytes
+                local += log.local_bytes
                 remote += log.remote_bytes
                 try:
                     if not self._host.scopes.is_set_aside(UPLOAD, log):

@@ -16,6 +16,12 @@ FREE_SPACE = "trim or delete topics, shorten retention, or add disk space"
 TOPICS_MAX = 3  # named in a finding
 
 
+def full_disk_text(reply: StatusReply) -> str:
+    """Describe a node's full disk, with the remedies and its largest topics."""
+    text = f"the disk of node {reply.node} is full: let workers drain queues with cleanup=settled, {FREE_SPACE}"
+    return text + _largest_topics(reply)
+
+
 def reserve_problems(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
     """Report what full disks refuse besides new messages."""
     if any(reply.counters.get("disk_only_deletes") for reply in replies):
@@ -34,7 +40,7 @@ def disk_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
         left_s = reply.counters.get("disk_full_in_s", inf)
         if left_s < DISK_WARNING_S and not reply.counters.get("disk_full"):
             text = f"the disk of node {reply.node} will be full in about {format_duration(left_s)} at the present rate"
-            warnings.append(("disk-filling", f"{text}: {FREE_SPACE}{_growing_topics(reply)}"))
+            warnings.append(("disk-filling", f"{text}: {FREE_SPACE}{_growing_topics(reply)}{_largest_topics(reply)}"))
     usages = sorted((usage for reply in replies for usage in reply.disk_usage), key=lambda usage: usage.finished_bytes)
     queues = {usage.topic: usage for usage in usages if 2 * usage.finished_bytes > usage.bytes}
     for name, usage in sorted(queues.items()):
@@ -54,3 +60,10 @@ def _growing_topics(reply: StatusReply) -> str:
     usages = sorted(reply.disk_usage, key=lambda usage: -usage.recent_bytes)[:TOPICS_MAX]
     names = [f"{usage.topic} ({format_bytes(usage.recent_bytes)})" for usage in usages if usage.recent_bytes]
     return f". In the last hour, these topics stored the most: {', '.join(names)}" if names else ""
+
+
+def _largest_topics(reply: StatusReply) -> str:
+    """Return a sentence to append to a finding, with the topics that have the most bytes on a node's disk."""
+    usages = sorted(reply.disk_usage, key=lambda usage: -usage.bytes)[:TOPICS_MAX]
+    names = [f"{usage.topic} ({format_bytes(usage.bytes)})" for usage in usages if usage.bytes]
+    return f". Its largest topics are {', '.join(names)}; see corgi topic list --sort size" if names else ""

@@ -17,7 +17,7 @@ from corgi.base.formatting import format_bytes, format_duration, plural
 from corgi.base.limits import CERTIFICATE_WARNING_S
 from corgi.base.stop_check import LAG_S_MAX, LAG_SLOTS_MAX
 from corgi.client.admin.clock_findings import clock_problems, clock_warnings
-from corgi.client.admin.disk_findings import FREE_SPACE, disk_warnings, reserve_problems
+from corgi.client.admin.disk_findings import disk_warnings, full_disk_text, reserve_problems
 from corgi.client.admin.internal_error_findings import internal_error_problems, internal_error_warnings
 from corgi.client.admin.key_findings import misplaced_key_warnings
 from corgi.client.admin.limit_findings import limit_warnings
@@ -86,7 +86,7 @@ def survey(
     by_node: dict[int, StatusReply] = {reply.node: reply for reply in replies}
     groups = _groups(nodes, replies, plan)
     reports = [_node(node, by_node.get(node.node), groups) for node in nodes]
-    problems = _founding_problems(reports, groups) + _problems(reports, nodes_out_of_files(replies))
+    problems = _founding_problems(reports, groups) + _problems(reports, by_node)
     problems += _group_problems(reports, groups, replies)
     if plan_failed:
         text = "the replica plan could not be read, so a replica may be missing: try again, or see corgi cluster plan"
@@ -295,7 +295,8 @@ def _founding_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]]
     return problems
 
 
-def _problems(nodes: list[dict[str, Any]], out_of_files: set[int]) -> list[Finding]:
+def _problems(nodes: list[dict[str, Any]], replies: Mapping[int, StatusReply]) -> list[Finding]:
+    out_of_files = nodes_out_of_files(list(replies.values()))
     problems: list[Finding] = []
     for node in nodes:
         name = f"node {node['node']}"
@@ -323,8 +324,7 @@ def _problems(nodes: list[dict[str, Any]], out_of_files: set[int]) -> list[Findi
                 )
             )
         if node["disk_full"] and node["node"] not in out_of_files:  # which also keeps it from creating a segment
-            text = f"the disk of {name} is full: let workers drain queues with cleanup=settled, {FREE_SPACE}"
-            problems.append(Finding("disk-full", text))
+            problems.append(Finding("disk-full", full_disk_text(replies[node["node"]])))
         problems += _spool_problems(name, node["spool"])
         if tables := round(node["counters"].get("queue_retry_tables_full", 0)):
             problems.append(

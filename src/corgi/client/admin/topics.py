@@ -21,6 +21,7 @@ from corgi.base.topic_kinds import KINDS, TopicKind, config_of, fixed_difference
 from corgi.base.topic_settings import ParsedSettings
 from corgi.client.admin import result_topics
 from corgi.client.admin.generated_settings import TopicSettings
+from corgi.client.admin.stored_sizes import StoredSize, measure
 from corgi.client.admin.unused_settings import warn_of_unused_settings
 from corgi.client.arguments import (
     OFFSET_MAX,
@@ -280,6 +281,27 @@ class Topics:
         else:
             found = [offset for offset, _ in responses]
         return dict(zip(numbers, found, strict=True))
+
+    async def sizes(self, *topics: str | TopicDescription, timeout: Duration = "3s") -> dict[str, StoredSize]:
+        """Measure how much topics store on disk and in the object store.
+
+        The sum of both is the size that Kafka's DescribeLogDirs reports. A queue's results and dead letters are topics
+        of their own, and delayed messages count once they are due.
+
+        Args:
+            *topics: Names, or topics from `list` or `describe`. By default, all that `list` returns.
+            timeout: How long to wait for each answer.
+
+        Returns:
+            The sizes by topic name. A size is None if a partition has no majority, or its leader runs a release
+            before 0.9.0.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
+        timeout_s = seconds(timeout, "timeout")
+        described = [await self._description_of(topic) for topic in topics] or await self.list()
+        return await measure(self._shell, described, timeout_s)
 
     async def offset_totals(self, topics: Sequence[TopicDescription]) -> dict[int, tuple[int, int]]:
         """Look up the offsets of many topics, with few requests.

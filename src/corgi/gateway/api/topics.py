@@ -10,7 +10,7 @@ from litestar import delete, get, patch, post
 from litestar.params import JSONBody
 from msgspec import Meta
 
-from corgi import GroupDescription, GroupSummary, Lateness, TopicDescription, TopicSettings
+from corgi import GroupDescription, GroupSummary, Lateness, StoredSize, TopicDescription, TopicSettings
 from corgi._internal import as_datetime
 from corgi.base.errors import CorgiError
 from corgi.base.topic_kinds import TopicKind
@@ -104,6 +104,20 @@ async def describe_topic(mq: Client, topic: TopicPath) -> TopicDescription:
     return await mq.topics.describe(topic)
 
 
+@get("/topic-sizes")
+async def list_topic_sizes(mq: Client, after: After = None, limit: Limit = 100) -> Page[StoredSize]:
+    """List the sizes of topics"""
+    page = page_of(await mq.topics.list(), lambda topic: topic.name, after, limit)
+    sizes = await mq.topics.sizes(*page.items) if page.items else {}
+    return Page(list(sizes.values()), page.next)
+
+
+@get("/topics/{topic:str}/size")
+async def measure_topic(mq: Client, topic: TopicPath) -> StoredSize:
+    """Measure a topic"""
+    return (await mq.topics.sizes(topic))[topic]
+
+
 @patch("/topics/{topic:str}")
 async def alter_topic(mq: Client, topic: TopicPath, data: JSONBody[TopicChange]) -> TopicDescription:
     """Change a topic"""
@@ -158,6 +172,6 @@ def _settings(config: Settings) -> dict[str, Any]:
 
 
 HANDLERS = (
-    list_topics, create_topic, describe_topic, alter_topic, delete_topic,
+    list_topics, create_topic, describe_topic, alter_topic, delete_topic, list_topic_sizes, measure_topic,
     list_groups, describe_group, measure_lag, reset_group, delete_group,
 )  # fmt: skip

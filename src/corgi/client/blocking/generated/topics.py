@@ -7,6 +7,7 @@ from typing import Unpack
 
 from corgi.base.topic_kinds import TopicKind
 from corgi.client.admin.generated_settings import TopicSettings
+from corgi.client.admin.stored_sizes import StoredSize
 from corgi.client.admin.topics import Fetched, _Messages
 from corgi.client.admin.topics import Topics as AsyncTopics
 from corgi.client.arguments import Duration, Time
@@ -105,6 +106,25 @@ class Topics:
             CorgiError: "unknown-topic".
         """
         return self._thread.call(lambda: self._topics.offsets(name, at))
+
+    def sizes(self, *topics: str | TopicDescription, timeout: Duration = "3s") -> dict[str, StoredSize]:
+        """Measure how much topics store on disk and in the object store.
+
+        The sum of both is the size that Kafka's DescribeLogDirs reports. A queue's results and dead letters are topics
+        of their own, and delayed messages count once they are due.
+
+        Args:
+            *topics: Names, or topics from `list` or `describe`. By default, all that `list` returns.
+            timeout: How long to wait for each answer.
+
+        Returns:
+            The sizes by topic name. A size is None if a partition has no majority, or its leader runs a release
+            before 0.9.0.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
+        return self._thread.call(lambda: self._topics.sizes(*topics, timeout=timeout), limits.each_request(timeout))
 
     def offset_totals(self, topics: Sequence[TopicDescription]) -> dict[int, tuple[int, int]]:
         """Look up the offsets of many topics, with few requests.

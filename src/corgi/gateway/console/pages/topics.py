@@ -42,17 +42,21 @@ async def topics(visit: Visit) -> Result:
         )
         await monitor.topics.renew()
         return Redirect(url("/topic", name=name), f"Created {name}.")
-    await visit.load(monitor.topics, monitor.totals, monitor.groups)
+    measured = monitor.feed("topic sizes", lambda mq: mq.topics.sizes())
+    await visit.load(monitor.topics, monitor.totals, monitor.groups, measured)
+    sizes = measured.value or {}
     known, totals, part = monitor.topics.value or {}, monitor.totals.value or {}, visit.query["q"].strip().lower()
     names = [name for name in known if part in name.lower()]
     if visit.query["sort"] in ("stored", "rate"):
         column = TopicTotals._fields.index(visit.query["sort"])
         names.sort(key=lambda name: (name in totals and totals[name][column]) or 0, reverse=True)
+    elif visit.query["sort"] == "size":
+        names.sort(key=lambda name: (name in sizes and sizes[name].disk_bytes) or 0, reverse=True)
     shown = visit.slice(names)
     users = {name: consumers_of(visit, name) for name in shown.rows}
     return page(
         "topics", shown=shown, topics=known, totals=totals, users=users, holds_letters=part_names.holds_letters,
-        kinds=KINDS,
+        kinds=KINDS, sizes=sizes,
     )  # fmt: skip
 
 
