@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test everything long integration check fast newest pythons lint docs demo bench campaign model contract compat containers kubernetes clients coverage format lock lowest wheels release-checks release clean
+.PHONY: help venv test everything long integration check fast newest pythons lint docs demo bench campaign model contract compat containers kubernetes clients coverage format lock lowest wheels seed-search release-checks release clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -126,6 +126,9 @@ lowest: $(READY) ## Run the tests of the dependencies with their lowest supporte
 
 wheels: $(READY) ## Check that every pinned package has wheels for Linux on x86-64 and ARM, and for macOS
 	$(BIN)/python -m tools.wheels
+
+seed-search: $(READY) ## Run the simulator and the model with fresh seeds, and list those that fail: make seed-search ARGS="--minutes 30"
+	$(BIN)/python -m tools.seed_search $(ARGS)
 
 release-checks: $(READY) ## Run or continue the four hours of checks before a release: make release-checks ARGS=--status
 	$(BIN)/python -m tools.release_checks $(ARGS)

@@ -5,36 +5,44 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tools import release_checks
+from tools import lowest, release_checks
 from tools.lock import ROOT
 from tools.release_checks import Check
 
 FIRST = "0000000a"
 SECOND = "0000000b"
+ANSWERS = {"status": "changes", "rev-parse": "commit", "ls-tree": "tree"}
 
 
 class Checkout:
-    """A folder whose files `commit` and `changes` hold the answers of git."""
+    """A folder whose files `commit`, `changes` and `tree` hold the answers of git."""
 
     def __init__(self, root: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self.root = root
         self.output = ""
         self._capsys = capsys
         self.commands = {"one": ["true"], "two": ["true"]}
-        self.write("commit", FIRST)
+        self.reads = {"one": {}, "two": {"pages": ("docs/*",)}}
+        self.files = {"src/node.py": "a", "tests/test_node.py": "a", "docs/guide.md": "a", "README.md": "a"}
+        self.commit(FIRST)
         self.write("changes", "")
+
+    def commit(self, name: str, changed: dict[str, str] | None = None) -> None:
+        self.files |= changed or {}
+        self.write("commit", name)
+        self.write("tree", "".join(f"100644 blob {content}\t{path}\0" for path, content in self.files.items()))
 
     def write(self, name: str, text: str) -> None:
         (self.root / name).write_text(text)
 
     def git(self, _root: Path, command: str, *_options: str) -> str:
-        return (self.root / ("changes" if command == "status" else "commit")).read_text().rstrip()
+        return (self.root / ANSWERS[command]).read_text().rstrip()
 
     def run(self, *arguments: str) -> tuple[int, list[str]]:
         """Return the exit code, and the checks whose commands ran."""
         self.write("ran", "")
         checks = [
-            Check(name, 1, tuple(f"echo {name} >> ran; {command}" for command in commands))
+            Check(name, 1, tuple(f"echo {name} >> ran; {command}" for command in commands), **self.reads[name])
             for name, commands in self.commands.items()
         ]
         code = release_checks.main(arguments, self.root, checks)
@@ -50,15 +58,15 @@ def checkout(tmp_path, capsys, monkeypatch):
 
 
 def test_second_run_repeats_only_failed_check(checkout):
-    checkout.commands["one"] = ["echo the reason; false"]
+    checkout.commands["one"] = ["echo the reason; test -e repaired"]
     assert checkout.run() == (1, ["one", "two"])
     assert "the reason" in checkout.output
     assert re.search(f"one +FAILED on {FIRST}", checkout.output)
     assert re.search(f"two +passed on {FIRST}", checkout.output)
 
-    checkout.commands["one"] = ["true"]
+    checkout.write("repaired", "")
     assert checkout.run() == (0, ["one"])
-    assert "it has also failed on that commit" in checkout.output
+    assert "it has also failed on the same inputs" in checkout.output
     assert checkout.run() == (0, [])
 
 
@@ -68,28 +76,54 @@ def test_every_command_of_a_check_must_succeed(checkout, commands):
     assert checkout.run() == (1, ["one", "one"])
 
 
-def test_new_commit_needs_every_check_again(checkout):
+@pytest.mark.parametrize(
+    ("changed", "repeated"),
+    [
+        ("src/node.py", ["one", "two"]),
+        ("src/new.py", ["one", "two"]),
+        ("tests/test_node.py", ["one", "two"]),
+        ("docs/guide.md", ["two"]),
+        ("README.md", []),
+        ("benchmarks/results.json", []),
+    ],
+)
+def test_commit_repeats_only_the_checks_that_read_its_changes(checkout, changed, repeated):
     checkout.run()
-    checkout.write("commit", SECOND)
-    assert checkout.run("--status") == (1, [])
-    assert f"passed on {FIRST} in 0 min, which is not this commit" in checkout.output
-    assert checkout.run() == (0, ["one", "two"])
+    checkout.commit(SECOND, {changed: "b"})
+    assert checkout.run("--status") == (1 if repeated else 0, [])
+    assert checkout.output.count("but its inputs have changed") == len(repeated)
+    assert checkout.run() == (0, repeated)
 
 
-def test_keep_passed_repeats_only_failures_of_other_commits(checkout):
-    checkout.commands["two"] = ['test "$KEEP_PASSED" = --keep-passed']
+def test_check_of_the_product_outlives_a_changed_test(checkout):
+    checkout.reads["one"] = {"code": release_checks.PRODUCT}
+    checkout.run()
+    checkout.commit(SECOND, {"tests/test_node.py": "b"})
+    assert checkout.run() == (0, ["two"])
+
+
+def test_changed_command_runs_again(checkout):
+    checkout.run()
+    checkout.commands["one"] = [": other seeds"]
+    assert checkout.run() == (0, ["one"])
+
+
+def test_reverted_change_has_its_earlier_result(checkout):
+    checkout.commands["one"] = [f"grep -q {FIRST} commit"]
+    checkout.run()
+    checkout.commit(SECOND, {"src/node.py": "b"})
     assert checkout.run() == (1, ["one", "two"])
-    checkout.write("commit", SECOND)
-    assert checkout.run("--keep-passed") == (0, ["two"])
-    assert re.search(f"one +passed on {FIRST}", checkout.output)
+    checkout.commit("0000000c", {"src/node.py": "a"})
+    assert checkout.run() == (0, [])
 
 
-def test_keep_passed_does_not_hide_a_later_failure(checkout):
-    checkout.run()
-    checkout.write("commit", SECOND)
-    checkout.commands["one"] = ["false"]
-    checkout.run("one")
-    assert checkout.run("--keep-passed", "--status") == (1, [])
+def test_folder_for_resuming_belongs_to_the_inputs(checkout):
+    checkout.commands = {"one": ['test -e "$RESULTS/half" || { touch "$RESULTS/half"; false; }']}
+    assert checkout.run() == (1, ["one"])
+    checkout.commit(SECOND, {"README.md": "b"})
+    assert checkout.run() == (0, ["one"])
+    checkout.commit("0000000c", {"src/node.py": "b"})
+    assert checkout.run() == (1, ["one"])
 
 
 def test_selected_checks_decide_the_exit_code(checkout):
@@ -132,10 +166,10 @@ def test_interrupted_check_runs_again(checkout, monkeypatch):
     assert checkout.run() == (0, ["two"])
 
 
-def test_commands_get_a_seed_and_no_arguments_of_make(checkout, monkeypatch):
+def test_commands_get_no_arguments_of_make(checkout, monkeypatch):
     monkeypatch.setenv("ARGS", "--status")
     monkeypatch.setenv("MAKEFLAGS", "-- ARGS=--status")
-    checkout.commands = {"one": ['test "$SEED,$ARGS,$MAKEFLAGS" = 10,, && test -d "$RESULTS"']}
+    checkout.commands = {"one": ['test "$ARGS,$MAKEFLAGS" = , && test -d "$RESULTS"']}
     assert checkout.run() == (0, ["one"])
 
 
@@ -147,3 +181,30 @@ def test_checks_name_existing_targets():
     targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
     commands = " ".join(command for check in release_checks.CHECKS for command in check.commands)
     assert set(re.findall(r"make ([a-z-]+)", commands)) <= set(targets)
+
+
+def _test_modules(*paths: str) -> list[Path]:
+    return [file for path in paths for file in ([ROOT / path] if path.endswith(".py") else (ROOT / path).rglob("*.py"))]
+
+
+def _campaign_modules() -> list[Path]:
+    marked = [path for path in _test_modules("tests") if "mark.campaign" in path.read_text(encoding="utf-8")]
+    return [path for path in marked if path != Path(__file__)] + _test_modules("tests/installs")
+
+
+@pytest.mark.parametrize(
+    ("name", "modules"),
+    [
+        ("campaign", _campaign_modules),
+        ("contract", lambda: _test_modules("tests/contract")),
+        ("kubernetes", lambda: _test_modules("tests/real_kubernetes")),
+        ("lowest", lambda: _test_modules(*lowest.TESTS)),
+        ("model", lambda: _test_modules("tests/model")),
+        ("past-failures", lambda: _test_modules("tests/sim/test_seeds.py")),
+    ],
+)
+def test_check_declares_the_pages_that_its_tests_name(name, modules):
+    [check] = [check for check in release_checks.CHECKS if check.name == name]
+    sources = [path.read_text(encoding="utf-8").replace('" / "', "/") for path in modules()]
+    pages = {page for source in sources for page in re.findall(r'"((?:docs/[\w/-]+|[A-Z]+)\.md)"', source)}
+    assert not [page for page in pages if not check.reads(page)]

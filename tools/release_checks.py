@@ -1,16 +1,19 @@
-"""Run the checks that a release needs (RELEASING.md), and print which have passed on which commit.
+"""Run the checks that a release needs (RELEASING.md), and print which have passed.
 
-Outcomes are recorded in build/release-checks, with a log of each check. The same command continues after an
-interruption or a failure. The exit code is 0 only if every selected check has passed.
+A result belongs to a hash of the check's commands and of the files that it reads, so it holds for every commit with the
+same inputs. Results are recorded in build/release-checks, with a log of each check. The same command continues after an
+interruption or a failure. The exit code is 0 only if every selected check has passed on its current inputs.
 """
 
 import argparse
+import hashlib
 import json
 import os
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,21 +23,37 @@ FOLDER = "build/release-checks"
 INTERRUPTED = 130
 LOG_TAIL_LINES = 20
 
+# Patterns of tracked files. A star also matches slashes.
+MANUAL = ("docs/*", "*.md", "benchmarks/*.json")  # with the figures
+EVERYTHING = ("*",)
+PRODUCT = ("src/*", "pyproject.toml", "requirements*.txt")
+GUIDES = ("docs/guides/*", "docs/getting-started/*")
+
 
 class Check(NamedTuple):
     """Shell commands that run at the same time, and must all succeed.
 
-    They get three variables. SEED is a number that depends on the commit, and RESULTS is the commit's folder.
-    KEEP_PASSED is that option or empty, for a command with a journal of its own.
+    The variable RESULTS names a folder in which they can resume an interrupted run on the same inputs.
+
+    Attributes:
+        minutes: The duration on two cores.
+        code: The files outside ``MANUAL`` that the commands read.
+        pages: The files in ``MANUAL`` that they read.
     """
 
     name: str
-    minutes: int  # on two cores
+    minutes: int
     commands: tuple[str, ...]
+    code: tuple[str, ...] = EVERYTHING
+    pages: tuple[str, ...] = ()
+
+    def reads(self, path: str) -> bool:
+        return _matches(path, self.pages if _matches(path, MANUAL) else self.code)
 
 
 class Result(NamedTuple):
     check: str
+    inputs: str
     commit: str
     passed: bool
     seconds: int
@@ -42,73 +61,85 @@ class Result(NamedTuple):
 
 def _other_python(version: str) -> Check:
     find = f"python=$(sh tools/find-python.sh {version})"
-    return Check(f"python{version}", 4, (f'{find} && make pythons PYTHONS="$python"',))
+    return Check(f"python{version}", 3, (f'{find} && make pythons PYTHONS="$python"',), pages=EVERYTHING)
 
 
-MODEL = 'make model ARGS="--minutes 30"'
-SIMULATOR = '.venv/bin/corgi sim --seed "$SEED" --seeds 500 --jobs 2 --keep-going --journal "$RESULTS/seeds.jsonl"'
+def _model_seeds(first: int) -> str:
+    return f'make model ARGS="--seed {first} --seeds {MODEL_SEEDS} --minutes inf"'
+
+
+MODEL_SEEDS = 150  # in each of two processes
+JOURNAL = "--journal=$RESULTS/journal --keep-passed"  # the folder already identifies the inputs
+SIMULATOR = '.venv/bin/corgi sim --seed 1 --seeds 500 --jobs 2 --keep-going --journal "$RESULTS/seeds.jsonl"'
+PAST_FAILURES = f'make campaign ARGS="-k formerly_failing_seed tests/sim tests/model {JOURNAL}"'
+FAULT_PROGRAMS = ".venv/bin/python -m tools.fault_programs ../shared/faults"
 CAMPAIGN_PROGRAMS = "make clients ARGS=keycloak && .venv/bin/pip install pycurl"
-CAMPAIGN = f'{CAMPAIGN_PROGRAMS} && make campaign ARGS="-m campaign $KEEP_PASSED"'
-CONTRACT = 'make contract ARGS="--journal=build/contract $KEEP_PASSED"'
+CAMPAIGN = f'{CAMPAIGN_PROGRAMS} && make campaign ARGS="-m campaign {JOURNAL}"'
+CONTRACT = f'make contract ARGS="{JOURNAL}"'
 CONTAINERS = "apt-get install --yes --no-install-recommends systemd-container && make containers"
 KUBERNETES = "sh tools/install-kubernetes.sh .programs/kubernetes && make kubernetes"
+LOWEST_PAGES = (*GUIDES, "docs/internals/protocol.md", "docs/reference/compatibility.md", "docs/reference/status.md")
 # The checks "ci" and "kubernetes" install programs that later ones use.
 CHECKS = (
-    Check("ci", 45, (".ci/run",)),
-    Check("model", 31, (MODEL, MODEL)),
-    Check("simulator", 60, (SIMULATOR,)),
-    Check("campaign", 30, (CAMPAIGN,)),
-    Check("contract", 15, (CONTRACT,)),
-    Check("lowest", 5, ("make lowest",)),
+    Check("ci", 30, (".ci/run",), pages=EVERYTHING),
+    Check("past-failures", 15, (PAST_FAILURES,)),
+    Check("model", 20, (_model_seeds(1), _model_seeds(1 + MODEL_SEEDS))),
+    Check("simulator", 60, (SIMULATOR,), code=PRODUCT),
+    Check("faults", 15, (FAULT_PROGRAMS,), code=(*PRODUCT, "tools/fault_programs.py")),
+    Check("campaign", 30, (CAMPAIGN,), pages=(*GUIDES, "README.md")),
+    Check("contract", 15, (CONTRACT,), pages=("docs/guides/steering-jobs.md",)),
+    Check("lowest", 5, ("make lowest",), pages=LOWEST_PAGES),
     *map(_other_python, ("3.12", "3.13", "3.14", "3.15")),
-    Check("kubernetes", 25, (KUBERNETES,)),
-    Check("containers", 10, (CONTAINERS,)),
+    Check("kubernetes", 25, (KUBERNETES,), pages=("docs/guides/operations/kubernetes.md",)),
+    Check("containers", 10, (CONTAINERS,), pages=GUIDES),
 )
 
 
 class Record:
     """The results of all runs in a checkout, as lines of JSON, and their meaning for its current commit."""
 
-    def __init__(self, root: Path, *, keep_passed: bool) -> None:
+    def __init__(self, root: Path) -> None:
         self.root = root
-        self.keep_passed = keep_passed
         self.commit = _git(root, "rev-parse", "--short=8", "HEAD")
-        self.folder = root / FOLDER / self.commit
-        self._file = root / FOLDER / "results.jsonl"
+        self._tree = _git(root, "ls-tree", "-r", "-z", "HEAD").rstrip("\0").split("\0")  # "MODE TYPE HASH\tPATH"
+        self._file = root / FOLDER / "outcomes.jsonl"
         lines = self._file.read_text(encoding="utf-8").splitlines() if self._file.exists() else []
         self._results = [Result(**json.loads(line)) for line in lines]
 
-    def add(self, result: Result) -> None:
-        self._results.append(result)
+    def inputs(self, check: Check) -> str:
+        """Return the hash of a check's commands, and of the names, modes and contents of the files that it reads."""
+        files = [entry for entry in self._tree if check.reads(entry.partition("\t")[2])]
+        return hashlib.blake2b("\0".join([*check.commands, *files]).encode(), digest_size=6).hexdigest()
+
+    def folder(self, check: Check) -> Path:
+        return self.root / FOLDER / f"{check.name}-{self.inputs(check)}"
+
+    def add(self, check: Check, *, passed: bool, seconds: int) -> None:
+        self._results.append(Result(check.name, self.inputs(check), self.commit, passed, seconds))
         with self._file.open("a", encoding="utf-8") as file:
-            print(json.dumps(result._asdict()), file=file)
+            print(json.dumps(self._results[-1]._asdict()), file=file)
 
     def has_passed(self, check: Check) -> bool:
-        result = self._latest(check)
-        if result is None or not result.passed:
-            return False
-        return self.keep_passed or result.commit == self.commit
+        results = self._current_results(check)
+        return bool(results) and results[-1].passed
 
     def describe(self, check: Check) -> str:
-        result = self._latest(check)
-        if result is None:
+        current = self._current_results(check)
+        results = current or [result for result in self._results if result.check == check.name]
+        if not results:
             return f"not run; it takes about {check.minutes} min"
+        result = results[-1]
         outcome = "passed" if result.passed else "FAILED"
         text = f"{outcome} on {result.commit} in {result.seconds / 60:.0f} min"
-        if result.commit != self.commit:
-            text += ", which is not this commit"
-        if result.passed and any(not other.passed for other in self._results_of(check, result.commit)):
-            text += "; it has also failed on that commit"
+        if not current:
+            text += ", but its inputs have changed"
+        elif result.passed and not all(other.passed for other in current):
+            text += "; it has also failed on the same inputs"
         return text
 
-    def _latest(self, check: Check) -> Result | None:
-        """Return the last result on the current commit, or else the last one on any."""
-        results = self._results_of(check, self.commit)
-        results = results or [result for result in self._results if result.check == check.name]
-        return results[-1] if results else None
-
-    def _results_of(self, check: Check, commit: str) -> list[Result]:
-        return [result for result in self._results if result.check == check.name and result.commit == commit]
+    def _current_results(self, check: Check) -> list[Result]:
+        inputs = self.inputs(check)
+        return [result for result in self._results if result.check == check.name and result.inputs == inputs]
 
 
 class CheckoutError(Exception):
@@ -117,7 +148,7 @@ class CheckoutError(Exception):
 
 def main(arguments: Sequence[str], root: Path = ROOT, checks: Sequence[Check] = CHECKS) -> int:
     options = _parse(arguments, [check.name for check in checks])
-    record = Record(root, keep_passed=options.keep_passed)
+    record = Record(root)
     selected = [check for check in checks if check.name in options.checks or not options.checks]
     try:
         for check in selected:
@@ -132,31 +163,28 @@ def main(arguments: Sequence[str], root: Path = ROOT, checks: Sequence[Check] = 
     finally:
         print(f"\nThe checkout is at {record.commit}.")
         for check in checks:
-            print(f"{check.name:12} {record.describe(check)}")
+            print(f"{check.name:14} {record.describe(check)}")
     return 0 if all(map(record.has_passed, selected)) else 1
 
 
 def run(check: Check, record: Record) -> None:
     """Run a check and record its result, unless it is interrupted or the checkout changes meanwhile."""
     _check_unchanged(record)
-    record.folder.mkdir(parents=True, exist_ok=True)
-    log = record.folder / f"{check.name}.log"
+    folder = record.folder(check)
+    folder.mkdir(parents=True, exist_ok=True)
+    log = folder / "log"
     print(f"{check.name}: about {check.minutes} min, with the log {log.relative_to(record.root)}", flush=True)
     started_s = time.monotonic()
     passed = _run_commands(check.commands, record, log)
     _check_unchanged(record)
-    record.add(Result(check.name, record.commit, passed, round(time.monotonic() - started_s)))
+    record.add(check, passed=passed, seconds=round(time.monotonic() - started_s))
     if not passed:
         lines = log.read_text(encoding="utf-8", errors="replace").splitlines()
         print(*lines[-LOG_TAIL_LINES:], sep="\n", flush=True)
 
 
 def _run_commands(commands: Sequence[str], record: Record, log: Path) -> bool:
-    environment = os.environ | {
-        "SEED": str(int(record.commit[:8], 16)),
-        "RESULTS": str(record.folder),
-        "KEEP_PASSED": "--keep-passed" if record.keep_passed else "",
-    }
+    environment = os.environ | {"RESULTS": str(log.parent)}
     # The variables of the calling make, such as ARGS, would reach every target.
     for name in ("MAKEFLAGS", "MAKEOVERRIDES", "ARGS"):
         environment.pop(name, None)
@@ -180,6 +208,10 @@ def _check_unchanged(record: Record) -> None:
         raise CheckoutError(f"the checkout has moved on from {record.commit}")
 
 
+def _matches(path: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(path, pattern) for pattern in patterns)
+
+
 def _git(root: Path, *arguments: str) -> str:
     return subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=True).stdout.rstrip()
 
@@ -187,7 +219,6 @@ def _git(root: Path, *arguments: str) -> str:
 def _parse(arguments: Sequence[str], names: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make release-checks ARGS=", description=__doc__)
     parser.add_argument("checks", nargs="*", metavar="CHECK", help=f"only these of {', '.join(names)}")
-    parser.add_argument("--keep-passed", action="store_true", help="accept what has passed on another commit")
     parser.add_argument("--status", action="store_true", help="run nothing")
     options = parser.parse_args(arguments)
     for name in options.checks:

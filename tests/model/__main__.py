@@ -9,19 +9,12 @@ from collections import Counter
 from functools import partial
 
 from model import known_failures, shrinking
-from model.flows.run import FlowRun
-from model.jobs.run import JobRun
-from model.reads.run import ReadRun
+from model.choice import MODELS, model_of
 from model.real.sites import SITES
 from model.runs import STEPS
-from model.streams.run import StreamRun
 from model.virtual_site import VirtualSite
 
 INCONCLUSIVE_SHARE_MAX = 0.05
-MODELS = {"jobs": JobRun, "streams": StreamRun, "reads": ReadRun, "flows": FlowRun}
-STREAMS_EVERY = 5
-READS_EVERY = 11
-FLOWS_EVERY = 7
 
 
 def main():
@@ -58,13 +51,7 @@ def _model_of(seed, options):
     if options.model:
         return MODELS[options.model]
     needs_jobs = options.site or options.forced or options.known
-    if needs_jobs:
-        return JobRun
-    if not seed % STREAMS_EVERY:
-        return StreamRun
-    if not seed % READS_EVERY:
-        return ReadRun
-    return JobRun if seed % FLOWS_EVERY else FlowRun
+    return MODELS["jobs"] if needs_jobs else model_of(seed)
 
 
 def _parse_arguments():
