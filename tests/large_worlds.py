@@ -30,7 +30,7 @@ from corgi.kafka.primitives import Reader
 from corgi.state.commands import encode_feature_level
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
-from corgi.wire.size_messages import MeasureTopics
+from corgi.wire.size_messages import DescribeSizes
 from whole_node import Client, KafkaClient, WholeNode
 
 DAY_S = 86_400.0
@@ -54,7 +54,7 @@ def topics(node: WholeNode, size: int) -> Steps:
     yield "Kafka's offsets", lambda: kafka.call(2, 6, list_offsets.Request(-1, 0, places))
     yield "Kafka's settings, of 1,000", lambda: kafka.call(32, 4, describe_configs.Request(resources, True, True))
     yield "Kafka's sizes", lambda: kafka.call(35, 1, describe_log_dirs.Request(None))
-    yield "sizes, of 1,000", lambda: node.call(MeasureTopics(GroupId(0), tuple(node.node.meta.topics.by_id)[:1000]))
+    yield "sizes, of 1,000", lambda: node.call(DescribeSizes(GroupId(0), tuple(node.node.meta.topics.by_id)[:1000]))
     yield "status", lambda: node.call(m.Status())
     yield "delete them", lambda: node.call_all([m.DeleteTopic(name, PATIENCE_MS) for name in names])
 

@@ -17,7 +17,7 @@ from corgi.broker.node import disk_usage
 from corgi.broker.topics.stored_sizes import StoredSizes
 from corgi.client.admin import stored_sizes
 from corgi.server import size_samples
-from corgi.wire.size_messages import MeasureTopics
+from corgi.wire.size_messages import DescribeSizes
 from waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -82,7 +82,7 @@ async def test_size_is_unknown_while_a_partition_has_no_majority(virtual_cluster
 
 @pytest.mark.virtual_cluster(nodes=1, groups=1)
 async def test_size_is_unknown_on_an_older_node(virtual_cluster, monkeypatch):
-    def refuse(_self: StoredSizes, _message: MeasureTopics) -> None:
+    def refuse(_self: StoredSizes, _message: DescribeSizes) -> None:
         raise CorgiError("unsupported-version")
 
     monkeypatch.setattr(StoredSizes, "_require_replica", refuse)

@@ -11,7 +11,7 @@ from corgi.wire.ranges import TIMEOUT_MS_MAX, U32, check_count, check_range
 TOPICS_MAX = 1_000  # per request
 
 
-class MeasureTopics(WireRequest, frozen=True, array_like=True, gc=False):
+class DescribeSizes(WireRequest, frozen=True, array_like=True, gc=False):
     """Asks a replica of a Paxos group for the size of each topic's partitions in that group."""
 
     TYPE: ClassVar[int] = 340
@@ -27,7 +27,7 @@ class MeasureTopics(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
 
 
-class MeasureTopicsReply(WireMessage, frozen=True, array_like=True, gc=False):
+class DescribeSizesReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 468
     error: int
     message: str = ""

@@ -1,4 +1,4 @@
-"""MeasureTopics: the bytes that topics store in a Paxos group, on disk and in objects.
+"""DescribeSizes: the bytes that topics store in a Paxos group, on disk and in objects.
 
 Their sum is the size that Kafka's DescribeLogDirs reports. A replica answers after a barrier, so one that lags, or
 that is recovering from an empty disk, never reports a size that is too small.
@@ -19,16 +19,16 @@ from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import for_each
-from corgi.wire.size_messages import MeasureTopics, MeasureTopicsReply
+from corgi.wire.size_messages import DescribeSizes, DescribeSizesReply
 
 
-def may_measure(check: Check, message: MeasureTopics, _: memoryview) -> None:
+def may_measure(check: Check, message: DescribeSizes, _: memoryview) -> None:
     for topic in message.topics:
         check.topic_id(Operation.DESCRIBE, topic)
 
 
 class StoredSizes(Service):
-    """Handles MeasureTopics."""
+    """Handles DescribeSizes."""
 
     __slots__ = ("_barriers", "_host")
 
@@ -36,8 +36,8 @@ class StoredSizes(Service):
         self._host = host
         self._barriers = barriers
 
-    @handles(MeasureTopics, permission=may_measure)
-    async def measure(self, client: ClientSession, message: MeasureTopics) -> MeasureTopicsReply:
+    @handles(DescribeSizes, permission=may_measure)
+    async def measure(self, client: ClientSession, message: DescribeSizes) -> DescribeSizesReply:
         """Measure the topics. Raises CorgiError "not-leader" on a node without a replica, or the barrier's error."""
         self._require_replica(message)
         await self._barriers.current(client, message.group, timeout_s(message.timeout_ms))
@@ -54,8 +54,8 @@ class StoredSizes(Service):
         partitions = ((topic, number) for topic in set(message.topics) for number in tuple(numbers.get(topic, ())))
         await for_each(self._host, client, partitions, add)
         self._require_replica(message)  # it may have moved away meanwhile
-        return MeasureTopicsReply(0, sizes=tuple([(on_disk[topic], in_objects[topic]) for topic in message.topics]))
+        return DescribeSizesReply(0, sizes=tuple([(on_disk[topic], in_objects[topic]) for topic in message.topics]))
 
-    def _require_replica(self, message: MeasureTopics) -> None:
+    def _require_replica(self, message: DescribeSizes) -> None:
         if message.group >= len(self._host.groups) or not self._barriers.holds(message.group):
             raise CorgiError("not-leader", f"Paxos group {message.group} is not hosted on this node")

@@ -13,7 +13,7 @@ from corgi.base.ids import FIRST_USER_TOPIC, GroupId, TopicId
 from corgi.client.messages import TopicDescription
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
-from corgi.wire.size_messages import TOPICS_MAX, MeasureTopics, MeasureTopicsReply
+from corgi.wire.size_messages import TOPICS_MAX, DescribeSizes, DescribeSizesReply
 
 
 class StoredSize(msgspec.Struct, frozen=True):
@@ -42,9 +42,9 @@ async def measure(shell: Shell, topics: Sequence[TopicDescription], timeout_s: f
 
     async def add(group: int, ids: list[TopicId]) -> None:
         for at in range(0, len(ids), TOPICS_MAX):
-            request = MeasureTopics(GroupId(group), tuple(ids[at : at + TOPICS_MAX]), max(int(timeout_s * 1000), 1))
+            request = DescribeSizes(GroupId(group), tuple(ids[at : at + TOPICS_MAX]), max(int(timeout_s * 1000), 1))
             try:
-                reply = await ask_for(shell, request, MeasureTopicsReply, group=group, timeout_s=timeout_s)
+                reply = await ask_for(shell, request, DescribeSizesReply, group=group, timeout_s=timeout_s)
             except CorgiError as error:
                 if not error.retryable and error.code not in ("unsupported-version", "unknown-topic"):
                     raise
