@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from corgi import Verdict
 from corgi.base.errors import CorgiError
@@ -701,6 +702,25 @@ def test_node_in_doubt_is_a_problem_if_memory_topics_lack_a_majority() -> None:
     assert advised(3, [after_a_power_loss(1, 1), reply(2)])
     assert not advised(3, [after_a_power_loss(1, 1), reply(2), reply(3)])
     assert not advised(3, [reply(1), reply(2)])
+
+
+@pytest.mark.parametrize(
+    ("undecided", "in_doubt", "leader", "is_advised"),
+    [(1, 1, 0, True), (0, 1, 0, False), (1, 0, 0, False), (1, 1, 3, False)],
+)
+def test_corrupt_vote_and_one_power_loss_advise_accepting_the_loss(
+    undecided: int, in_doubt: int, leader: int, is_advised: bool
+) -> None:
+    replies = []
+    for number in (1, 2, 3):
+        one = after_a_power_loss(number, 1)
+        is_in_doubt = number == 1 and bool(in_doubt)
+        one.counters["memory_groups_in_doubt"] = float(is_in_doubt)
+        one.counters["memory_groups_undecided"] = float(number == 2 and undecided)
+        groups = (one.groups[0], replace(one.groups[1], leader=NodeId(leader)))
+        replies.append(replace(one, voting=not is_in_doubt, groups=groups))
+    findings = survey("c", [node(1), node(2), node(3)], replies)["findings"]
+    assert ("memory-topics-unavailable" in [one["code"] for one in findings]) == is_advised
 
 
 def test_log_pinned_by_stalled_topics_is_a_problem() -> None:

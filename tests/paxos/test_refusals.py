@@ -229,6 +229,18 @@ def test_a_candidate_does_not_lead_over_an_unreadable_vote(host: Host) -> None:
     assert notes == ["slot 1: the votes in ballot 5.2 are damaged"]
 
 
+def test_an_unreadable_vote_is_reported_until_its_slot_is_chosen(host: Host) -> None:
+    proposer = host.replica.proposer
+    proposer.saw(LOW)
+    ballot = host.stand()
+    assert not proposer.awaits_unreadable_vote
+    host.replica.on_promise(SECOND, Promise(GROUP, ballot, Slot(0), ((Slot(1), LOW, UNREADABLE),), 0, True), NOTHING)
+    proposer.step_down("the attempt has timed out")
+    assert proposer.awaits_unreadable_vote
+    host.replica.learner.choose(Slot(1), host.noop_value())
+    assert not proposer.awaits_unreadable_vote
+
+
 def test_a_candidate_ignores_the_refusal_of_a_node_that_lags(host: Host) -> None:
     host.lead()
     ballot = host.stand()

@@ -49,6 +49,7 @@ class Proposer:
         self.followers = Followers(group, me, members, host, observers)
         self.highest_seen = Ballot(0)
         self._renews_until = 0.0
+        self._undecided = Slot(0)  # the slot with an unreadable vote that last stopped a candidacy
         self._group, self._me, self._host = group, me, host
         self._acceptor = acceptor
         self._learner = learner
@@ -63,6 +64,11 @@ class Proposer:
     def renewing(self) -> bool:
         """Whether this node was the leader a moment ago and is preparing its next ballot."""
         return self.candidate is not None and self._host.now() < self._renews_until
+
+    @property
+    def awaits_unreadable_vote(self) -> bool:
+        """Whether a slot that is still open has kept this node from leading. It stays true between its attempts."""
+        return self._undecided > self._learner.prefix
 
     def step_down(self, why: str) -> None:
         """Abandon the current ballot, in either phase."""
@@ -126,6 +132,7 @@ class Proposer:
             self._lead(candidate, plan)
         elif not candidate.waits:
             candidate.waits = True
+            self._undecided = plan.slot
             self._host.note("vote-unreadable", self._group, str(plan))
 
     def _send_prepare(self, candidate: Candidate) -> None:

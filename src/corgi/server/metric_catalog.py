@@ -224,6 +224,7 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
     "Memory topics": {
         "memory_groups": MetricInfo("Paxos groups for topics with durability memory. Absent if there are none."),
         "memory_groups_in_doubt": MetricInfo("Memory groups that are recovering from a power loss."),
+        "memory_groups_undecided": MetricInfo("Memory groups that this node cannot lead because of a corrupt vote."),
         "memory_topics": MetricInfo("Topics with durability memory."),
         "memory_log_bytes_held": MetricInfo("Log space that cannot be freed because a memory group lost data here."),
     },

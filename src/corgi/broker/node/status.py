@@ -132,6 +132,9 @@ def memory_gauges(node: StatusSource) -> dict[str, float]:
         "memory_groups_in_doubt": float(
             sum(node.groups[g].is_serving and node.recovery.identity.recovers(g) for g in options.memory)
         ),
+        "memory_groups_undecided": float(
+            sum(node.groups[g].replica.proposer.awaits_unreadable_vote for g in options.memory)
+        ),
         "memory_log_bytes_held": float(node.storage.snapshots.bytes_in_doubt(node.recovery.identity.recovers)),
         "memory_topics": float(sum(options.is_memory(topic.first) for topic in topics.by_id.values())),
     }

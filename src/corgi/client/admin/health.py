@@ -365,16 +365,12 @@ def _group_problems(
     if not highest("memory_topics"):  # unused memory groups are not a problem
         groups = [group for group in groups if group not in memory]
     reachable = {node["node"] for node in nodes if node["reachable"]}
-    doubtful = {node["node"] for node in nodes if node["memory_groups_in_doubt"] and not node["voting"]}
-    sets = [set(group["replicas"]) for group in memory]
-    if any(found & doubtful and 2 * len(found & (reachable - doubtful)) <= len(found) for found in sets):
-        problems.append(
-            Finding(
-                "memory-topics-unavailable",
-                "topics with durability memory are unavailable: too few nodes are sure of their votes. Start the "
-                "missing nodes, or accept the loss by restarting each recovering node once with --accept-loss memory",
-            )
+    if cause := _memory_stall_cause(nodes, memory):
+        text = (
+            f"topics with durability memory are unavailable: {cause}. Start the missing nodes, or accept the loss by "
+            "restarting each recovering node once with --accept-loss memory"
         )
+        problems.append(Finding("memory-topics-unavailable", text))
     leaderless = [str(group["group"]) for group in groups if group["leader"] not in reachable]
     if leaderless:
         problems.append(Finding("no-leader", f"no leader is known for Paxos group {', '.join(leaderless)}"))
@@ -382,6 +378,22 @@ def _group_problems(
     if short:  # for a Paxos group on all nodes, the unreachable nodes are already reported
         problems.append(Finding("replica-missing", f"a replica is missing in Paxos group {', '.join(short)}"))
     return problems + _without_majority([group for group in groups if len(group["replicas"]) < len(nodes)], reachable)
+
+
+def _memory_stall_cause(nodes: list[dict[str, Any]], memory_groups: list[dict[str, Any]]) -> str:
+    """Return why a memory group cannot continue without its nodes in doubt, or "" if each one can."""
+    reachable = {node["node"] for node in nodes if node["reachable"]}
+    doubtful = {node["node"] for node in nodes if node["memory_groups_in_doubt"] and not node["voting"]}
+    undecided = {node["node"] for node in nodes if node["counters"].get("memory_groups_undecided")}
+    for group in memory_groups:
+        replicas = set(group["replicas"])
+        if not replicas & doubtful:
+            continue
+        if 2 * len(replicas & (reachable - doubtful)) <= len(replicas):
+            return "too few nodes are sure of their votes"
+        if replicas & undecided and group["leader"] not in reachable:
+            return "a vote is corrupt, and no node that is sure of its votes has another copy"
+    return ""
 
 
 def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list[Finding]:
