@@ -13,6 +13,7 @@ from corgi.client.admin.topics import feature_level, history_of
 from corgi.client.admin.unknown_groups import group_warnings_to
 from corgi.client.admin.users import has_login, may_connect_again, renew_login
 from corgi.client.app.app import wrap_submits
+from corgi.client.app.declarations import is_function_of
 from corgi.client.arguments import (
     Headers,
     as_bytes,
@@ -35,8 +36,8 @@ from corgi.client.consume.received import finish_running, keep_running
 from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
-from corgi.client.core.routing import Routing, TopicRoute
-from corgi.client.corgi import connect_with_fallback, options_of, routing_of
+from corgi.client.core.routing import TopicRoute
+from corgi.client.corgi import connect_with_memory, options_of
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.lazy_client import LazyClient
 from corgi.client.publish.direct import Handover, continuing
@@ -88,7 +89,6 @@ __all__ = [
     "Pause",
     "QueueClients",
     "Reason",
-    "Routing",
     "ThreadWaiter",
     "TopicRoute",
     "Waiter",
@@ -103,7 +103,7 @@ __all__ = [
     "check_url",
     "checked_stats",
     "claim_renewal",
-    "connect_with_fallback",
+    "connect_with_memory",
     "consumer_groups",
     "continuing",
     "count_messages",
@@ -117,6 +117,7 @@ __all__ = [
     "handler_pool",
     "has_login",
     "history_of",
+    "is_function_of",
     "is_job_id",
     "is_replaced",
     "job_by_id",
@@ -141,7 +142,6 @@ __all__ = [
     "request_json",
     "retries_of",
     "retrieve_exception",
-    "routing_of",
     "same_timer",
     "seconds",
     "seconds_in",

@@ -28,7 +28,8 @@ from corgi.broker.users.copy import DirectoryCopy
 from corgi.cli.user import _recover
 from corgi.client.admin.users import _change
 from corgi.client.core.links import Address
-from corgi.client.corgi import connect_with_fallback, routing_of
+from corgi.client.corgi import connect_with_memory
+from corgi.client.transport import known_nodes
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.runtime import listening, net
 from corgi.testing.embedded import Broker
@@ -456,7 +457,8 @@ async def test_connection_to_discovered_nodes_reports_a_refused_login(broker, ad
         gone = corgi.connect(
             f"127.0.0.1:{unused.getsockname()[1]}", user="admin", password="wrong", connect_timeout=0.2
         )
-        assert (await refusal(connect_with_fallback(gone, routing_of(admin)))).code == "authentication-failed"
+        known_nodes.record(gone._endpoint.addresses, admin._shell.core.routing)
+        assert (await refusal(connect_with_memory(gone))).code == "authentication-failed"
 
 
 async def test_a_token_made_with_a_token_does_not_outlive_it(broker: Broker, admin: corgi.Corgi) -> None:

@@ -1,6 +1,7 @@
 """Clients that are opened after the node at the configured address has left the cluster."""
 
 import asyncio
+from contextlib import asynccontextmanager
 
 import pytest
 from address_support import temporary_address
@@ -8,15 +9,24 @@ from celery import Celery
 
 import corgi
 from corgi._internal import LeaseTerms
+from corgi.client.corgi import connect_with_memory
+from corgi.client.transport import known_nodes
+from corgi.client.transport.renewal_claims import claim_renewal
 from corgi.contrib.celery.worker import discover_nodes
 from corgi.contrib.jobs.connection import Connection
 from corgi.gateway.callers import ANONYMOUS
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.pool import IDLE_S, ClientPool
+from corgi.testing.embedded import Broker
 from process_cluster import ProcessCluster
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
+
+
+@pytest.fixture(autouse=True)
+def new_process(monkeypatch):
+    monkeypatch.setattr(known_nodes, "_table", {})
 
 
 async def test_blocked_worker_keeps_its_job(servers, name):
@@ -97,3 +107,59 @@ async def test_celery_worker_discovers_nodes_for_its_pool(servers, monkeypatch):
         with Celery(broker=f"corgi://{address}", set_as_current=False) as app:
             await asyncio.to_thread(discover_nodes, app)
     assert await asyncio.wait_for(find_nodes(address), PATIENCE_S)
+
+
+@asynccontextmanager
+async def taken_by_another_cluster(address):
+    """Yield the administrator of a cluster that now answers at the address."""
+    async with (
+        Broker(groups=1, admin_password="secret") as stranger,
+        temporary_address(stranger.servers, own_port=int(address.rpartition(":")[2])),
+        corgi.connect(stranger.servers, user="admin", password="secret") as admin,
+    ):
+        yield admin
+
+
+async def test_new_client_stays_with_its_cluster_if_another_has_the_configured_address(servers):
+    async with temporary_address(servers) as address:
+        nodes = await find_nodes(address)
+    async with taken_by_another_cluster(address) as admin:
+        assert await find_nodes(address) == nodes
+        assert await admin.users.denials() == []
+
+
+async def test_running_client_sends_no_credentials_to_another_cluster():
+    async with Broker(groups=1, admin_password="ours") as ours:
+        async with temporary_address(ours.servers) as address:
+            mq = await corgi.connect(address, user="admin", password="ours")
+        async with mq, taken_by_another_cluster(address) as admin:
+            await ours.stop()
+
+            async def has_noticed():
+                return mq.connection_error and mq.connection_error.code == "wrong-cluster"
+
+            await eventually(has_noticed)
+            assert not mq.closed
+            assert await admin.users.denials() == []
+
+
+async def test_gateway_with_only_queue_streams_follows_its_cluster(servers, name):
+    async with corgi.connect(servers) as mq:
+        await mq.topics.create(name, partitions=1, queues=True)
+    terms = LeaseTerms("g", b"a", 1, 30, 5)
+    async with temporary_address(servers) as address:
+        pool = ClientPool(GatewayOptions(address, port=0))
+        _, close = await pool.connect_to_queue(ANONYMOUS, name, terms)
+        close()
+    async with taken_by_another_cluster(address):
+        _, close = await pool.connect_to_queue(ANONYMOUS, name, terms)
+        close()
+    await pool.close()
+
+
+async def test_renewal_is_claimed_at_the_discovered_nodes(servers):
+    async with temporary_address(servers) as address, await connect_with_memory(corgi.connect(address)) as mq:
+        endpoint = mq.endpoint
+    with pytest.raises(corgi.CorgiError) as refused:
+        await claim_renewal(endpoint, "token", b"session", b"gateway", 1)
+    assert refused.value.code == "authentication-failed"

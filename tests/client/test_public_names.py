@@ -28,7 +28,7 @@ HANDLES = {
     "QueueClients", "QueueReader", "Receiver", "Settlement", "Store", "Subscription", "Topic",
     "JobBatch", "JobTopic", "SubmittedJob",
     "App", "AsyncFunction", "BlockingContext", "BlockingFunction", "Context", "Function", "LazyClient", "PlainFunction",
-    "Routing", "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter", "Handover",
+    "TopicRoute", "Call", "Calls", "ThreadWaiter", "Waiter", "Handover",
 }  # fmt: skip
 NEED_A_CLIENT = {"Outcomes", "Timer", "TimerList"}  # tested below
 HOLD_A_LEASE = {"Delivered", "Received"}  # tested with the consumers

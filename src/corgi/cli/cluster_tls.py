@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import App, Parameter
 
+from corgi.base.address import Address
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
@@ -17,6 +19,7 @@ from corgi.cli.output import OutputOption, print_json, print_table, print_value,
 from corgi.cli.terminal import format_duration, plural, printable, say
 
 if TYPE_CHECKING:
+    from corgi.client.corgi import Corgi
     from corgi.server.cluster_folder import ClusterFolder
 
 FOLDER = Path("corgi-cluster")
@@ -121,8 +124,19 @@ def init(
 
 
 @app.command
-def client(name: str, /, *, ca: CaOption = FOLDER, valid: ValidOption = "365d", output: OutputOption = "table") -> int:
+def client(
+    name: str,
+    /,
+    *,
+    ca: CaOption = FOLDER,
+    valid: ValidOption = "365d",
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
     """Create a profile that logs in as a user with a client certificate.
+
+    It asks the cluster for its addresses, by default with the folder's admin
+    profile. While the cluster is down, it uses the last known ones.
 
     Example: corgi cluster tls client billing
 
@@ -133,8 +147,18 @@ def client(name: str, /, *, ca: CaOption = FOLDER, valid: ValidOption = "365d", 
     name
         The user, as created by corgi user add.
     """
-    folder = open_cluster_folder(ca).issue_client(name, validity(valid))
-    print_value(output, {"profile": str(folder)}, folder)
+    folder, lifetime = open_cluster_folder(ca), validity(valid)
+
+    async def update_addresses() -> None:
+        async with _connected_for(folder, cluster):
+            pass
+
+    try:
+        run(update_addresses())
+    except CorgiError as error:
+        say(printable(f"warning: cannot ask for the nodes, so the profile lists {folder.servers}: {error.message}"))
+    profile = folder.issue_client(name, lifetime)
+    print_value(output, {"profile": str(profile)}, profile)
     return Exit.OK
 
 
@@ -175,7 +199,8 @@ def renew(
 
     Copy both files to each machine; a node loads them within a second. Removed
     nodes are skipped. To find them, the command asks the cluster, by default with
-    the folder's admin profile. It also works while the cluster is down.
+    the folder's admin profile, and then updates the addresses in the profiles.
+    It also works while the cluster is down.
 
     Example: corgi cluster tls renew --ca corgi-cluster
 
@@ -198,15 +223,24 @@ def renew(
     return Exit.OK
 
 
-async def _removed_names(folder: ClusterFolder, cluster: str | None) -> set[str]:
-    """Return the certificate names of the cluster's removed nodes. Raises CorgiError."""
-    from corgi.client.admin.health import linked_nodes
+@asynccontextmanager
+async def _connected_for(folder: ClusterFolder, cluster: str | None) -> AsyncIterator[Corgi]:
+    """Connect to the folder's cluster, and update the folder's addresses. Raises CorgiError."""
     from corgi.server.cluster_folder import ADMIN
 
     admin = (folder.path / ADMIN).absolute()
     async with connected(cluster, default_profile=str(admin) if cluster is None or admin.exists() else None) as mq:
         if mq.cluster != folder.site.cluster:
             raise CorgiError("wrong-cluster", f"{folder.path} does not belong to the cluster at {mq.servers}")
+        folder.follow(list((await node_addresses(mq)).values()))
+        yield mq
+
+
+async def _removed_names(folder: ClusterFolder, cluster: str | None) -> set[str]:
+    """Return the certificate names of the cluster's removed nodes. Raises CorgiError."""
+    from corgi.client.admin.health import linked_nodes
+
+    async with _connected_for(folder, cluster) as mq:
         await linked_nodes(mq)
         replies = await mq.nodes.tls()
     if not replies:
@@ -243,6 +277,12 @@ def drop_ca(*, ca: CaOption = FOLDER, output: OutputOption = "table") -> int:
     text = f"dropped {plural(dropped, 'old CA')}; copy ca.crt to every node and client"
     report_done(output, {"dropped": dropped}, text)
     return Exit.OK
+
+
+async def node_addresses(mq: Corgi) -> dict[int, str]:
+    """Return each node's address for clients, with an IPv6 host in brackets."""
+    parts = {one.node: one.address.rpartition(":") for one in await mq.nodes.list()}
+    return {node: str(Address(host, int(port))) for node, (host, _, port) in parts.items()}
 
 
 def open_cluster_folder(path: Path) -> ClusterFolder:

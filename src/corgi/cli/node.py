@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.cluster_tls import FOLDER, CaOption, open_cluster_folder
+from corgi.cli.cluster_tls import FOLDER, CaOption, node_addresses, open_cluster_folder
 from corgi.cli.connection import ClusterOption, call, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table, print_value, report_done
@@ -277,8 +277,10 @@ def _invite(
             if mq.cluster != folder.site.cluster:
                 what = f"{ca} belongs to cluster {folder.site.cluster}, not to {mq.cluster}"
                 raise CorgiError("wrong-cluster", what, hint="pass this cluster's folder with --ca")
-            seeds = ",".join(one.address for one in await mq.nodes.list() if one.node != replaces) or mq.servers
+            addresses = await node_addresses(mq)
+            seeds = ",".join(address for node, address in addresses.items() if node != replaces) or mq.servers
             write_invitation(path, folder, machine, seeds, await create_token(mq), "" if replaces else machine.host)
+            folder.follow([*addresses.values(), str(machine)])
 
     run(write())
     if output == "json":

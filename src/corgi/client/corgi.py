@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection, Generator, Sequence
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from os import PathLike
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
@@ -30,9 +31,7 @@ from corgi.client.arguments import (
 from corgi.client.codecs import Codec, Format, codec_for
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.timed import Leases
-from corgi.client.core.links import Address
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES, ClientOptions
-from corgi.client.core.routing import Routing
 from corgi.client.messages import Message
 from corgi.client.pages import Page
 from corgi.client.publish.transaction_api import TransactionApi
@@ -41,10 +40,12 @@ from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.client.trace.records import EventStart
 from corgi.client.trace.search import search
 from corgi.client.trace.traces import Traces
+from corgi.client.transport import known_nodes
 from corgi.client.transport.addresses import DEFAULT_SERVERS as DEFAULT_SERVERS  # noqa: PLC0414 - re-exported
 from corgi.client.transport.addresses import SERVERS_NOT_GIVEN
 from corgi.client.transport.encryption import Encryption
 from corgi.client.transport.endpoint import TLS, Endpoint, resolve
+from corgi.client.transport.known_nodes import KnownNodes
 from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.saved_login import SavedLogin
 from corgi.client.transport.shell import Shell
@@ -375,14 +376,17 @@ class Corgi(ConsumerApi, TransactionApi):
 
 
 CLIENT_NAME_MAX = 100
-_discovered: dict[frozenset[Address], Routing] = {}  # by initial addresses; a forked child inherits it
 
 
 class Connecting:
     """The result of `connect`. Use it as `async with ... as mq` or `mq = await ...`."""
 
-    def __init__(self, options: ClientOptions, endpoint: Endpoint, name: str = "") -> None:
+    def __init__(
+        self, options: ClientOptions, endpoint: Endpoint, name: str = "", known: KnownNodes | None = None
+    ) -> None:
+        options = options if known is None else replace(options, cluster=known.cluster)
         self._options = replace(options, user=endpoint.user, password=endpoint.password, token=endpoint.token)
+        self._known = known
         self._endpoint = endpoint
         self._name = name
         self._mq: Corgi | None = None
@@ -408,18 +412,24 @@ class Connecting:
             raise login.explained(CorgiError("wrong-cluster", f"the cluster {self._options.cluster!r} was expected"))
         options = replace(self._options, cluster=login.cluster)
         try:
-            return await Connecting(options, replace(self._endpoint, token_source=login), self._name)._start()
+            endpoint = replace(self._endpoint, token_source=login)
+            return await Connecting(options, endpoint, self._name, self._known)._start()
         except CorgiError as error:
             raise login.explained(error) from None
 
     async def _start(self) -> Corgi:
         shell = self._make_shell()
         shell.sibling = self._make_shell
+        if self._known is not None:
+            shell.core.routing.addresses = self._known.addresses
         try:
             await shell.start()
             await shell.close_with_loop()
-        except BaseException:
+        except BaseException as error:
+            refusal = None if self._known is None else shell.core.other_cluster()
             await shell.close()
+            if refusal is not None and isinstance(error, CorgiError) and error.code == "unreachable":
+                raise refusal from None  # the known nodes are silent, and another cluster is not
             raise
         return Corgi(shell, self._endpoint)
 
@@ -449,37 +459,29 @@ class Connecting:
             await self._mq.__aexit__(kind, error, trace)
 
 
-def routing_of(mq: Corgi) -> Routing:
-    return mq._shell.core.routing
-
-
 def options_of(client: Corgi | Connecting) -> ClientOptions:
     return client._shell.options if isinstance(client, Corgi) else client._options
 
 
-async def connect_with_fallback(connecting: Connecting, known: Routing) -> Corgi:
-    """Connect, or if the given addresses are unreachable, connect to the nodes that another client has discovered."""
-    addresses = tuple(known.addresses.values())
-    try:
-        return await connecting
-    except CorgiError as error:
-        if error.code == "unreachable" and not set(addresses) <= set(connecting._endpoint.addresses):
-            options = replace(connecting._options, cluster=known.cluster, patient=False)
-            endpoint = replace(connecting._endpoint, addresses=(*addresses, *connecting._endpoint.addresses))
-            try:
-                return await Connecting(options, endpoint, connecting._name)
-            except CorgiError as refusal:
-                if refusal.code not in ("unreachable", "wrong-cluster"):
-                    raise
-        raise
-
-
 async def connect_with_memory(connecting: Connecting) -> Corgi:
-    """Connect, with a fallback to the nodes that this process has last discovered through the same addresses."""
-    key = frozenset(connecting._endpoint.addresses)
-    mq = await connect_with_fallback(connecting, _discovered.get(key) or Routing())
-    _discovered[key] = routing_of(mq)
+    """Connect, also through the nodes that this process has last seen behind the same addresses (``known_nodes``)."""
+    options, endpoint = connecting._options, connecting._endpoint
+
+    async def attempt(known: KnownNodes | None) -> Corgi:
+        if known is None or options.cluster not in ("", known.cluster):
+            return await connecting
+        return await Connecting(options, endpoint, connecting._name, known)
+
+    mq = await known_nodes.follow(endpoint.addresses, attempt)
+    remember_nodes(mq)
     return mq
+
+
+def remember_nodes(mq: Corgi) -> None:
+    """Record a client's nodes for ``connect_with_memory``, now and whenever they change."""
+    core = mq._shell.core
+    core.on_nodes_changed = partial(known_nodes.record, mq.endpoint.addresses, core.routing)
+    core.on_nodes_changed()
 
 
 def connect(

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 
 from corgi import TLS, Corgi, Verdict, connect
-from corgi._internal import LeaseTerms, Lender, QueueClients, Routing, connect_with_fallback, routing_of, settler_of
+from corgi._internal import LeaseTerms, Lender, QueueClients, connect_with_memory, settler_of
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.gateway.callers import ANONYMOUS, Credentials
@@ -57,7 +57,6 @@ class ClientPool:
         self._callers: dict[Caller, None] = {}  # also those that were replaced and are still in use
         self._queue_clients: QueueClients | None = None
         self._followed: dict[str, tuple[Queue, int]] = {}  # by token: the queue of its queue clients, and their number
-        self._known = Routing()  # of a recent client, since the configured nodes may have left the cluster
         self._closing: set[asyncio.Task[None]] = set()
 
     def __len__(self) -> int:
@@ -117,7 +116,6 @@ class ClientPool:
             self._queue_clients = QueueClients(
                 endpoint, connect_timeout_s=min(CONNECT_TIMEOUT_S, timeout_s), request_timeout_s=timeout_s
             )
-        self._queue_clients.known = self._known
         token, queue = credentials.token, (topic, terms.key or b"")
         self._followed[token] = queue, self._followed.get(token, (queue, 0))[1] + 1
         try:
@@ -148,8 +146,6 @@ class ClientPool:
         """Close idle clients, and make callers with a password log in again."""
         for caller in list(self._callers):
             caller.used_at = min(caller.used_at, now)
-            if caller.usable:
-                self._known = routing_of(caller.mq)
             if now >= caller.retire_at:
                 self._retire(caller)
             replaced = self._current.get(caller.credentials) is not caller
@@ -188,7 +184,7 @@ class ClientPool:
             publish_timeout=options.timeout_s,
             prefetch_bytes=PREFETCH_BYTES,
         )
-        caller.mq = await connect_with_fallback(connecting, self._known)
+        caller.mq = await connect_with_memory(connecting)
 
     def _tls(self) -> TLS | None:
         tls = self._options.cluster_tls

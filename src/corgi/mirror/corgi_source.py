@@ -19,6 +19,7 @@ from corgi.client.admin.health import linked_nodes
 from corgi.client.admin.mirrors import describe_handovers, unfreeze
 from corgi.client.admin.topics import COMPACTED, END, START
 from corgi.client.corgi import Corgi
+from corgi.client.transport import known_nodes
 from corgi.client.transport.requests import ask_for, ask_for_payload
 from corgi.mirror.job_feed import JobFeed
 from corgi.mirror.source import (
@@ -56,11 +57,20 @@ class CorgiSource:
     """A Corgi cluster, read through the client ``mq``, which the caller closes."""
 
     def __init__(self, mq: Corgi, address: str) -> None:
-        self.address = address
+        self._address = address
         self._mq = mq
         self._shell = mq._shell
         self._infos: dict[str, TopicInfo] = {}
         self._deleted: set[str] = set()  # the origins of unlisted copies, so that each is asked for only once
+
+    @property
+    def address(self) -> str:
+        """The given URL or, once all its nodes have been replaced, that of the current nodes."""
+        known = known_nodes.lookup(self._mq.endpoint.addresses)
+        if known is None or not known.has_moved:
+            return self._address
+        scheme = self._address.partition("://")[0]
+        return f"{scheme}://{','.join(map(str, sorted(known.addresses.values())))}"
 
     @property
     def jobs(self) -> JobSource:

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 from corgi.base.errors import CorgiError
 from corgi.client.core.options import ClientOptions
-from corgi.client.corgi import Connecting
+from corgi.client.corgi import Connecting, connect_with_memory
 from corgi.client.transport.addresses import SCHEME
 from corgi.client.transport.endpoint import TLS_SCHEME, resolve
 from corgi.mirror.corgi_source import CorgiSource
@@ -39,5 +39,6 @@ async def open_source(address: str, login: Login, overrides: Mapping[str, str] |
     endpoint = resolve(
         address, tls=login.tls, user=login.user or None, password=login.password or None, token=login.token_source
     )
-    async with Connecting(ClientOptions(connect_timeout_s=CONNECT_S, patient=False), endpoint) as mq:
+    connecting = Connecting(ClientOptions(connect_timeout_s=CONNECT_S, patient=False), endpoint)
+    async with await connect_with_memory(connecting) as mq:
         yield CorgiSource(mq, f"{TLS_SCHEME if endpoint.tls else SCHEME}://{endpoint.servers}")

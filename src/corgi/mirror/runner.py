@@ -115,12 +115,14 @@ class Mirror:
         if self._group_labels is not None:
             copies = [info for name, info in present.items() if name in topics and info.settings.is_following]
             await self._group_labels.refresh(copies)
+        address = self._source.address  # a promotion connects to the stored one
+        moved = {} if address == self._link[mirrors.SOURCE] else {mirrors.SOURCE: address}
         return [
             plan_topic(
                 one,
                 present.get(name),
                 self._settings_of_copy(one, present.get(name)),
-                {} if self._started and name in present else self._link,
+                moved if self._started and name in present else self._link | moved,
             )
             for name, one in sorted(topics.items())
             if (name, one.id) in self._settings

@@ -1,6 +1,6 @@
 """The operator's folder of a cluster: its CA, and the files to copy to each machine and client.
 
-    ca/cluster.json      the cluster id, and the settings that all machines share
+    ca/cluster.json      the cluster id, the nodes' addresses, and the settings that all machines share
     ca/ca.key            the key of the signing CA; it never leaves this folder
     ca/ca.crt            the trusted CAs, with the signing one last
     ca/issued/           a copy of each certificate, from which it is renewed
@@ -15,6 +15,7 @@ stolen: a certificate is public, so the thief could use the renewed one.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -78,8 +79,28 @@ class ClusterFolder:
         authority = _new_authority(site)
         write_files(path, {".gitignore": "*\n"})  # the folder is often created inside a repository
         files = {_CA_KEY: x.key_text(authority.key), CA_FILE: x.certificate_text(authority.certificate)}
-        write_files(path / _CA, files | {_SITE: msgspec.json.format(msgspec.json.encode(site)).decode() + "\n"})
+        write_files(path / _CA, files | _site_file(site))
         return cls(path)
+
+    @property
+    def servers(self) -> str:
+        """The addresses for profiles."""
+        return self.site.current_servers or self.site.servers
+
+    def follow(self, addresses: Sequence[str]) -> None:
+        """Record the nodes' current addresses, and put them into each profile whose addresses nobody has edited."""
+        servers = ",".join(dict.fromkeys(addresses))
+        if servers == self.servers:
+            return
+        before, after = _profile_line("servers", self.servers), _profile_line("servers", servers)
+        for profile in self.path.glob(f"*/{PROFILE_FILE}"):
+            with contextlib.suppress(OSError, UnicodeError):
+                lines = profile.read_text(encoding="utf-8").splitlines(keepends=True)
+                if before in lines and not profile.is_symlink():
+                    lines[lines.index(before)] = after
+                    write_files(profile.parent, {PROFILE_FILE: "".join(lines)})
+        self.site = msgspec.structs.replace(self.site, current_servers=servers)
+        write_files(self._ca, _site_file(self.site))  # last, so that an interrupted call is repeated
 
     def issue_node(
         self, folder: str, name: str, hosts: Sequence[str], valid: timedelta = VALID, stem: str = ""
@@ -100,8 +121,8 @@ class ClusterFolder:
         if (self.path / folder / CLIENT_KEY).exists():
             hint = "renew it with corgi cluster tls renew, or delete the folder first"
             raise CorgiError("invalid-argument", f"{self.path / folder} already holds a certificate", hint=hint)
-        settings = {"servers": self.site.servers, "ca": CA_FILE, "cert": CLIENT_CERT, "key": CLIENT_KEY}
-        profile = "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in settings.items())
+        settings = {"servers": self.servers, "ca": CA_FILE, "cert": CLIENT_CERT, "key": CLIENT_KEY}
+        profile = "".join(_profile_line(key, value) for key, value in settings.items())
         files = self._issue(folder, (CLIENT_CERT, CLIENT_KEY), name, (), valid)
         write_files(self.path / folder, files | {PROFILE_FILE: profile})
         return self.path / folder
@@ -191,6 +212,14 @@ class ClusterFolder:
 
     def _records(self) -> list[Path]:
         return sorted((self._ca / _ISSUED).glob("*/*.crt"))
+
+
+def _site_file(site: Site) -> dict[str, str]:
+    return {_SITE: msgspec.json.format(msgspec.json.encode(site)).decode() + "\n"}
+
+
+def _profile_line(key: str, value: str) -> str:
+    return f"{key} = {json.dumps(value, ensure_ascii=False)}\n"
 
 
 def _new_authority(site: Site) -> Authority:

@@ -23,13 +23,15 @@ class Site(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         cluster: The cluster id.
-        servers: The addresses that client profiles start from.
+        servers: The addresses of the first nodes.
+        current_servers: Those that the cluster has last reported, if it was ever asked.
         extra_hosts: Further names in every node's certificate, such as that of a load balancer.
         authentication: The value of the configuration key of that name.
     """
 
     cluster: Annotated[str, Meta(pattern="^[0-9a-f]{32}$")]
     servers: str
+    current_servers: str = ""
     extra_hosts: tuple[str, ...] = ()
     data: str = systemd.DATA
     config_folder: str = CONFIG_FOLDER

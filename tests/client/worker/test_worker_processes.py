@@ -226,23 +226,16 @@ def test_replacement_reads_the_profile_again(start, client, name, servers, tmp_p
 
 
 @pytest.mark.campaign
-async def test_replacement_needs_a_configured_address_that_exists(start, real_mq, name, servers):
+async def test_replacement_connects_after_all_configured_addresses_are_gone(start, real_mq, name, servers):
     await real_mq.topics.create(name, kind="jobs", results="1h")
     async with temporary_address(servers) as removed:
         worker = start("app:echoes", cluster=removed)
         process = (await asyncio.to_thread(worker.wait_for, "connected"))["pid"]
     await (await real_mq.submit(name, b"first")).result(timeout=PATIENCE_S)
-    waits = len(worker.events("waiting-for-cluster"))
     os.kill(process, signal.SIGKILL)
-    job = await real_mq.submit(name, b"second")
-    await asyncio.to_thread(worker.wait_for, "waiting-for-cluster", waits + 1)
+    await (await real_mq.submit(name, b"second")).result(timeout=PATIENCE_S)
     worker.process.terminate()
-    assert await asyncio.to_thread(worker.output) == b"first\n"
-
-    worker = start("app:echoes", cluster=f"{removed},{servers}")
-    await job.result(timeout=PATIENCE_S)
-    worker.process.terminate()
-    assert await asyncio.to_thread(worker.output) == b"second\n"
+    assert await asyncio.to_thread(worker.output) == b"first\nsecond\n"
 
 
 def test_failed_function_lets_its_jobs_finish_and_is_restarted(start, client, name):

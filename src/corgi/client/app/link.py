@@ -15,7 +15,7 @@ from typing import ClassVar
 from corgi.client.blocking import green
 from corgi.client.blocking.calls import Calls, ThreadWaiter
 from corgi.client.blocking.loop_thread import LoopThread
-from corgi.client.corgi import Connecting, Corgi, connect, options_of
+from corgi.client.corgi import Connecting, Corgi, connect, options_of, remember_nodes
 from corgi.client.lazy_client import LazyClient
 
 
@@ -74,6 +74,7 @@ class Link:
     @classmethod
     def lending(cls, mq: Corgi) -> Link:
         """Return a link that uses a client in its event loop, which is running, and for blocking callers."""
+        remember_nodes(mq)
         link = cls(lambda: Connecting(options_of(mq), mq.endpoint))
         thread = link._clients.thread[None] = _BorrowedLoop()
         thread.calls.options = options_of(mq)

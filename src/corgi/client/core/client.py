@@ -75,6 +75,7 @@ class Client:
         self._peers = Peers(options, self.routing, clock, chance, dialer, self._expects_pushes, self._unanswered_bytes)
         self._peers.know(seeds)
         self.refusals = self._peers.refusals
+        self.other_cluster = self._peers.other_cluster
         self.requests = RequestTracker(options, self.routing, clock, chance)
         self.producer = Producer(options, self.routing, clock, chance, self.need_topic, self._need_identity, wake)
         self.consumer = Consumer(options, self.routing, clock, chance, self.requests, self.need_topic, wake)
@@ -82,6 +83,7 @@ class Client:
         self.queue_workers = QueueWorkers(options, self.routing, clock, chance, self.requests, wake)
         self.on_check: Callable[[CheckBack], None] = lambda _: None
         self.on_replaced: Callable[[CorgiError], None] = lambda _: None  # the cluster has a new incarnation
+        self.on_nodes_changed: Callable[[], None] = lambda: None
         self._topics_wanted: dict[str, None] = {}  # topics whose metadata must be requested
         self._topics_asked: dict[str, None] = {}  # topics with a metadata request in flight
         self._topics_used: dict[str, None] = {}  # topics to refresh after a reconnect
@@ -373,7 +375,10 @@ class Client:
         if answer.time_ms:
             self.requests.epoch_s = answer.time_ms / 1000 - self.clock.now()
         before, replicas = list(self.routing.leaders), list(self.routing.replicas)
+        addresses = self.routing.addresses
         changed = self.routing.learn(answer)
+        if self.routing.addresses != addresses:
+            self.on_nodes_changed()
         self._peers.follow()
         if moved := {group for group, nodes in enumerate(replicas) if nodes != self.routing.replicas[group]}:
             self.consumer.leaders_changed(moved)

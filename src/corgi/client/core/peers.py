@@ -211,6 +211,11 @@ class Peers:
         errors = [peer.error for peer in self._peers.values() if peer.node in unlinked]
         return [error for error in errors if error and error.code in ("authentication-failed", "tls-failed")]
 
+    def other_cluster(self) -> CorgiError | None:
+        """Return the error of an address that belongs to another cluster, if there is one."""
+        errors = [peer.error for peer in self._peers.values()]
+        return next((error for error in errors if error and error.code == "wrong-cluster"), None)
+
     def all_unreachable(self) -> bool:
         """Return whether every address was tried and is unreachable."""
         errors = [peer.error for peer in self._peers.values()]
@@ -232,8 +237,9 @@ class Peers:
     def _refusal(self, hello: HelloReply, address: Address) -> CorgiError | None:
         """Return why a node must not be used."""
         routing = self._routing
-        if self._cluster and hello.cluster != self._cluster:
-            return CorgiError("wrong-cluster", f"{address} belongs to cluster {hello.cluster}, not {self._cluster}")
+        cluster = self._cluster or routing.cluster  # the routing table may have been copied from another client
+        if cluster and hello.cluster != cluster:
+            return CorgiError("wrong-cluster", f"{address} belongs to cluster {hello.cluster}, not {cluster}")
         if routing.is_foreign(hello.incarnation):
             return CorgiError("unreachable", f"it belongs to incarnation {hello.incarnation} of the cluster")
         if hello.incarnation is None and routing.topics:  # it may found another history, with the same topic ids

@@ -260,6 +260,9 @@ class Connection(asyncio.BufferedProtocol):
 
     def _on_handshake(self, message: WireMessage) -> None:
         """Handle a response that precedes the first request: the HelloReply, a step of the login, or an error."""
+        if isinstance(message, HelloReply) and self._shell.core.routing.cluster not in ("", message.cluster):
+            self._complete_handshake()  # another cluster gets no credentials, and the core refuses the link
+            return
         if isinstance(message, HelloReply) and self._shell.tokens is not None and self._token_login is None:
             self._token_login = TokenLogin(self._shell.tokens, self)
             return
@@ -273,6 +276,9 @@ class Connection(asyncio.BufferedProtocol):
             self._session.request(request)
             self.write()
             return
+        self._complete_handshake()
+
+    def _complete_handshake(self) -> None:
         if self._handshake_timer is not None:
             self._handshake_timer.cancel()
         self._handshake_timer = self._login = None

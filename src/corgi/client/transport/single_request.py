@@ -7,19 +7,28 @@ from typing import TypeVar
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.wire.client_session import CallerSession
-from corgi.wire.messages import ErrorReply, WireMessage
+from corgi.wire.messages import ErrorReply, HelloReply, WireMessage
 from corgi.wire.receiver import Scratch
 
 R = TypeVar("R", bound=WireMessage)
 
 
 async def exchange(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, software: str, request: WireMessage, kind: type[R]
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    software: str,
+    request: WireMessage,
+    kind: type[R],
+    cluster: str = "",
 ) -> R:
-    """Send the handshake and a request, and return the reply of type ``kind``. Raises CorgiError or OSError."""
+    """Send the handshake and a request, and return the reply of type ``kind``. Raises CorgiError or OSError.
+
+    With ``cluster``, the request is sent only after the node has confirmed that it belongs to that cluster.
+    """
     session = CallerSession(Scratch())
-    session.hello(software)
-    session.request(request)
+    session.hello(software, cluster)
+    if not cluster:
+        session.request(request)
     writer.writelines(session.outbox.take())
     while session.failure is None:
         buffer = session.get_buffer()
@@ -32,4 +41,7 @@ async def exchange(
                 raise error_from_number(number, getattr(message, "message", ""))
             if isinstance(message, kind):
                 return message
+            if cluster and isinstance(message, HelloReply):
+                session.request(request)
+                writer.writelines(session.outbox.take())
     raise session.failure

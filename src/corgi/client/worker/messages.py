@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct, json
 
 from corgi.base.errors import Code
+from corgi.client.transport.known_nodes import KnownNodes
 
 REPORT_S = 0.25  # between the reports of a process
 CLOSE_S = 15.0  # after the grace period, for returning jobs, the application's cleanup and closing the client
@@ -15,6 +16,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     """The validated options. They may contain credentials, so they are not passed as arguments.
 
     ``cluster`` and ``connection`` are as given. Each process reads the profile, so it sees a rotated password.
+    ``known`` has the nodes that earlier processes have reported, since the configured ones may have been replaced.
     """
 
     function: str
@@ -31,6 +33,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     log_format: str
     log_level: str
     reload: bool
+    known: list[KnownNodes] = []
 
 
 class Report(Struct, frozen=True, kw_only=True):
@@ -43,6 +46,7 @@ class Report(Struct, frozen=True, kw_only=True):
         memory_bytes: The peak of its resident memory.
         has_returned: Whether the function has returned without being stopped, so that its work is done.
         mistake: The code, message and hint of the error that kept it from calling the function.
+        known: The nodes that its clients have seen.
     """
 
     has_connected: bool = False
@@ -51,6 +55,7 @@ class Report(Struct, frozen=True, kw_only=True):
     memory_bytes: int = 0
     has_returned: bool = False
     mistake: tuple[Code, str, str] | None = None
+    known: list[KnownNodes] = []
 
 
 PLAN_DECODER = json.Decoder(Plan)

@@ -41,7 +41,8 @@ from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.handlers.supervision import SupervisedRun
 from corgi.client.consume.handlers.threads import DaemonPool
 from corgi.client.core.options import ClientOptions
-from corgi.client.corgi import Connecting, Corgi
+from corgi.client.corgi import Connecting, Corgi, connect_with_memory
+from corgi.client.transport import known_nodes
 from corgi.client.transport.command_options import selected_settings
 from corgi.client.transport.endpoint import build_endpoint, with_saved_login
 from corgi.client.worker import logs
@@ -155,7 +156,7 @@ class Process:
             connecting = Connecting(ClientOptions(), with_saved_login(build_endpoint(self._settings), self._settings))
         while self._mq is None:
             try:
-                self._mq = await connecting
+                self._mq = await connect_with_memory(connecting)
             except CorgiError as error:
                 if not error.retryable:
                     raise
@@ -270,6 +271,7 @@ class Process:
             memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _MAXRSS_UNIT_BYTES,
             has_returned=self._has_returned,
             mistake=self._mistake,
+            known=known_nodes.export(),
         )
 
 
@@ -284,6 +286,7 @@ def main(lifeline: int, reports: int, requests: int) -> int:
         sys.stdout.reconfigure(line_buffering=True)  # a handler's ``print`` appears at once, also in a container's log
     sys.argv[1:] = []
     logs.configure(plan)
+    known_nodes.restore(plan.known)
     return Process(plan, lifeline, reports, requests).run()
 
 

@@ -14,6 +14,8 @@ import random
 import signal
 from typing import Any
 
+from msgspec.structs import replace
+
 from corgi.base.errors import CorgiError
 from corgi.base.exit_codes import Exit
 from corgi.client.core.backoff import Backoff
@@ -131,7 +133,7 @@ class Supervisor:
         limit, was_stuck = self._plan.memory_bytes_max, False
         hint = {"hint": "it had just started; --memory-limit may be below the size of an idle process"}
         while (code := child.poll()) is None:
-            self._has_connected |= child.report.has_connected
+            self._learn_from(child)
             used = child.report.memory_bytes
             if limit is not None and used > limit and not child.stop_reason:
                 facts: dict[str, Any] = {"used_bytes": used, "limit_bytes": limit, **hint}
@@ -143,8 +145,13 @@ class Supervisor:
                 logs.event(logging.ERROR, "process-stuck", process=child.pid, seconds=round(child.blocked_s, 1))
             was_stuck = is_stuck
             await asyncio.sleep(POLL_S)
-        self._has_connected |= child.report.has_connected
+        self._learn_from(child)
         return code
+
+    def _learn_from(self, child: Child) -> None:
+        if child.report.has_connected:
+            self._has_connected = True
+            self._plan = replace(self._plan, known=child.report.known)
 
     def _is_stuck(self, child: Child) -> bool:
         return child.blocked_s > self._plan.stuck_s

@@ -15,6 +15,7 @@ import secrets
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 from corgi.base.errors import BY_NUMBER, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, NodeId
@@ -27,11 +28,14 @@ from corgi.client.core.options import ClientOptions
 from corgi.client.core.queue_workers import HEARTBEATS_PER_SESSION, QueueWorkers
 from corgi.client.core.requests import RequestTracker
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute, replaced_error
+from corgi.client.transport import known_nodes
 from corgi.client.transport.connection import Connection
 from corgi.client.transport.dialing import Connector, hand_to_loop
 from corgi.client.transport.encryption import Encryption
 from corgi.client.transport.endpoint import Endpoint
 from corgi.client.transport.faults import error_of, guarded
+from corgi.client.transport.known_nodes import KnownNodes
+from corgi.client.transport.shell import introduce
 from corgi.wire.messages import HelloReply, LeaderChanged, Metadata, MetadataReply, TopicsChanged, WireMessage
 from corgi.wire.queue_messages import Taken, WorkEnded
 from corgi.wire.receiver import Scratch
@@ -50,7 +54,6 @@ class QueueClients:
 
     Attributes:
         hints: By topic, the routing table of a recent client. It tells a new one which node to try first.
-        known: The routing table of any client, for the nodes to try after the seeds.
     """
 
     def __init__(self, endpoint: Endpoint, *, connect_timeout_s: float, request_timeout_s: float) -> None:
@@ -59,7 +62,6 @@ class QueueClients:
         self.seeds = endpoint.addresses
         self.options = ClientOptions(connect_timeout_s=connect_timeout_s, request_timeout_s=request_timeout_s)
         self.hints: dict[str, Routing] = {}
-        self.known = Routing()
         self._encryption = None if endpoint.tls is None else Encryption(endpoint.tls)
         self._connector = Connector()
         self._scratch = Scratch()
@@ -75,7 +77,12 @@ class QueueClients:
         assert terms.key is not None, "this client reads one queue"
         if (invalid := name_error(topic)) is not None:
             raise invalid
-        client = QueueClient(self, token, topic, terms.key)
+        return await known_nodes.follow(self.seeds, partial(self._open, token, topic, terms.key, terms, settle))
+
+    async def _open(
+        self, token: str, topic: str, key: bytes, terms: LeaseTerms, settle: Settle, known: KnownNodes | None
+    ) -> tuple[Lender, Callable[[], None]]:
+        client = QueueClient(self, token, topic, key, known)
         try:
             name = f"{_PROCESS}-{secrets.token_hex(8)}"
             lender = Lender(
@@ -125,22 +132,26 @@ class QueueClient:
     """
 
     __slots__ = (
-        "_avoid_until", "_avoided", "_backoff", "_dial", "_dial_at", "_key", "_last_error", "_moving", "_refusals",
-        "_requests", "_rotation", "_shared", "_started", "_timer", "_timer_at", "_topic", "_woken", "connection",
-        "credentials", "dirty", "loop", "options", "queue_workers", "refusal", "routing",
+        "_avoid_until", "_avoided", "_backoff", "_dial", "_dial_at", "_key", "_last_error", "_moving",
+        "_other_cluster", "_refusals", "_requests", "_rotation", "_shared", "_started", "_timer", "_timer_at", "_topic",
+        "_woken", "connection", "credentials", "dirty", "loop", "options", "queue_workers", "refusal", "routing",
     )  # fmt: skip
 
     tokens = None  # its token is never renewed
 
-    def __init__(self, shared: QueueClients, token: str, topic: str, key: bytes) -> None:
-        self.loop, self.options = shared.loop, shared.options
-        self.credentials = Credentials(replace(shared.options, token=token))
+    def __init__(self, shared: QueueClients, token: str, topic: str, key: bytes, known: KnownNodes | None) -> None:
+        self.loop = shared.loop
+        self.options = replace(shared.options, token=token, cluster="" if known is None else known.cluster)
+        self.credentials = Credentials(self.options)
         self.routing = Routing()
+        if known is not None:
+            self.routing.addresses = known.addresses
         self.refusal: CorgiError | None = None
         self.connection: Connection | None = None
         self.dirty: dict[Connection, None] = {}
         self._requests = RequestTracker(self.options, self.routing, shared, random.random)
         self.queue_workers = QueueWorkers(self.options, self.routing, shared, random.random, self._requests, self.wake)
+        introduce(self.queue_workers)
         self._shared, self._topic, self._key = shared, topic, key
         self._backoff = Backoff(self.options.redial_min_s, REDIAL_MAX_S, random.random)
         self._started: asyncio.Future[None] | None = None
@@ -150,6 +161,7 @@ class QueueClient:
         self._avoid_until = self._timer_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._last_error: CorgiError | None = None
+        self._other_cluster: CorgiError | None = None  # from an address that another cluster has taken
         self._rotation, self._refusals = random.randrange(256), 0
         self._moving = self._woken = False
 
@@ -167,7 +179,7 @@ class QueueClient:
             raise self.refusal.copy()
         if self._topic not in self.routing.topics:
             reason = self._last_error.message if self._last_error else "no node has answered yet"
-            raise CorgiError("unreachable", f"no node can be reached: {reason}")
+            raise self._other_cluster or CorgiError("unreachable", f"no node can be reached: {reason}")
         return self.routing.topics[self._topic]
 
     def close(self, error: CorgiError | None = None) -> None:
@@ -225,6 +237,8 @@ class QueueClient:
         self._dial_at = self.loop.time() + self._backoff.next()
         self._avoided, self._avoid_until = address, self._dial_at + AVOID_S
         self._refusals += not error.retryable
+        if error.code == "wrong-cluster":
+            self._other_cluster = error
         if 2 * self._refusals > len(self._addresses()):
             self.close(error)
         self.wake()
@@ -260,7 +274,10 @@ class QueueClient:
             if self.connection is not None:
                 self.connection.close()
             return
+        addresses = self.routing.addresses
         self.routing.learn(answer)
+        if self.routing.addresses != addresses:
+            known_nodes.record(self._shared.seeds, self.routing)
         if self._topic in self.routing.topics:
             self._shared.remember(self._topic, self.routing)
             self._report_start()
@@ -274,8 +291,7 @@ class QueueClient:
             self._started.set_result(None)
 
     def _addresses(self) -> Sequence[Address]:
-        shared = self._shared
-        return list(dict.fromkeys([*self.routing.addresses.values(), *shared.seeds, *shared.known.addresses.values()]))
+        return list(dict.fromkeys([*self.routing.addresses.values(), *self._shared.seeds]))
 
     def _leader(self, routing: Routing) -> NodeId:
         """Return the leader of the queue's partition, or NO_NODE if it is unknown or has just failed."""
@@ -287,7 +303,8 @@ class QueueClient:
         return NO_NODE if address is None or failed else leader
 
     def _next_address(self) -> Address:
-        routing = self.routing if self.routing.topics else self._shared.hints.get(self._topic, self.routing)
+        hint = self._shared.hints.get(self._topic, self.routing)
+        routing = hint if not self.routing.topics and hint.cluster == self.options.cluster else self.routing
         if leader := self._leader(routing):
             return routing.addresses[leader]
         addresses = [address for address in self._addresses() if address != self._avoided] or self._addresses()
