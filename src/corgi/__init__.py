@@ -17,6 +17,7 @@ _CLIENT_ONLY = check_installation(os.path.dirname(os.path.dirname(__file__)))
 _NAMES = {
     "corgi.base.errors": ("CorgiError",),
     "corgi.client.admin.dead_letters": ("Backlog", "DeadLetter", "DeadLetters", "Resolution"),
+    "corgi.client.admin.finished_jobs": ("FinishedJob",),
     "corgi.client.admin.generated_settings": ("TopicSettings",),
     "corgi.client.admin.groups": (
         "GroupDelivery",
@@ -37,6 +38,7 @@ _NAMES = {
     "corgi.client.admin.stored_sizes": ("StoredSize",),
     "corgi.client.admin.topics": ("Fetched",),
     "corgi.client.admin.users": ("AuditEntry", "Denial", "Identity", "Permission", "Token", "TokenInfo", "UserInfo"),
+    "corgi.client.admin.worker_lists": ("WorkerDescription",),
     "corgi.client.app.app": ("App",),
     "corgi.client.app.context": ("BlockingContext", "Context"),
     "corgi.client.app.errors": ("FinalError", "WaitTimeoutError"),

@@ -2,6 +2,7 @@
 
 from corgi.base.errors import CorgiError
 from corgi.client.admin.dead_letters import Backlog, DeadLetter, DeadLetters, Resolution
+from corgi.client.admin.finished_jobs import FinishedJob
 from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.admin.groups import (
     GroupDelivery,
@@ -22,6 +23,7 @@ from corgi.client.admin.stop_check import StopCheck
 from corgi.client.admin.stored_sizes import StoredSize
 from corgi.client.admin.topics import Fetched
 from corgi.client.admin.users import AuditEntry, Denial, Identity, Permission, Token, TokenInfo, UserInfo
+from corgi.client.admin.worker_lists import WorkerDescription
 from corgi.client.app.app import App
 from corgi.client.app.context import BlockingContext, Context
 from corgi.client.app.errors import FinalError, WaitTimeoutError
@@ -87,6 +89,7 @@ __all__ = [
     "Endpoint",
     "Fetched",
     "FinalError",
+    "FinishedJob",
     "Function",
     "GroupDelivery",
     "GroupDescription",
@@ -156,6 +159,7 @@ __all__ = [
     "UserInfo",
     "Verdict",
     "WaitTimeoutError",
+    "WorkerDescription",
     "__version__",
     "connect",
     "connect_sync",

@@ -405,9 +405,10 @@ Received.header Received.start Receiver.close Receiver.ready Receiver.receive
 Receiver.set_topics SubmittedJob.result SubmittedJob.status Subscription.next_batch Subscription.ready
 Topic.decoded Topic.get Topic.queue Topic.receiver Topic.replay Topic.result Topic.returning Topic.run
 Topic.run_batches Topic.subscribe
-Groups.describe Groups.filters Groups.get_filter Groups.idle Groups.list Groups.oldest Jobs.list Leases.receive
+Groups.describe Groups.filters Groups.get_filter Groups.idle Groups.list Groups.oldest
+Jobs.finished Jobs.list Leases.receive
 Nodes.groups Nodes.list Nodes.plan Nodes.safe_to_stop Nodes.settings Nodes.stop_checks Nodes.tls
-Queues.controls Queues.describe Queues.list Queues.page Queues.peek Queues.stats Queues.top
+Queues.controls Queues.describe Queues.list Queues.page Queues.peek Queues.stats Queues.top Queues.workers
 Schedules.get Schedules.list Timers.list Timers.page Tokens.list
 Topics.describe Topics.fetch Topics.list Topics.nodes Topics.offset_totals Topics.offsets Topics.read Topics.sizes
 Users.audit Users.audit_page Users.denials Users.describe Users.list

@@ -57,6 +57,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
         attempts_max: If the worker dies in this attempt of a message, the leader writes the dead letter. With 0, the
             next consumer decides.
         spent: The messages that it has started and given up. The others that it returns are refunded to the rates.
+        host: The name of its machine, for operators. Releases before 0.9.0 omit it, and ``release`` too.
     """
 
     TYPE: ClassVar[int] = 34
@@ -80,8 +81,12 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
     held_unordered: tuple[Offset, ...] = ()
     attempts_max: int = 0
     spent: tuple[int, ...] | None = None
+    host: str = ""
+    release: str = ""
 
     def check(self) -> None:
+        check_range("the length of a host's name", len(self.host), 0, NAME_CHARS_MAX)
+        check_range("the length of a release", len(self.release), 0, NAME_CHARS_MAX)
         check_range("number", self.number, 0, U32)
         check_partition(self.topic, self.partition)
         _check_group(self.group)

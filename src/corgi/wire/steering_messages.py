@@ -1,4 +1,4 @@
-"""Requests that list, cancel and expedite single jobs of a topic with queues, and their validation."""
+"""Requests that list the jobs and workers of a topic with queues, or cancel and expedite single jobs."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from corgi.wire.ranges import I64, check_partition, check_range
 LISTED_STATES = ("ready", "running", "retrying")
 TASK_NAME_BYTES_MAX = 10_000
 POSITION_BYTES_MAX = 1_024
+RUNNING_NAMED_MAX = 10  # jobs of one listed worker
 
 
 class ListJobs(WireRequest, frozen=True, array_like=True, gc=False):
@@ -66,6 +67,39 @@ class ListJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
     jobs: tuple[JobInfo, ...] = ()
     resume: Offset = Offset(-1)
+
+
+class ListWorkers(WireRequest, frozen=True, array_like=True, gc=False):
+    """Lists the first attached workers of a consumer group whose names sort after ``after``."""
+
+    TYPE: ClassVar[int] = 293
+    topic: TopicId
+    partition: int
+    group: str
+    after: str = ""
+    limit: int = 100
+
+    def check(self) -> None:
+        _check_jobs(self, Offset(0), self.after)
+        check_range("limit", self.limit, 1, FOUND_MAX)
+
+
+class WorkerInfo(WireMessage, frozen=True, array_like=True, gc=False):
+    """One worker in one partition. ``longest`` has the offset and the running time in ms of its oldest running jobs."""
+
+    name: str
+    host: str = ""
+    release: str = ""
+    in_flight: int = 0
+    running: int = 0
+    longest: tuple[tuple[Offset, int], ...] = ()
+
+
+class ListWorkersReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 421
+    error: int
+    message: str = ""
+    workers: tuple[WorkerInfo, ...] = ()
 
 
 class CheckTimers(WireRequest, frozen=True, array_like=True, gc=False):
@@ -242,7 +276,7 @@ class FireTimersReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 def _check_jobs(
-    message: ListJobs | CheckTimers | CancelJob | CancelTasks | ExpediteJobs, offset: int, by: str = ""
+    message: ListJobs | ListWorkers | CheckTimers | CancelJob | CancelTasks | ExpediteJobs, offset: int, by: str = ""
 ) -> None:
     check_partition(message.topic, message.partition)
     check_range("the length of a consumer group's name", len(message.group), 1, NAME_CHARS_MAX)

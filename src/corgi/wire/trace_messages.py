@@ -8,6 +8,7 @@ from typing import ClassVar
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.trace_records import FAILURES_MAX, CommitDetail, FailedAttempt
+from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_partition, check_range, check_text
 from corgi.wire.trace_bounds import (
@@ -56,6 +57,9 @@ class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
     ``until_ms`` -1 means no end. ``before`` continues a search from the ``resume`` of the previous reply. With
     ``timers``, the partition's pending and cancelled timers are searched instead, by the time they were scheduled.
     ``timer`` selects one timer by its ID, whatever its state.
+
+    With ``finished_by``, only messages that this consumer group has settled are found, except those that are recorded
+    to have another ending than ``ending``. Releases before 0.9.0 ignore both fields.
     """
 
     TYPE: ClassVar[int] = 60
@@ -70,6 +74,8 @@ class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
     timers: bool = False
     timer: bytes | None = None
     timeout_ms: int = 10_000
+    finished_by: str = ""
+    ending: str = ""
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
@@ -78,6 +84,7 @@ class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("until_ms", self.until_ms, -1, I64)
         check_range("before", self.before, -1, I64)
         check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        check_range("the length of finished_by", len(self.finished_by), 0, NAME_CHARS_MAX)
         if self.header is not None:
             check_text("a header name", self.header[0])
 

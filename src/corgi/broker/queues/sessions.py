@@ -112,6 +112,7 @@ class WorkerSessions(Service):
         attachment = Attachment(
             client, message.number, message.room, message.session_ms, session, message.unordered, delegated,
             message.sleeps, message.withdrawn is not None, message.delegated, message.attempts_max,
+            message.host, message.release,
         )  # fmt: skip
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)

@@ -46,6 +46,8 @@ class Attachment(NamedTuple):
     revocable: bool = False  # it returns its prefetched messages on request
     lends: bool = False  # other connections settle its messages
     attempts_max: int = 0  # see ``Work``
+    host: str = ""
+    release: str = ""
 
 
 class Worker:

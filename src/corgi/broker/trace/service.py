@@ -33,6 +33,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, write
 from corgi.broker.trace import rules
 from corgi.broker.trace.assembly import Assembly, InFlight
+from corgi.broker.trace.finished import find_finished
 from corgi.broker.trace.index import FOLLOW_POSTINGS_MAX, INLINE_POSTINGS_MAX, HistoryIndexes, InMemory
 from corgi.broker.trace.jobs import Job, check_open, run_job
 from corgi.broker.trace.search import find_among, find_messages
@@ -122,7 +123,7 @@ class Traces(Service):
         if not group.is_serving:
             self.indexes.drop(group.id)
 
-    @handles(t.FindMessages, permission=on_topic(Operation.READ), reply_filter=rules.visible_timers)
+    @handles(t.FindMessages, permission=rules.may_find, reply_filter=rules.visible_timers)
     def find(self, client: ClientSession, request: t.FindMessages) -> Awaitable[t.FindMessagesReply]:
         return self._find(self._target(client, request), request)
 
@@ -132,6 +133,8 @@ class Traces(Service):
         await self._catch_up_with_leader(target)
         if request.timers or request.timer is not None:
             job = find_timers(group, request)
+        elif request.finished_by:
+            job = find_finished(group, log, request)
         elif request.key is not None and request.before < 0 and log.settings.queues:
             limit = request.limit if request.header is None and request.until_ms < 0 else FOUND_MAX
             offsets = await self._search_key(group.id, log, request.key, limit)

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.job_headers import RETRY_OF, TASK_NAME
+from corgi.client.admin.finished_jobs import FinishedJob, FinishedState, finished_page
 from corgi.client.admin.job_failures import last_failures
 from corgi.client.admin.job_search import EVER, TASK_ID, check_task, ids_with_header, task_header
 from corgi.client.admin.missing_results import ending_tasks
@@ -38,6 +39,7 @@ from corgi.wire import steering_messages as s
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage
 from corgi.wire.queue_bounds import FOUND_MAX
+from corgi.wire.trace_bounds import TRACED_MAX
 from corgi.wire.transaction_messages import ListTransactions, ListTransactionsReply
 
 T = TypeVar("T")
@@ -156,6 +158,27 @@ class Jobs:
         if task_name is None:
             return page
         return Page([job for job in page.items if job.task_name == task_name], page.next)
+
+    async def finished(
+        self, topic: str, *, group: str, state: FinishedState | None = None, after: str | None = None, limit: int = 50
+    ) -> Page[FinishedJob]:
+        """Return a page of the finished jobs whose messages are still stored, the latest published first.
+
+        The order holds within each set of 32 partitions. A page examines a bounded number of jobs, so it may be short
+        or empty although `next` is set. For the `results_group` of a topic, the nodes skip the jobs in other states,
+        a million at a time. Otherwise a page examines at most ten times `limit` jobs.
+
+        Args:
+            topic: The topic.
+            group: The consumer group.
+            state: Only the jobs in this state; see `FinishedJob`. By default, all.
+            after: The `next` of the previous page.
+            limit: The maximum number of jobs, up to 100.
+        """
+        between(limit, "limit", 1, TRACED_MAX)
+        if state is not None:
+            _check_state(state, get_args(FinishedState))
+        return await finished_page(self._shell, await self._route(topic), group_name(group), state, after, limit)
 
     async def _page(self, topic: str, group: str, state: JobState, after: str | None, limit: int) -> Page[Job]:
         route, group = await self._route(topic), group_name(group)

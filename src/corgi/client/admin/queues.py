@@ -19,6 +19,7 @@ from corgi.base.settlements import Cause
 from corgi.client.admin.missing_results import ending_tasks
 from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueLimits, QueueStats, change_of
 from corgi.client.admin.unknown_groups import GroupCheck
+from corgi.client.admin.worker_lists import WorkerDescription, worker_page
 from corgi.client.arguments import OFFSET_MAX, as_bytes, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
 from corgi.client.core.routing import TopicRoute
@@ -43,6 +44,7 @@ from corgi.wire.queue_messages import (
 COUNTED_MS = 2_000  # a shorter period gives no meaningful rate
 LIST_BUDGET_MS = 80  # how long a node counts queues before it estimates the rest
 LOOKUP_FACTORS = (1, 4, 32, FOUND_MAX)  # a lookup may list deleted messages, and is then repeated with a higher limit
+WORKERS_LISTED_MAX = 500
 LIST_ATTEMPTS = 3  # a listing is repeated if the first message of a queue is deleted before it is fetched
 ONE_BATCH = 1  # bytes; a fetch always returns at least one whole batch
 
@@ -230,6 +232,26 @@ class Queues:
             group: The consumer group. It need not exist yet.
         """
         return await (await self._of(topic, group)).stats()
+
+    async def workers(
+        self, topic: str, *, group: str, after: str | None = None, limit: int = 100
+    ) -> Page[WorkerDescription]:
+        """Return a page of the workers that are attached to a topic, sorted by name.
+
+        Consumers that poll for timed leases are not attached: those of `mq.leases`, SQS and Kafka's share groups.
+        After a change of leader, a worker is missing until it has attached again.
+
+        Args:
+            topic: The topic.
+            group: The consumer group.
+            after: The `next` of the previous page.
+            limit: The maximum number of workers, up to 500.
+
+        Raises:
+            CorgiError: "unsupported-version" from a node before release 0.9.0.
+        """
+        between(limit, "limit", 1, WORKERS_LISTED_MAX)
+        return await worker_page(self._shell, await self._route(topic), group_name(group), after, limit)
 
     @write_call
     async def pause(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:

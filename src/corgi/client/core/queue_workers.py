@@ -244,6 +244,7 @@ class QueueWorkers:
         self.isolation = Isolation()
         self.advanced_at = clock.now()
         self.wall_offset_s = 0.0
+        self.host = self.release = ""  # of this process, for operators
         self.on_kept: Callable[[], None] = lambda: None
         self._options = options
         self._routing = routing
@@ -488,6 +489,7 @@ class QueueWorkers:
             withdrawn=work.revoked, continuing=work.continuations.report(self._clock.now()),
             held_unordered=tuple(work.listener.held_unordered()), attempts_max=spec.attempts_max,
             spent=None if spec.delegated or len(spent) > ROOM_MAX else tuple(spent),  # a lender may start unlisted ones
+            host=self.host, release=self.release,
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:

@@ -64,7 +64,7 @@ class Traces:
         if timer is not None:
             return await self._timer(route, timer, limit)
         requests = self._requests(route, key, header, since, until)
-        traces = await self._traces_of(
+        traces = await self.of_hits(
             route, sorted((await self._newest(route, requests, parse_cursor(None), limit)).items)
         )
         if include_timers:
@@ -95,7 +95,7 @@ class Traces:
         between(limit, "limit", 1, FOUND_MAX)
         position, route = parse_cursor(after), await route_of(self._shell, topic_name(topic))
         hits = await self._newest(route, self._requests(route, key, header, since, until), position, limit)
-        return Page(await self._traces_of(route, hits.items), hits.next)
+        return Page(await self.of_hits(route, hits.items), hits.next)
 
     def _requests(
         self,
@@ -150,7 +150,7 @@ class Traces:
         # It has a result, and the leader has not looked for its offset.
         search = self._requests(route, None, (TOKEN, query.token), _EVER, None)[partition]
         hits = await self._newest(route, [search], parse_cursor(None), 1)
-        return await self._traces_of(route, hits.items) or own
+        return await self.of_hits(route, hits.items) or own
 
     async def _offsets_of(self, address: JobAddress) -> set[Offset] | None:
         """Return the known offsets of a job's messages, or None if they belong to a topic that was deleted."""
@@ -174,7 +174,7 @@ class Traces:
         check_partition(route, partition)
         return await self._timers(route, FindMessages(route.topic, partition, limit, timer=name))
 
-    async def _traces_of(self, route: TopicRoute, newest: list[Hit]) -> list[MessageTrace]:
+    async def of_hits(self, route: TopicRoute, newest: list[Hit]) -> list[MessageTrace]:
         """Return the traces of those hits that are still stored, in the same order."""
         offsets: dict[int, list[Offset]] = {}
         for _, partition, offset in newest:

@@ -11,16 +11,19 @@ import socket
 import time
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from importlib import import_module
 
 from corgi.base.errors import CorgiError
 from corgi.client.core.client import Client
 from corgi.client.core.links import Address
 from corgi.client.core.options import ClientOptions
+from corgi.client.core.queue_workers import QueueWorkers
 from corgi.client.transport.connection import Connection
 from corgi.client.transport.dialing import Connector, hand_to_loop
 from corgi.client.transport.faults import error_of, guarded
 from corgi.client.transport.token_cache import TokenCache
 from corgi.client.transport.unobserved import UnobservedFailures
+from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.receiver import Scratch
 
 logger = logging.getLogger("corgi.client")
@@ -107,6 +110,7 @@ class Shell:
             name=self.process_name,
         )
         self.core.queue_workers.wall_offset_s = wall() - self.precise_time()
+        introduce(self.core.queue_workers)
         self.core.on_replaced = lambda error: logger.warning("%s; pending calls and consumers end", error.message)
         self.core.requests.on_consumer_waits = _warn_of_waiting
 
@@ -360,6 +364,12 @@ def check_process(loop: asyncio.AbstractEventLoop) -> None:
 
 def inherited_error() -> CorgiError:
     return CorgiError("closed", "this client belongs to the parent process", hint="connect after forking")
+
+
+def introduce(workers: QueueWorkers) -> None:
+    """Have a client's workers report the host and the release of this process."""
+    workers.host = socket.gethostname().encode(errors="replace").decode()[:NAME_CHARS_MAX]
+    workers.release = import_module("corgi").__version__  # the stub of `corgi` imports this module
 
 
 def _precise_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:

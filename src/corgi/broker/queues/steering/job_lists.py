@@ -21,6 +21,7 @@ from corgi.broker.access.permissions import views_jobs
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.sessions import index_of
+from corgi.broker.queues.steering.worker_lists import list_workers
 from corgi.broker.queues.workers import Worker, continuing_jobs
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
@@ -28,7 +29,15 @@ from corgi.state.settled import Settled, Try
 from corgi.state.settlement_records import NO_WAIT
 from corgi.state.timer_keys import current_key
 from corgi.state.timers import Timers
-from corgi.wire.steering_messages import CheckTimers, CheckTimersReply, JobInfo, ListJobs, ListJobsReply
+from corgi.wire.steering_messages import (
+    CheckTimers,
+    CheckTimersReply,
+    JobInfo,
+    ListJobs,
+    ListJobsReply,
+    ListWorkers,
+    ListWorkersReply,
+)
 
 EXAMINED_MAX = 5_000
 _UNTRIED = Try(NO_WAIT, 0)
@@ -51,6 +60,14 @@ class JobLists(Service):
             if consumers.dispatch.handover.awaits_index:  # a running job would be missing, or have another state
                 raise CorgiError("unsettled", "the new leader is still restoring the leases")
             return ListJobsReply(OK, "", *self._page(consumers, message))
+
+    @handles(ListWorkers, permission=views_jobs)
+    async def list_workers(self, client: ClientSession, message: ListWorkers) -> ListWorkersReply:
+        async with self._led.leading(message.topic, message.partition) as part:
+            await self._led.barrier(part)
+            consumers = part.works.get(message.group)
+            workers = () if consumers is None else list_workers(consumers, message.after, message.limit)
+            return ListWorkersReply(OK, "", workers)
 
     @handles(CheckTimers, permission=views_jobs)
     async def check_timers(self, client: ClientSession, message: CheckTimers) -> CheckTimersReply:

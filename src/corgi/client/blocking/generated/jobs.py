@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from corgi.client.admin.finished_jobs import FinishedJob, FinishedState
 from corgi.client.admin.jobs import Cancellation, Job, JobState, WaitingState
 from corgi.client.admin.jobs import Jobs as AsyncJobs
 from corgi.client.blocking.loop_thread import LoopThread
@@ -45,6 +46,24 @@ class Jobs:
                 topic, group=group, state=state, after=after, limit=limit, task_id=task_id, task_name=task_name
             )
         )
+
+    def finished(
+        self, topic: str, *, group: str, state: FinishedState | None = None, after: str | None = None, limit: int = 50
+    ) -> Page[FinishedJob]:
+        """Return a page of the finished jobs whose messages are still stored, the latest published first.
+
+        The order holds within each set of 32 partitions. A page examines a bounded number of jobs, so it may be short
+        or empty although `next` is set. For the `results_group` of a topic, the nodes skip the jobs in other states,
+        a million at a time. Otherwise a page examines at most ten times `limit` jobs.
+
+        Args:
+            topic: The topic.
+            group: The consumer group.
+            state: Only the jobs in this state; see `FinishedJob`. By default, all.
+            after: The `next` of the previous page.
+            limit: The maximum number of jobs, up to 100.
+        """
+        return self._thread.call(lambda: self._jobs.finished(topic, group=group, state=state, after=after, limit=limit))
 
     def cancel(self, id: str, *, group: str, topic: str | None = None) -> Cancellation:
         """Cancel a job, so that it is not delivered again.

@@ -8,6 +8,7 @@ from typing import Unpack
 from corgi.client.admin.queue_controls import QueueControls, QueueLimits, QueueStats
 from corgi.client.admin.queues import QueueDescription, QueueList, QueueRates
 from corgi.client.admin.queues import Queues as AsyncQueues
+from corgi.client.admin.worker_lists import WorkerDescription
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.messages import Message
 from corgi.client.pages import Page
@@ -88,6 +89,23 @@ class Queues:
             group: The consumer group. It need not exist yet.
         """
         return self._thread.call(lambda: self._queues.stats(topic, group=group))
+
+    def workers(self, topic: str, *, group: str, after: str | None = None, limit: int = 100) -> Page[WorkerDescription]:
+        """Return a page of the workers that are attached to a topic, sorted by name.
+
+        Consumers that poll for timed leases are not attached: those of `mq.leases`, SQS and Kafka's share groups.
+        After a change of leader, a worker is missing until it has attached again.
+
+        Args:
+            topic: The topic.
+            group: The consumer group.
+            after: The `next` of the previous page.
+            limit: The maximum number of workers, up to 500.
+
+        Raises:
+            CorgiError: "unsupported-version" from a node before release 0.9.0.
+        """
+        return self._thread.call(lambda: self._queues.workers(topic, group=group, after=after, limit=limit))
 
     def pause(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
         """Stop delivering messages to a consumer group until `resume`. Messages in flight are not affected.

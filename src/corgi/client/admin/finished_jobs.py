@@ -1,0 +1,119 @@
+"""The finished jobs of a consumer group, for ``mq.jobs.finished``.
+
+The nodes find the candidates, their traces say how they have ended, and the results topic has their results. Nodes
+before release 0.9.0 return every message as a candidate, which takes more pages and lists the same jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, get_args
+
+import msgspec
+from msgspec.structs import replace
+
+from corgi.base.errors import CorgiError
+from corgi.base.settlements import STARTED_LATER
+from corgi.client.core.routing import TopicRoute
+from corgi.client.messages import Message
+from corgi.client.pages import Page
+from corgi.client.results.ids import is_submitted, job_id_of, parse_id
+from corgi.client.results.watch import ask_about
+from corgi.client.trace.finder import Finder, bounded, parse_cursor
+from corgi.client.trace.model import MessageTrace, TraceEvent
+from corgi.client.trace.search import PARTITIONS_AT_ONCE
+from corgi.client.trace.traces import Traces
+from corgi.client.transport.shell import Shell
+from corgi.wire.trace_messages import FindMessages
+
+FinishedState = Literal["succeeded", "dead", "cancelled", "purged", "expired", "skipped", "filtered", "unknown"]
+
+ROUNDS_MAX = 10  # of one page; each traces at most as many jobs as the page holds
+_STATES = {state: state for state in get_args(FinishedState)}
+_BY_EVENT = _STATES | {"done": "succeeded", "passed": "unknown"}
+_BY_REPORT = _STATES | {"no_result": "succeeded"}
+
+
+class FinishedJob(msgspec.Struct, frozen=True):
+    """A job that a consumer group has finished with.
+
+    Attributes:
+        id: The ID of a submitted job, for `mq.job`. Otherwise `topic/partition@offset`.
+        state: "succeeded" if it was acknowledged, "dead", "cancelled", "purged", "expired", "skipped" or "filtered".
+            It is "unknown" if its history was deleted, and it has no stored outcome.
+        message: The message.
+        ended_ms: When it has ended, in milliseconds since 1970, or 0 if that is not known.
+        by: The worker or the operator's client that has ended it, or "".
+        error: The error of a dead job, or a further explanation of another ending, or "".
+        result: The result of a submitted job. None if it has none, or if the result has expired.
+    """
+
+    id: str
+    state: FinishedState
+    message: Message[bytes]
+    ended_ms: int = 0
+    by: str = ""
+    error: str = ""
+    result: bytes | None = None
+
+
+async def finished_page(
+    shell: Shell, route: TopicRoute, group: str, state: FinishedState | None, after: str | None, limit: int
+) -> Page[FinishedJob]:
+    """See ``Jobs.finished``."""
+    request = FindMessages(route.topic, 0, limit, finished_by=group, ending=state or "")
+    requests = [replace(request, partition=partition) for partition in range(route.partitions)]
+    finder = Finder(shell, route, requests, parse_cursor(after), PARTITIONS_AT_ONCE)
+    has_results = group == route.info.settings.results_group
+    jobs: list[FinishedJob] = []
+    for _ in range(ROUNDS_MAX):
+        traces = await Traces(shell).of_hits(route, await finder.take(limit - len(jobs)))
+        found = [job for trace in traces if (job := _job_of(trace, group, has_results=has_results))]
+        jobs += [job for job in await _with_outcomes(shell, route, found) if state in (None, job.state)]
+        if len(jobs) == limit or not finder.positions:
+            break
+    return Page(jobs, finder.cursor)
+
+
+def _job_of(trace: MessageTrace, group: str, *, has_results: bool) -> FinishedJob | None:
+    message, event = trace.message, _ending_of(trace, group)
+    if event is None:
+        return None
+    id_ = (has_results and job_id_of(message)) or f"{message.topic}/{message.partition}@{message.offset}"
+    state = _BY_EVENT[event.kind]
+    is_recorded = state != "unknown" and event.text != STARTED_LATER  # otherwise the event has the time of the trace
+    return FinishedJob(id_, state, message, event.timestamp if is_recorded else 0, event.by, event.text)
+
+
+def _ending_of(trace: MessageTrace, group: str) -> TraceEvent | None:
+    """Return the first ending since the job was last reopened. A worker may still acknowledge a cancelled job."""
+    ending = None
+    for event in [event for event in trace.events if event.group == group]:
+        if event.kind == "reopened":
+            ending = None
+        elif ending is None and event.kind in _BY_EVENT:
+            ending = event
+    return ending
+
+
+async def _with_outcomes(shell: Shell, route: TopicRoute, jobs: Sequence[FinishedJob]) -> list[FinishedJob]:
+    """Add the results of submitted jobs, and the states that their traces no longer have."""
+    completed = list(jobs)
+    by_partition: dict[int, list[int]] = {}
+    for at, job in enumerate(jobs):
+        if is_submitted(job.id) and job.state in ("succeeded", "unknown"):
+            by_partition.setdefault(job.message.partition, []).append(at)
+
+    async def complete(partition: int, positions: list[int]) -> None:
+        while positions:  # a large reply omits jobs
+            reply = await ask_about(shell, route.name, partition, [parse_id(jobs[at].id).query for at in positions], 0)
+            if not reply.reports:
+                raise CorgiError("malformed-frame", "the node's reply has no reports")
+            reports = {positions[report.index]: report for report in reply.reports}
+            for at, report in reports.items():
+                if (state := _BY_REPORT.get(report.state)) is not None:
+                    completed[at] = replace(jobs[at], state=state, error=report.error, result=report.value)
+            positions = [at for at in positions if at not in reports]
+
+    await bounded(complete(partition, positions) for partition, positions in by_partition.items())
+    return completed
