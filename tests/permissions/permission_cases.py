@@ -331,7 +331,7 @@ cases(
         "POST /v1/tokens {}",
     ),
     *("GET /", "GET /access", "GET /topics", "GET /groups", "GET /queues", "GET /dead-letters", "GET /scheduled"),
-    f"POST /dead-letters/cancel?{DEAD}",
+    *("GET /queues/app?name=shop", f"POST /dead-letters/cancel?{DEAD}"),
 )
 
 # -- topics -----------------------------------------------------------------------------------------------------------
@@ -442,6 +442,9 @@ cases(
     given=a_prepared,
 )
 
+cases(
+    "read log, write log", {}, "POST /scheduled/change?topic=log&name=tick&cron=0+0+29+2+*&zone=UTC", given=a_schedule
+)
 cases("read|write log", {"schedules.get": lambda mq, _: mq.schedules.get("tick", "log")}, given=a_schedule)
 cases(
     "read log, write log",
@@ -579,13 +582,16 @@ cases(
         "queues.peek": lambda mq, v: mq.queues.peek("jobs", v["key"], **G),
         "queues.list": lambda mq, _: mq.queues.list("jobs", **G),
         "queues.page": lambda mq, _: mq.queues.page("jobs", **G),
+        "queues.workers": lambda mq, _: mq.queues.workers("jobs", **G),
         "jobs.list": lambda mq, _: mq.jobs.list("jobs", state="ready", **G),
+        "jobs.finished": lambda mq, _: mq.jobs.finished("jobs", **G),
     },
     *[f"corgi queue {verb} jobs $key --group g" for verb in ("show", "peek")],
     *[f"GET {JOBS}/{path}?group=g&key=$key" for path in ("queue", "queue/messages")],
     *("corgi queue list jobs --group g", f"GET {JOBS}/queues?group=g", f"GET {JOBS}/queues/longest?group=g"),
     *("corgi job list jobs --group g", f"GET {JOBS}/jobs?group=g&state=ready"),
     *(f"GET /queue?{DEAD}&key=$key", f"GET /queues/jobs?{DEAD}"),
+    *[f"GET /queues/{page}?{DEAD}" for page in ("finished", "workers", "limits")],
     given=a_job,
 )
 cases(
@@ -605,6 +611,7 @@ cases(
     *[f"corgi queue {verb} jobs paused --group g" for verb in ("pause", "resume")],
     *[f"POST {JOBS}/queues/{verb}?group=g&key=paused" for verb in ("pause", "resume")],
     f'PATCH {JOBS}/queues/controls?group=g {{"key_concurrency":1}}',
+    f"POST /queues/limits/change?{DEAD}&limit=key_concurrency&value=1",
 )
 cases(
     "write calls",
@@ -632,6 +639,11 @@ cases(
     given=a_job_with_result,
 )
 cases("read calls, read g", {}, "POST /v1/topics/calls/results?receipt=$receipt {}", given=a_leased_submitted_job)
+cases(
+    "read calls, describe g",
+    {"jobs.finished": lambda mq, _: mq.jobs.finished("calls", **G)},
+    given=a_job_with_result,
+)
 cases("write calls", {"request": lambda mq, _: unanswered(mq)})
 cases("write calls", {"job": lambda mq, v: mq.job(v["job"]).cancel()}, given=a_submitted_job)
 cases("write calls", {"batch": lambda mq, v: mq.batch(v["batch"]).cancel()}, given=a_batch)

@@ -27,10 +27,12 @@ from corgi.gateway.console.logins import Frame, Handler, HttpRequest, Logins, To
 from corgi.gateway.console.monitor import Monitor, Monitors
 from corgi.gateway.console.pages import (
     access,
+    apps,
     cluster,
     dead_letters,
     groups,
     jobs,
+    limits,
     message,
     mirrors,
     outcomes,
@@ -46,7 +48,9 @@ from corgi.gateway.cookies import Cookies
 from corgi.gateway.problems import error_of, status_of
 from corgi.gateway.root_path import add_root
 
-SECTIONS = (cluster, topics, message, groups, queues, jobs, outcomes, dead_letters, scheduled, mirrors, access)
+SECTIONS = (
+    cluster, topics, message, groups, queues, jobs, limits, apps, outcomes, dead_letters, scheduled, mirrors, access,
+)  # fmt: skip
 CSRF_COOKIE, NOTICE_COOKIE = "corgi_csrf", "corgi_notice"
 NOTICE_CHARACTERS_MAX = 300
 STALE_S = 15.0

@@ -11,6 +11,8 @@ from corgi.gateway.console.formats import count, url
 from corgi.gateway.console.visit import ROWS, Redirect, Result, View, Visit, confirm, page
 
 STATES = ("running", "ready", "retrying", "delayed")
+FINISHED_STATES = (None, "succeeded", "dead", "cancelled", "purged", "expired")
+_TONES = {"succeeded": "good", "dead": "bad", "expired": "warn"}
 
 
 async def jobs(visit: Visit) -> Result:
@@ -33,6 +35,15 @@ async def jobs(visit: Visit) -> Result:
     return page(
         "jobs", topic=topic, group=group, state=state, states=STATES, found=found, task=task, is_paused=is_paused
     )
+
+
+async def finished(visit: Visit) -> Result:
+    """How have the latest jobs ended?"""
+    topic, group, after = visit.query["topic"], visit.query["group"], visit.query["after"] or None
+    state: Any = visit.query["state"] or None
+    found = await visit.mq.jobs.finished(topic, group=group, state=state, after=after, limit=ROWS)
+    await visit.decoding.load([job.message for job in found.items])
+    return page("finished", topic=topic, group=group, state=state, states=FINISHED_STATES, found=found, tones=_TONES)
 
 
 async def cancel(visit: Visit) -> Result:
@@ -74,4 +85,9 @@ def _back(visit: Visit) -> str:
     return url("/queues/jobs", **{name: visit.query[name] for name in ("topic", "group", "state")})
 
 
-ROUTES: dict[str, View] = {"/queues/jobs": jobs, "/queues/jobs/cancel": cancel, "/queues/jobs/run-now": run_now}
+ROUTES: dict[str, View] = {
+    "/queues/jobs": jobs,
+    "/queues/finished": finished,
+    "/queues/jobs/cancel": cancel,
+    "/queues/jobs/run-now": run_now,
+}

@@ -1,4 +1,4 @@
-"""Topics with queues, the hot, long and old queues of one of them, and one queue."""
+"""Topics with queues, the hot, long and old queues and the workers of one of them, and one queue."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from msgspec.structs import asdict
-
-from corgi import Corgi, CorgiError, QueueDescription
-from corgi._internal import checked_stats, count_messages, pause_check
+from corgi import Corgi, QueueDescription
+from corgi._internal import pause_check
 from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.formats import count, text_of, url
+from corgi.gateway.console.pages.apps import app_of
 from corgi.gateway.console.pages.topics import consumers_of
-from corgi.gateway.console.visit import Redirect, Result, View, Visit, confirm, page
+from corgi.gateway.console.queue_counts import counts_of
+from corgi.gateway.console.visit import ROWS, Redirect, Result, View, Visit, confirm, page
 
 TOP = 10
 PARTITIONS_MAX = 8  # those with the most lag are searched for old queues
@@ -32,16 +32,18 @@ async def queues(visit: Visit) -> Result:
             [n for n, one in known.items() if ParsedSettings.of(one.config).queues and part in n.lower()]
         )
         pairs = [(name, user) for name in shown.rows for user in consumers_of(visit, name) or [""]]
-        feeds = {pair: monitor.feed(("stats", pair), partial(_stats, *pair)) for pair in pairs[:100] if pair[1]}
+        feeds = {pair: monitor.feed(("stats", pair), partial(counts_of, *pair)) for pair in pairs[:100] if pair[1]}
         await asyncio.gather(*[feed.get(0.1) for feed in feeds.values()])
-        return page("queue_topics", shown=shown, pairs=pairs, stats={pair: feed.value for pair, feed in feeds.items()})
+        counts = {pair: feed.value for pair, feed in feeds.items()}
+        apps = sorted({app for name, one in known.items() if part in name.lower() and (app := app_of(one))})
+        return page("queue_topics", shown=shown, pairs=pairs, stats=counts, apps=apps)
     hot = monitor.feed(("hot", topic), lambda mq: mq.queues.top(topic, limit=TOP))
     if not group:
         await visit.load(hot)
         return page("queues", topic=topic, group="", hot=hot.value, stats=None, is_paused=None)
     longest = monitor.feed(("longest", topic, group), lambda mq: mq.queues.list(topic, group=group, limit=TOP))
     oldest = monitor.feed(("oldest", topic, group), partial(_oldest, topic, group))
-    stats = monitor.feed(("stats", (topic, group)), partial(_stats, topic, group))
+    stats = monitor.feed(("stats", (topic, group)), partial(counts_of, topic, group))
     pauses = _pauses(visit, topic, group)
     await asyncio.gather(visit.load(longest, stats, pauses), hot.get(), oldest.get())
     seen = {one.key: one for one in (*(longest.value.longest if longest.value else ()), *(oldest.value or ()))}
@@ -64,6 +66,16 @@ async def queue(visit: Visit) -> Result:
     return page(
         "queue", topic=topic, group=group, queue=described, messages=messages, paused=key in controls.paused_keys
     )
+
+
+async def workers(visit: Visit) -> Result:
+    """Who works on this topic, where, and on what?"""
+    topic, group, after = visit.query["topic"], visit.query["group"], visit.query["after"] or None
+    found = visit.monitor.feed(
+        ("workers", topic, group, after), lambda mq: mq.queues.workers(topic, group=group, after=after, limit=ROWS)
+    )
+    await visit.load(found)
+    return page("workers", topic=topic, group=group, found=found.value)
 
 
 async def control(visit: Visit) -> Result:
@@ -96,25 +108,13 @@ async def control(visit: Visit) -> Result:
     else:
         await (api.resume if action == "resume" else api.pause)(topic, group=group, key=key)
         notice = f"{'Resumed' if action == 'resume' else 'Paused'} {what}."
-    await visit.monitor.feed(("stats", (topic, group)), partial(_stats, topic, group)).renew()
+    await visit.monitor.feed(("stats", (topic, group)), partial(counts_of, topic, group)).renew()
     await _pauses(visit, topic, group).renew()
     return Redirect(back, notice)
 
 
 def _pauses(visit: Visit, topic: str, group: str) -> Feed[Callable[[bytes | None], bool]]:
     return visit.monitor.feed(("pauses", topic, group), lambda mq: pause_check(mq.queues, topic, group))
-
-
-async def _stats(topic: str, group: str, mq: Corgi) -> dict[str, object]:
-    """Return the fields of ``QueueStats``. "dead" is None if the caller may not count the dead letters."""
-    try:
-        stats, dead_known = await checked_stats(mq.queues, topic, group)
-    except CorgiError as error:
-        if error.code != "permission-denied":
-            raise
-        stats = await count_messages(mq.queues, topic, group)  # the role `view-jobs` does not cover dead letters
-        dead_known = False
-    return asdict(stats) | {"failing": stats.failing, "dead": stats.dead if dead_known else None}
 
 
 async def _oldest(topic: str, group: str, mq: Corgi) -> list[QueueDescription]:
@@ -129,4 +129,4 @@ async def _oldest(topic: str, group: str, mq: Corgi) -> list[QueueDescription]:
     return sorted([one for one in found if one.length], key=lambda one: one.oldest_ms)[:TOP]
 
 
-ROUTES: dict[str, View] = {"/queues": queues, "/queue": queue, "/queues/control": control}
+ROUTES: dict[str, View] = {"/queues": queues, "/queue": queue, "/queues/workers": workers, "/queues/control": control}

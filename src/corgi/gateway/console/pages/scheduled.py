@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import time
+from typing import cast
+
+from corgi import Missed
+from corgi.base.cron import first_time_ms
 from corgi.gateway.console.formats import ago, url
+from corgi.gateway.console.pages.apps import deploy_effects
 from corgi.gateway.console.visit import Redirect, Result, View, Visit, confirm, page
 
 TIMERS = 50
@@ -30,15 +36,58 @@ async def cancel(visit: Visit) -> Result:
     return Redirect("/scheduled", "Cancelled the delayed message.")
 
 
+async def change(visit: Visit) -> Result:
+    """Change the times of a schedule, after confirmation. Its message stays."""
+    topic, name = visit.query["topic"], visit.query["name"]
+    cron, zone = visit.query["cron"].strip(), visit.query["zone"].strip()
+    first_ms = first_time_ms(cron, zone, int(time.time() * 1000))
+    await visit.mq.schedules.list(topic, limit=1)  # it needs Read, without which `get` omits the message
+    old = await visit.mq.schedules.get(name, topic)
+    if visit.form is None:
+        effects = [
+            f"It changes from {old.cron} ({old.zone}) to {cron} ({zone}), which is next due {ago(first_ms)}.",
+            "You become its owner, so it publishes only while you may publish to the topic.",
+            *await deploy_effects(visit, topic, "schedule"),
+        ]
+        return confirm(f"Change the schedule {name}?", effects, "Change schedule", _back(visit), gentle=True)
+    await visit.mq.schedules.put(
+        name,
+        topic,
+        old.value,
+        cron=cron,
+        zone=zone,
+        missed=cast("Missed", old.missed),
+        key=old.key,
+        headers=old.headers,
+    )
+    return await _done(visit, f"Changed the schedule {name}.")
+
+
 async def delete(visit: Visit) -> Result:
     """Delete a schedule, after confirmation."""
     topic, name = visit.query["topic"], visit.query["name"]
     if visit.form is None:
         effects = [f"It publishes no more messages to {topic}. Those that it has published are not affected."]
-        return confirm(f"Delete the schedule {name}?", effects, "Delete schedule", url("/scheduled"))
+        effects += await deploy_effects(visit, topic, "schedule")
+        return confirm(f"Delete the schedule {name}?", effects, "Delete schedule", _back(visit))
     await visit.mq.schedules.delete(name, topic=topic)
+    return await _done(visit, f"Deleted the schedule {name}.")
+
+
+async def _done(visit: Visit, notice: str) -> Redirect:
     await visit.monitor.feed(("schedules", None), lambda mq: mq.schedules.list(None)).renew()
-    return Redirect("/scheduled", f"Deleted the schedule {name}.")
+    return Redirect(_back(visit), notice)
 
 
-ROUTES: dict[str, View] = {"/scheduled": scheduled, "/scheduled/cancel": cancel, "/scheduled/delete": delete}
+def _back(visit: Visit) -> str:
+    """Return the page that the action was started on. Only that of a queue names a consumer group."""
+    group = visit.query["group"]
+    return url("/queues/limits", topic=visit.query["topic"], group=group) if group else "/scheduled"
+
+
+ROUTES: dict[str, View] = {
+    "/scheduled": scheduled,
+    "/scheduled/cancel": cancel,
+    "/scheduled/change": change,
+    "/scheduled/delete": delete,
+}
