@@ -109,7 +109,8 @@ def test_the_images_default_command_runs_a_node(tmp_path: Path) -> None:
 def test_a_configured_node_gets_no_default_id(setting: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A node that joined has no id in its configuration, and must not found a cluster when its disk is lost."""
     assert main(["server", "--bootstrap-if-empty", f"--data={tmp_path}", setting, "--check-config"]) == Exit.USAGE
-    assert "'node' is missing" in capsys.readouterr().err
+    expected = "'node' is missing" if "members" in setting else "has no node id"
+    assert expected in capsys.readouterr().err
 
 
 @pytest.mark.integration("docker-compose")

@@ -99,10 +99,8 @@ async def test_a_repeated_join_needs_the_same_token_and_certificate(tmp_path: Pa
         for wrong, disk in (("wrong", b"d" * 16), (token, b"e" * 16)):
             with pytest.raises(CorgiError, match="join token is unknown") as raised:
                 await ask(wrong, own, disk)
-            assert (raised.value.code, raised.value.hint) == (
-                "authentication-failed",
-                "create a new join token with: corgi node invite",
-            )
+            assert raised.value.code == "authentication-failed"
+            assert raised.value.hint.startswith("create a new join token with: corgi node invite")
         if mode != "off":
             with pytest.raises(CorgiError, match="node 2 must have a certificate named"):
                 await ask(token, other)

@@ -80,7 +80,7 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(19, "wrong-cluster", False, "The two sides belong to different clusters.", "check the addresses and the data folder"),
     ErrorKind(20, "data-folder-in-use", False, "Another process is using the data folder.", "stop that process, or give this node its own data folder"),
     ErrorKind(21, "data-folder-empty", False, "The data folder has not been initialised.",
-              "start once with --bootstrap for a new cluster, or with --rejoin to replace a lost disk"),
+              "check that its disk is mounted; then start once with --bootstrap for a new cluster, or with --rejoin to replace a lost disk; without another node, run corgi backup restore"),
     ErrorKind(22, "log-damaged", False, "The node's identity file is missing, or its log is inconsistent.",
               "restore the data folder, or empty it and start with --rejoin while the other nodes are running"),
     ErrorKind(23, "disk-failed", False, "A disk write or sync failed; the node has stopped.", "check the disk, then restart the node"),

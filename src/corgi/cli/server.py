@@ -156,7 +156,7 @@ def _alone_by_default(values: dict[str, Any]) -> dict[str, Any]:
 def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerConfig:
     """Return the configuration of a single node, after joining the cluster if --join was given."""
     from corgi.server.config import check
-    from corgi.server.joining import check_newcomer, join, remembered
+    from corgi.server.joining import check_identity, check_newcomer, join, remembered
     from corgi.server.relocation import relocated
     from corgi.server.signals import daemon_signals
 
@@ -165,6 +165,7 @@ def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerC
             return check_newcomer(values, entry.label, entry.advertise)
         with daemon_signals():
             join(values, entry.seed, entry.word, entry.label, entry.advertise)
+    check_identity(values)
     return check(relocated(values, entry.advertise, save=not check_only))
 
 

@@ -235,5 +235,5 @@ def _cluster_id(config: ServerConfig, mode: Mode) -> str:
         f"--{mode.value} needs the cluster's id",
         hint=f'set cluster_id = "{new_cluster_id()}" (or 32 other random hex digits) on all nodes'
         if founds
-        else "copy it from node.json on another node",
+        else "copy it from node.json on another node; without another node, run corgi backup restore",
     )

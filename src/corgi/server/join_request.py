@@ -21,8 +21,12 @@ CONNECT_S = 3.0
 ANSWER_S = 12.0  # a little more than the request's own timeout
 RETRY_S = 0.1
 
+REPLACE_HINT = (
+    "a joined node that has lost its disk needs corgi node replace ID, which prints a token for --join and --token, "
+    "or with --host writes a file for corgi node join"
+)
 _HINTS = {
-    "authentication-failed": "create a new join token with: corgi node invite",
+    "authentication-failed": f"create a new join token with: corgi node invite; {REPLACE_HINT}",
     "tls-required": "join with a certificate: corgi node invite --host HOST --ca DIR",
     "certificate-refused": "create a new invitation with: corgi node invite --host HOST --ca DIR",
 }

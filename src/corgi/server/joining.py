@@ -21,7 +21,7 @@ from corgi.base.ids import NodeId
 from corgi.runtime.durable import make_folder, replace_file
 from corgi.runtime.folder import ASKING, Folder, Known, holds_node, joined
 from corgi.server.config import ServerConfig, check, gather
-from corgi.server.join_request import send_join
+from corgi.server.join_request import REPLACE_HINT, send_join
 from corgi.server.kafka_listeners import NONE, parse_listeners
 from corgi.server.layout import CONFIG_FILE, NODE_KEY
 from corgi.server.machine_files import write_files
@@ -53,6 +53,16 @@ def remembered(values: Mapping[str, Any]) -> dict[str, Any]:
     current = {member["address"]: member for member in sorted(members, key=lambda member: int(member["node"]))}
     listed = [{**member, "kafka": _kafka_of(member, node, values)} for member in current.values()]
     return {"node": node, "cluster_id": cluster.hex(), "members": listed, **values}
+
+
+def check_identity(values: Mapping[str, Any]) -> None:
+    """Raise "invalid-configuration" if neither the configuration nor the data folder has a node id."""
+    if "data" in values and not values.keys() & {"node", "members"} and not holds_node(Path(str(values["data"]))):
+        raise CorgiError(
+            "invalid-configuration",
+            f"the data folder {values['data']} holds no node, and the configuration has no node id",
+            hint=f"check that its disk is mounted; {REPLACE_HINT}; a node of a new cluster needs the key 'node'",
+        )
 
 
 def check_newcomer(values: Mapping[str, Any], label: str = "", advertise: str = "") -> ServerConfig:
@@ -88,7 +98,7 @@ def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", adver
         raise CorgiError(
             "invalid-argument",
             "a joining node needs a join token",
-            hint="create one with corgi node invite, and pass it as --token",
+            hint=f"create one with corgi node invite, and pass it as --token; {REPLACE_HINT}",
         )
     config = check_newcomer(values, label, advertise)
     _try_ports(config)

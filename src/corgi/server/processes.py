@@ -136,7 +136,10 @@ def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode
     entry = machine.entry
     new = [index for index in range(machine.count) if not machine.is_node(index)]
     if new and not entry.bootstrap and entry.seed is None:
-        hint = "use --bootstrap for a new cluster, or --join HOST:PORT --token TOKEN for an existing one"
+        hint = (
+            "check that its disk is mounted; use --bootstrap for a new cluster, or --join HOST:PORT --token TOKEN for "
+            "an existing one, with a token from corgi node replace ID if the folder was lost"
+        )
         raise CorgiError("data-folder-empty", f"the data folder {machine.folder(new[0])} holds no node", hint=hint)
     if entry.bootstrap and 0 in new and len(new) < machine.count:
         what = f"{machine.folder(0)} is empty, but the other processes belong to a cluster"
