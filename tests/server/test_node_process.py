@@ -28,7 +28,7 @@ pytestmark = pytest.mark.long
 CLUSTER = new_cluster_id()
 # These need peers, consumers or a certificate.
 CONDITIONAL_METRICS = {name for name in METRICS if name.startswith(("peer_", "consumer_", "tls_", "jobs", "identity_"))}
-CONDITIONAL_METRICS |= {"topic_max_bytes", "topic_used_bytes"}
+CONDITIONAL_METRICS |= {"topic_max_bytes", "topic_used_bytes", "topic_disk_bytes", "topic_object_bytes"}
 CONDITIONAL_METRICS -= {"jobs_unreported_queues"}
 
 
