@@ -1,4 +1,6 @@
-# Prometheus alert rules. They expect the nodes in a scrape job named "corgi".
+# Prometheus alert rules. They expect the nodes in a scrape job named "corgi", and need Prometheus 2.42 or later.
+# What only a leader reports vanishes during a failover and then moves to another node. Such an alert therefore has
+# keep_firing_for, and no label of the node.
 groups:
   - name: corgi
     rules:
@@ -123,8 +125,9 @@ groups:
           summary: "Nothing reads the node's log output, so lines are dropped."
           description: "Restart the program that collects its stderr."
       - alert: CorgiUnderReplicated
-        expr: corgi_groups_under_replicated > 0
+        expr: max by (job) (corgi_groups_under_replicated) > 0
         for: 15m
+        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
@@ -149,6 +152,7 @@ groups:
       - alert: CorgiLimitNearlyReached
         expr: max by (job, limit) (corgi_limit_used_ratio) >= 0.8
         for: 15m
+        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
@@ -163,31 +167,35 @@ groups:
           summary: "The topic {{ $labels.topic }} has used over 80% of its max_bytes."
           description: "Add workers, delete messages, or raise its max_bytes, before it refuses new messages."
       - alert: CorgiUploadsLagging
-        expr: corgi_upload_lag_seconds > 300 or corgi_object_store_failing == 1
+        expr: max by (job) (corgi_upload_lag_seconds) > 300 or corgi_object_store_failing == 1
         for: 10m
+        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
           summary: "Old messages are not moving to object storage."
           description: "They stay on the disks, which may fill up. See corgi store status."
       - alert: CorgiObjectsLost
-        expr: corgi_objects_lost > 0
+        expr: max by (job) (corgi_objects_lost) > 0
+        keep_firing_for: 5m
         labels:
           severity: critical
         annotations:
           summary: "Objects with old messages are missing or damaged, and their readers wait."
           description: "List them with corgi store verify, and put them back. If they are gone, run corgi store accept-loss."
       - alert: CorgiObjectStoreDisplaced
-        expr: corgi_object_store_displaced > 0
+        expr: max by (job) (corgi_object_store_displaced) > 0
         for: 1m
+        keep_firing_for: 5m
         labels:
           severity: critical
         annotations:
           summary: "Another copy of this cluster owns the object store, so this one neither uploads nor deletes."
           description: "Run corgi store take-over on the cluster that is in use, and stop or detach the copy."
       - alert: CorgiObjectMoveFailing
-        expr: corgi_object_moves_failing > 0
+        expr: max by (job) (corgi_object_moves_failing) > 0
         for: 10m
+        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
@@ -257,6 +265,7 @@ groups:
             and sum by (job, group, topic) (corgi_jobs{state="ready"}) == 0
           )
         for: 10m
+        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
@@ -265,6 +274,7 @@ groups:
       - alert: CorgiDeadLetters
         expr: sum by (job, group, topic) (corgi_jobs{state="dead"}) > 0
         for: 5m
+        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
@@ -284,6 +294,7 @@ groups:
           )
           unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
         for: 5m
+        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
@@ -298,6 +309,7 @@ groups:
           and max by (job, group, topic) (corgi_jobs_failing_seconds or corgi_jobs_oldest_seconds) > 900
           unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
         for: 15m
+        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:

@@ -145,6 +145,10 @@ def evaluate(folder: Path, scrapes: Scrapes, expected: dict[str, dict[str, float
             for expression, samples in expected.items()
         ],
     }
+    run_rules(folder, test)
+
+
+def run_rules(folder: Path, test: dict[str, Any]) -> None:
     (folder / "test.yaml").write_text(
         yaml.safe_dump({"rule_files": [str(MONITORING / "alerts.yaml")], "tests": [test]})
     )
@@ -164,6 +168,10 @@ def test_a_scrape_is_well_formed_and_has_every_monitored_metric(outage: Outage) 
         promtool("check", "metrics", stdin=text.replace("quantile=", "percentile="))
     named = set(re.findall(r"corgi_\w+", "".join(path.read_text() for path in MONITORING.iterdir())))
     assert named <= {name for text in outage.healthy.values() for name, _, _ in SAMPLE.findall(text)}
+
+
+def test_every_node_reports_the_size_of_a_topic(outage: Outage) -> None:
+    assert all('corgi_topic_disk_bytes{topic="orders"}' in text for text in outage.healthy.values())
 
 
 def test_every_panel_of_the_dashboard_has_data(outage: Outage, tmp_path: Path) -> None:
@@ -234,6 +242,38 @@ corgi_consumer_behind_seconds{{{labels}}} 3600
 """
     firing = 'group by (alertname) (ALERTS{alertstate="firing", alertname=~"Corgi(Jobs|Consumer).*"})'
     evaluate(tmp_path, {1: scrape}, {firing: {f'{{alertname="Corgi{name}"}}': 1.0 for name in alerts}})
+
+
+QUEUE = 'group="g",topic="t"'
+# For each alert, the series that make it fire. Only a leader reports them.
+REPORTED_BY_LEADER = {
+    "DeadLetters": {f'jobs{{{QUEUE},state="dead"': 3},
+    "ConsumerBehind": {f"consumer_behind_seconds{{{QUEUE}": 3600},
+    "JobsWithoutWorker": {f"jobs_oldest_seconds{{{QUEUE}": 3600, f'jobs{{{QUEUE},state="running"': 0},
+    "JobsRetrying": {f"jobs_failing_seconds{{{QUEUE}": 3600, f'jobs{{{QUEUE},state="retrying"': 1},
+    "LimitNearlyReached": {'limit_used_ratio{limit="timers"': 0.9},
+    "UnderReplicated": {"groups_under_replicated{": 1},
+    "UploadsLagging": {"upload_lag_seconds{": 600},
+    "ObjectsLost": {"objects_lost{": 1},
+    "ObjectStoreDisplaced": {"object_store_displaced{": 1},
+    "ObjectMoveFailing": {"object_moves_failing{": 1},
+}
+
+
+@pytest.mark.parametrize("alert", REPORTED_BY_LEADER)
+def test_alert_outlasts_a_failover_and_resolves_with_its_cause(tmp_path: Path, alert: str) -> None:
+    """Node 1 leads until minute 30, and node 2 from minute 34. The cause ends after minute 60."""
+    series = []
+    for start, value in REPORTED_BY_LEADER[alert].items():
+        separator = "" if start.endswith("{") else ","
+        for node, values in ((1, f"{value}x30 stale"), (2, f"_x34 {value}x26 0x15")):
+            series.append({"series": f'corgi_{start}{separator}job="corgi",instance="{node}"}}', "values": values})
+    firing = f'ALERTS{{alertname="Corgi{alert}",alertstate="firing"}}'
+    checks = [
+        {"expr": f"max(count_over_time({firing}[29m30s]))", "eval_time": "55m", "exp_samples": [{"value": 30}]},
+        {"expr": firing, "eval_time": "70m", "exp_samples": []},
+    ]
+    run_rules(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": checks})
 
 
 @pytest.mark.parametrize(("used", "alerts"), [(79, []), (80, ["NearlyFull"]), (100, ["NearlyFull", "Full"])])
