@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from corgi.base.errors import CorgiError
+from corgi.base.exit_codes import Exit, exit_of
 from corgi.base.limits import CLIENT_PENDING_BYTES, MIB
 from corgi.client.corgi import Corgi, connect
 from process_cluster import ProcessCluster
@@ -83,3 +84,24 @@ def test_unanswered_publishes_do_not_keep_a_leader_from_spooling(tmp_path: Path,
     bulk = os.urandom(CLIENT_PENDING_BYTES + 1)
     with ProcessCluster(tmp_path, groups=1) as cluster:
         asyncio.run(outage())
+
+
+def test_unconfirmed_login_keeps_its_code_and_points_to_the_password(tmp_path: Path) -> None:
+    password = "a long password"
+    (tmp_path / "password").write_text(password)
+    configuration = f"""
+        first_admin = "admin"
+        first_admin_password_file = "{tmp_path}/password"
+    """
+
+    async def doubted() -> CorgiError | None:
+        with pytest.raises(CorgiError) as raised:
+            await connect(cluster.native, user="admin", password="wrong", connect_timeout="1s")
+        return raised.value if "cannot confirm the credentials" in raised.value.message else None
+
+    with ProcessCluster(tmp_path / "cluster", nodes=3, groups=1, configuration=configuration) as cluster:
+        cluster.kill_at_once(2, 3)
+        error = asyncio.run(eventually(doubted))
+    assert (error.code, error.retryable, exit_of(error)) == ("unreachable", True, Exit.UNREACHABLE)
+    assert error.message.startswith("no node accepts the login yet")
+    assert "check the credentials" in error.hint

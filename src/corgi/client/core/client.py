@@ -186,6 +186,9 @@ class Client:
         if known is not None:
             return known
         reasons = "; ".join(self._peers.errors()) or "no node has answered yet"
+        if self._peers.login_unconfirmed():  # programs that wait for their cluster rely on this code
+            hint = "check the credentials, and that a majority of the nodes is running"
+            return CorgiError("unreachable", f"no node accepts the login yet: {reasons}", hint=hint)
         return CorgiError("unreachable", f"no node can be reached: {reasons}")
 
     # Events

@@ -205,6 +205,10 @@ class Peers:
         refusals = sum(error is not None and error.code == "authentication-failed" for error in errors)
         return not self._links and 2 * refusals > len(errors)
 
+    def login_unconfirmed(self) -> bool:
+        """Return whether a node has answered that it can neither accept nor refuse the credentials."""
+        return any(peer.error is not None and peer.error.code == "unsettled" for peer in self._peers.values())
+
     def refusals(self) -> list[CorgiError]:
         """Return the errors of the nodes that refuse this client's credentials or TLS settings."""
         unlinked = self._routing.addresses.keys() - self._routing.links.keys()
