@@ -89,6 +89,7 @@ user list
 user grant billing --consume events
 user revoke billing --consume events
 user password billing
+user drop-old-password billing
 user quota billing --connections 5
 user lock-out oidc:corp:user:ada
 user remove billing
@@ -120,6 +121,7 @@ cluster level
 cluster tls
 cluster tls init --dir {tmp}/ca
 cluster tls renew --ca {tmp}/ca --cluster {node}
+cluster tls client billing --ca {tmp}/ca --cluster {node}
 cluster plan
 cluster pause
 cluster resume
@@ -140,7 +142,7 @@ node remove 3
 EXEMPT = {
     "it contacts no cluster": (
         "backup list", "backup prune", "backup restore", "backup verify", "check", "cluster gateway-keys",
-        "cluster init", "cluster recover", "cluster tls add-ca", "cluster tls client", "cluster tls drop-ca",
+        "cluster init", "cluster recover", "cluster tls add-ca", "cluster tls drop-ca",
         "cluster tls gateway", "completion", "errors", "kubernetes init", "logout", "user check-token", "user entry",
         "version",
     ),

@@ -1,13 +1,11 @@
 """Logins and permissions through the SDK and Kafka's clients, on a real node that requires authentication."""
 
 import asyncio
-import importlib
 import json
 import secrets
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -191,27 +189,6 @@ async def test_a_password_change_can_end_all_other_sessions(broker: Broker, admi
         await admin.users.set_password("admin", "third", end_sessions=True)
         assert {(await refusal(one.whoami())).code for one in (old, by_token)} == {"authentication-failed"}
     assert await admin.tokens.list() == []
-
-
-async def test_client_keeps_its_old_password_until_it_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with AsyncExitStack() as stack:
-        reserved = stack.enter_context(socket.socket())  # keeps the node's port through its restart
-        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reserved.bind(("127.0.0.1", 0))
-        embedded = importlib.import_module("corgi.testing.embedded")
-        monkeypatch.setattr(embedded, "Driver", partial(embedded.Driver, port=reserved.getsockname()[1]))
-        node = await stack.enter_async_context(Broker(tmp_path / "data", groups=1, admin_password="old"))
-        connect = partial(corgi.connect, node.servers, user="admin", publish_timeout=PATIENCE_S)
-        stale = await stack.enter_async_context(connect(password="old"))
-        await stale.topics.create("news", partitions=1)
-        await stale.users.set_password("admin", "new")
-        await stale.publish("news", b"before")
-        restarted = await stack.enter_async_context(connect(password="new"))
-        await node.stop()
-        await node.start()
-        assert (await refusal(stale.publish("news", b"refused"))).code == "authentication-failed"
-        await restarted.publish("news", b"after")
-        assert [message.value async for message in restarted.replay("news")] == [b"before", b"after"]
 
 
 async def test_consumer_needs_no_further_rights_for_a_distant_retry_topic(admin: corgi.Corgi, login: Login) -> None:

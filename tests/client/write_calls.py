@@ -195,6 +195,12 @@ async def a_user(mq, name):
     await mq.users.add(name, monitor=True)
 
 
+async def rotating_user(mq, name):
+    await a_user(mq, name)
+    await mq.users.set_password(name, "old")
+    await mq.users.set_password(name, "new", keep_old=True)
+
+
 async def a_token(mq, name):
     await a_user(mq, name)
     return await mq.tokens.create(name)
@@ -362,6 +368,7 @@ WRITES = {
         lambda mq, n, _: mq.users.unlock(SUBJECT + n), lambda mq, n: mq.users.lock_out(SUBJECT + n), rules
     ),
     "Users.set_password": of_user(lambda mq, n, _: mq.users.set_password(n, "a long password")),
+    "Users.drop_old_password": of_user(lambda mq, n, _: mq.users.drop_old_password(n), rotating_user),
     "Users.import_file_users": of_cluster(lambda mq: mq.users.import_file_users(), is_possible=False),
     "Tokens.create": of_user(lambda mq, n, _: mq.tokens.create(n), observe=lambda mq, n: mq.tokens.list(n)),
     "Tokens.revoke": of_user(lambda mq, _, one: mq.tokens.revoke(one.id), a_token, lambda mq, n: mq.tokens.list(n)),

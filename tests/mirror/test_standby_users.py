@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 import corgi
 from corgi.auth.access import Kind, Operation
+from corgi.auth.credentials import new_credentials
 from corgi.base import directory as limits
 from corgi.base.directory import EMPTY, Directory, Edit, Origin, Removal, RuleRecord, UserCopy, UserRecord
 from corgi.base.levels import Level
@@ -110,6 +111,26 @@ async def test_passwords_roles_quotas_and_removals_follow(both):
     assert "$" not in repr(audit)
 
 
+async def test_old_password_is_copied_and_dropped(both):
+    async def accepted():
+        await both.copy()
+        return [one for one in ("first", "second") if await both.accepts(user="shop", password=one)]
+
+    await both.east.users.add("shop", password="first")
+    await both.east.users.set_password("shop", "second", keep_old=True)
+    assert await accepted() == ["first", "second"]
+    await both.east.users.drop_old_password("shop")
+    assert await accepted() == ["second"]
+
+
+async def test_older_standby_gets_only_the_current_password(both, monkeypatch):
+    monkeypatch.setattr(UserDirectory, "keeps_old_passwords", False)
+    await both.east.users.add("shop", password="first")
+    await both.east.users.set_password("shop", "second", keep_old=True)
+    await both.copy()
+    assert [await both.accepts(user="shop", password=one) for one in ("first", "second")] == [False, True]
+
+
 async def test_tokens_of_the_standby_last_until_the_source_ends_the_sessions(both):
     await both.east.users.add("shop", password="first")
     east_token = await both.east.tokens.create("shop")
@@ -156,6 +177,8 @@ async def test_invalid_copies_are_refused_and_store_nothing(both):
         UserCopy(origin),
         UserCopy(Origin("", 1), (UserRecord("a"),)),
         UserCopy(origin, (UserRecord("a", ("a secret",)),)),
+        UserCopy(origin, (UserRecord("a", old_credentials=("a secret",)),)),
+        UserCopy(origin, (UserRecord("a", old_credentials=(str(new_credentials(b"old", bytes)[0]),)),)),
         UserCopy(origin, (UserRecord("a", connections=-1),)),
         UserCopy(origin, (UserRecord("a", since=2),)),
         UserCopy(origin, (UserRecord("*"),)),

@@ -904,7 +904,19 @@ async def _check_unique_jobs(mq, topic):
     assert (await mq.submit(topic, b"", unique="waiting")).duplicate
 
 
+async def _write_old_password(mq, user):
+    await mq.users.add(user, password="old")
+    await mq.users.set_password(user, PASSWORD, keep_old=True)
+
+
+async def _check_old_password(mq, user):
+    for password in ("old", PASSWORD):
+        async with corgi.connect(mq.servers, user=user, password=password, **PATIENT) as client:
+            assert (await client.whoami()).user == user
+
+
 async def write_level_9(mq, prefix):
+    await _write_old_password(mq, f"{prefix}-rotating")
     await _write_unique_jobs(mq, f"{prefix}-unique")
     await _write_flow(mq, f"{prefix}-flow")
     await _write_endings(mq, f"{prefix}-endings")
@@ -918,6 +930,7 @@ async def write_level_9(mq, prefix):
 
 
 async def check_level_9(mq, prefix):
+    await _check_old_password(mq, f"{prefix}-rotating")
     await _check_unique_jobs(mq, f"{prefix}-unique")
     assert (await mq.job(f"{prefix}-outbox~{OUTBOX_TOKEN}").status()).state == "ready"
     await _check_endings(mq, f"{prefix}-endings")

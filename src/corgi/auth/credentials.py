@@ -14,8 +14,9 @@ import binascii
 import hashlib
 import hmac
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
 
@@ -29,6 +30,14 @@ SALT_BYTES = 16
 SALT_BYTES_MAX = 64
 PASSWORD_BYTES_MAX = 1024
 _TEXT = re.compile(r"(SCRAM-SHA-(?:256|512))\$([0-9]{1,7}):([\w+/=]+)\$([\w+/=]+):([\w+/=]+)", re.ASCII)
+
+
+class Salting(NamedTuple):
+    """The part of a credential that every SCRAM challenge reveals."""
+
+    mechanism: str
+    salt: bytes
+    iterations: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,13 +56,17 @@ class Derivation:
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """A stored credential. ``mechanism`` is the SCRAM mechanism whose hash function it uses."""
+    """A stored credential. ``mechanism`` is the SCRAM mechanism whose hash function it uses.
+
+    ``old`` is that of the previous password during a rotation. It has the same salt and iterations.
+    """
 
     mechanism: str
     salt: bytes
     iterations: int
     stored_key: bytes
     server_key: bytes
+    old: Credential | None = None
 
     def __str__(self) -> str:
         salt, stored, server = (base64.b64encode(one).decode() for one in (self.salt, self.stored_key, self.server_key))
@@ -61,6 +74,15 @@ class Credential:
 
     def __repr__(self) -> str:
         return f"<{self.mechanism} credential>"  # keep the keys out of logs
+
+    @property
+    def accepted(self) -> tuple[Credential, ...]:
+        """The credentials that a login may match."""
+        return (self,) if self.old is None else (self, self.old)
+
+    @property
+    def salting(self) -> Salting:
+        return Salting(self.mechanism, self.salt, self.iterations)
 
     def derivation(self, password: bytes) -> Derivation:
         """Return the computation needed to check a password."""
@@ -94,10 +116,17 @@ def credential_from(mechanism: str, salt: bytes, iterations: int, salted_passwor
     return Credential(mechanism, salt, iterations, _stored_key(mechanism, salted_password), server_key)
 
 
-def new_credentials(password: bytes, random_bytes: Callable[[int], bytes]) -> list[Credential]:
-    """Compute a credential for each SCRAM mechanism. Raises CorgiError "invalid-argument" for an unusable password."""
+def new_credentials(
+    password: bytes, random_bytes: Callable[[int], bytes], reused: Iterable[Salting] = ()
+) -> list[Credential]:
+    """Compute a credential for each SCRAM mechanism, with a new salt unless one is ``reused``.
+
+    Raises CorgiError "invalid-argument" for an unusable password.
+    """
     check_password(password)
-    return [credential_of(Derivation(one, password, random_bytes(SALT_BYTES), ITERATIONS_DEFAULT)) for one in HASHES]
+    saltings = {one: Salting(one, random_bytes(SALT_BYTES), ITERATIONS_DEFAULT) for one in HASHES}
+    saltings |= {one.mechanism: one for one in reused}
+    return [credential_of(Derivation(one.mechanism, password, one.salt, one.iterations)) for one in saltings.values()]
 
 
 def check_password(password: bytes) -> None:

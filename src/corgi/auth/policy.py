@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -144,6 +145,8 @@ class Policy:
 @lru_cache(maxsize=2 * USERS_MAX)
 def _user(record: UserRecord) -> User:
     credentials = {one.mechanism: one for one in map(parse_credential, record.credentials)}
+    for old in map(parse_credential, record.old_credentials):
+        credentials[old.mechanism] = replace(credentials[old.mechanism], old=old)
     quotas = record.connections, record.bytes_per_s
     return User(record.name, credentials, record.admin, *quotas, record.since, record.sessions_since)
 

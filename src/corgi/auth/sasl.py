@@ -129,7 +129,8 @@ class Plain:
         credential = self._credentials(PLAIN, user)
 
         def derived(salted: bytes) -> None:
-            then(Authenticated(user) if credential.fits(salted) else Refused(_WRONG, user))
+            fits = any(one.fits(salted) for one in credential.accepted)
+            then(Authenticated(user) if fits else Refused(_WRONG, user))
 
         self._runtime.derive(credential.derivation(password), derived)
 
@@ -202,9 +203,10 @@ class Scram:
         if header != self._header.encode() or not nonce.endswith(self._nonce):
             return Refused("the client's final SCRAM message does not match its first")
         message = f"{self._messages},{without_proof}".encode()
-        if not credential.proves(message, proof):
+        proven = next((one for one in credential.accepted if one.proves(message, proof)), None)
+        if proven is None:
             return Refused(_WRONG, self._user)
-        return Authenticated(self._user, b"v=" + base64.b64encode(credential.signature(message)))
+        return Authenticated(self._user, b"v=" + base64.b64encode(proven.signature(message)))
 
 
 def _name(text: str) -> str | None:

@@ -56,10 +56,14 @@ class User:
     sessions_since: int = 0
 
     def credential(self, mechanism: str) -> Credential | None:
-        """Return the credential for a mechanism. PLAIN can use either, and prefers the one that is twice as fast."""
+        """Return the credential for a mechanism. PLAIN can use either, and prefers the one that is twice as fast.
+
+        It takes the other if only that one has the old password.
+        """
         if mechanism != PLAIN:
             return self.credentials.get(mechanism)
-        return self.credentials.get(SCRAM_SHA_256) or self.credentials.get(SCRAM_SHA_512)
+        found = [self.credentials[one] for one in (SCRAM_SHA_256, SCRAM_SHA_512) if one in self.credentials]
+        return max(found, key=lambda one: one.old is not None, default=None)
 
 
 class Security:

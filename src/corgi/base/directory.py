@@ -27,7 +27,7 @@ UNCHANGED = -1
 
 Action = Literal[
     "add-user", "update-user", "remove-user", "put-credential", "drop-credential", "grant", "revoke", "create-token",
-    "revoke-token", "end-sessions",
+    "revoke-token", "end-sessions", "rotate-password", "drop-old-password",
 ]  # fmt: skip
 
 
@@ -47,6 +47,8 @@ class UserRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
             schedules from before then belong to that user.
         sessions_since: Connections that were opened before this version are no longer valid.
         origin: Where the user was last copied from, or None for a user of this cluster.
+        old_credentials: Those of the previous password, during a rotation. Each has the salt of the current one of its
+            mechanism, because a SCRAM exchange announces only one.
     """
 
     name: str
@@ -57,6 +59,7 @@ class UserRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since: int = 0
     sessions_since: int = 0
     origin: Origin | None = None
+    old_credentials: tuple[str, ...] = ()
 
     def follows(self, source: str) -> bool:
         """Return whether a user of the same name in ``source`` may replace this one."""
@@ -205,3 +208,8 @@ EMPTY = Directory()
 def mechanism_of(credential: str) -> str:
     """Return the SCRAM mechanism of a credential in text form."""
     return credential.partition("$")[0]
+
+
+def salting_of(credential: str) -> str:
+    """Return the public part of a credential in text form: its mechanism, iterations and salt."""
+    return credential.rpartition("$")[0]

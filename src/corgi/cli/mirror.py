@@ -67,7 +67,7 @@ class SourceOptions:
     from_user
         Log in to the source. The password is in CORGI_FROM_PASSWORD or --from-password-file.
     from_password_file
-        A file that holds the password of --from-user.
+        A file that holds the password of --from-user. It is read again after a refused login.
     from_sasl
         The SASL mechanism of a Kafka source, for a password. Tokens use OAUTHBEARER.
     from_token_file
@@ -95,6 +95,8 @@ class SourceOptions:
     def login(self) -> Login:
         """Raises CorgiError "invalid-argument" for an incomplete login."""
         from corgi.client.transport.endpoint import TLS
+        from corgi.client.transport.password_file import PasswordFile
+        from corgi.client.transport.token_sources import ClientCredentials, CredentialsInFile
         from corgi.mirror.kafka.connection import Login
 
         files = {"ca": self.from_ca, "cert": self.from_cert, "key": self.from_key}
@@ -108,9 +110,15 @@ class SourceOptions:
             hint = f"set {PASSWORD_VARIABLE}, or use --from-password-file"
             raise CorgiError("invalid-argument", "--from-user needs a password", hint=hint)
         tls = TLS(**files) if self.from_tls or any(files.values()) else None
-        if (token_source := self._token_source(password)) is not None:
+        file = None if self.from_password_file is None else PasswordFile(str(self.from_password_file), password)
+        token_source = self._token_source(password)
+        if file is not None and isinstance(token_source, ClientCredentials):
+            token_source = CredentialsInFile.of(token_source, file)
+        if token_source is not None:
             return Login(tls, token_source=token_source)
-        return Login(tls, self.from_sasl.upper(), self.from_user or "", password if self.from_user else "")
+        if not self.from_user:
+            return Login(tls, self.from_sasl.upper())
+        return Login(tls, self.from_sasl.upper(), self.from_user, password, password_file=file)
 
     def _token_source(self, secret: str) -> TokenSource | None:
         from corgi.client.transport.token_sources import ClientCredentials, TokenFile

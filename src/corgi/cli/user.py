@@ -141,7 +141,7 @@ def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
     Example: corgi user list
 
     JSON: [{"name", "admin", "mechanisms", "source", "permissions", "roles",
-    "connections", "bytes_per_s"}]
+    "connections", "bytes_per_s", "has_old_password"}]
     """
     _list(call(cluster, lambda mq: mq.users.list()), output)
     return Exit.OK
@@ -266,6 +266,7 @@ def password_(
     *,
     ask_password: Flag = False,
     end_sessions: Flag = False,
+    keep_old: Flag = False,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -283,6 +284,8 @@ def password_(
         Prompt for the password, or read it from the first line of stdin.
     end_sessions
         Also revoke the user's tokens, and close its connections.
+    keep_old
+        Also accept the current password, until corgi user drop-old-password.
     """
     from corgi.client.transport.write_calls import write_call
 
@@ -290,10 +293,28 @@ def password_(
 
     @write_call
     async def work(mq: Corgi) -> UserInfo:
-        await mq.users.set_password(name, password, end_sessions=end_sessions)
+        await mq.users.set_password(name, password, end_sessions=end_sessions, keep_old=keep_old)
         return await mq.users.describe(name)
 
     _show("changed", call(cluster, work), output, None if ask_password else password)
+    return Exit.OK
+
+
+@app.command(name="drop-old-password", help_epilogue="")
+def drop_old_password(name: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Stop accepting the password that --keep-old has kept.
+
+    Example: corgi user drop-old-password billing
+
+    JSON: {"user", "has_old_password"}
+
+    Parameters
+    ----------
+    name
+        The user.
+    """
+    call(cluster, lambda mq: mq.users.drop_old_password(name))
+    report_done(output, {"user": name, "has_old_password": False}, f"{name} has only its current password")
     return Exit.OK
 
 
@@ -589,6 +610,8 @@ def _list(users: Sequence[UserInfo], output: str) -> None:
             for one in users
         ]
         print_table(("user", "source", "connections", "bytes/s", "roles"), rows)
+        if rotating := [one.name for one in users if one.has_old_password]:
+            say(f"the old password is still accepted for: {', '.join(rotating)}")
     else:
         say("there are no users; add one with: corgi user add NAME")
 

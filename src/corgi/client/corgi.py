@@ -434,13 +434,16 @@ class Connecting:
         return Corgi(shell, self._endpoint)
 
     def _make_shell(self) -> Shell:
-        endpoint = self._endpoint
+        endpoint, file = self._endpoint, self._endpoint.password_file
+        options = self._options if file is None else replace(self._options, password=file.password)
         if endpoint.tls is None:
-            shell = Shell(self._options, endpoint.addresses, process_name=self._name)
+            shell = Shell(options, endpoint.addresses, process_name=self._name)
         else:
             encrypt = Encryption(endpoint.tls).wrap
-            shell = Shell(self._options, endpoint.addresses, process_name=self._name, encrypt=encrypt)
+            shell = Shell(options, endpoint.addresses, process_name=self._name, encrypt=encrypt)
             shell.core.credentials.certificate = bool(endpoint.tls.cert)
+        if file is not None:
+            shell.core.credentials.reload_password = file.reload
         if endpoint.token_source is not None:
             shell.tokens = TokenCache(endpoint.token_source)
         return shell

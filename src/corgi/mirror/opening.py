@@ -36,9 +36,8 @@ async def open_source(address: str, login: Login, overrides: Mapping[str, str] |
         raise CorgiError(
             "invalid-argument", "--set is only for a Kafka source", hint="a Corgi topic keeps its settings"
         )
-    endpoint = resolve(
-        address, tls=login.tls, user=login.user or None, password=login.password or None, token=login.token_source
-    )
+    password = login.password_file or login.password or None
+    endpoint = resolve(address, tls=login.tls, user=login.user or None, password=password, token=login.token_source)
     connecting = Connecting(ClientOptions(connect_timeout_s=CONNECT_S, patient=False), endpoint)
     async with await connect_with_memory(connecting) as mq:
         yield CorgiSource(mq, f"{TLS_SCHEME if endpoint.tls else SCHEME}://{endpoint.servers}")

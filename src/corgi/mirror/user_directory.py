@@ -36,6 +36,11 @@ class UserDirectory:
         self.history = history
         return self._last
 
+    @property
+    def keeps_old_passwords(self) -> bool:
+        """Whether the cluster's level allows them, as of the last ``read``."""
+        return self._shell.core.routing.level >= levels.OLD_PASSWORDS
+
     async def caller(self) -> str:
         """Return the user that the client is logged in as."""
         return (await ask_for(self._shell, WhoAmI(), WhoAmIReply)).user

@@ -11,7 +11,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from math import inf
+from operator import attrgetter
 from typing import NamedTuple, TypeVar
+
+from msgspec.structs import replace
 
 from corgi.base import directory as limits
 from corgi.base import handover
@@ -109,7 +112,8 @@ class UserCopier:
             return
         if wanted == present:  # the source is this cluster
             return
-        plan = plan_users(self._source.history, wanted, present, await self._target.caller())
+        copied = wanted if self._target.keeps_old_passwords else _without_old_passwords(wanted)
+        plan = plan_users(self._source.history, copied, present, await self._target.caller())
         if plan.steps and self._has_handed_over is not None and await self._has_handed_over(self._source.history):
             return
         for text in plan.omissions:
@@ -180,8 +184,12 @@ async def _read(directory: UserDirectory, where: str, *, fresh: bool) -> ReadUse
 def _differs(wanted: UserRecord, present: UserRecord) -> bool:
     if present.origin is None or wanted.sessions_since > present.origin.version:
         return True
-    one, other = ((user.credentials, user.admin, user.connections, user.bytes_per_s) for user in (wanted, present))
-    return one != other
+    settings = attrgetter("credentials", "old_credentials", "admin", "connections", "bytes_per_s")
+    return bool(settings(wanted) != settings(present))
+
+
+def _without_old_passwords(directory: ReadUsersReply) -> ReadUsersReply:
+    return replace(directory, users=tuple([replace(user, old_credentials=()) for user in directory.users]))
 
 
 def _additions(origin: Origin, users: Sequence[UserRecord], denials: Sequence[RuleRecord]) -> Iterator[UserCopy]:

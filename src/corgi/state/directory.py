@@ -31,6 +31,7 @@ from corgi.base.directory import (
     UserCopy,
     UserRecord,
     mechanism_of,
+    salting_of,
 )
 from corgi.base.errors import CorgiError
 from corgi.base.handover import has_handed_over
@@ -42,6 +43,7 @@ from corgi.state.index import PartitionLog
 
 PURGE_EVERY = 256  # expired tokens are removed whenever the table has grown by this many
 SECTION_RECORDS = 512
+ROTATION_ACTIONS = ("rotate-password", "drop-old-password")
 _LENGTH = struct.Struct(">I")
 
 
@@ -132,6 +134,8 @@ def changed(before: Directory, change: Change, now_ms: int, level: Level = level
     for edit in change.edits:
         if edit.action == "end-sessions" and level < levels.OWNERS:
             raise levels.not_active("ending sessions", levels.OWNERS)
+        if edit.action in ROTATION_ACTIONS and level < levels.OLD_PASSWORDS:
+            raise levels.not_active("keeping an old password", levels.OLD_PASSWORDS)
         edited = _EDITS[edit.action](after, edit, now_ms)
         after = _with_history(after, edited, edit, version) if level >= levels.OWNERS else edited
     if level >= levels.COPIED_USERS and change.copy is not None:
@@ -302,11 +306,37 @@ def _update_user(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
     updated = replace(
         user,
         credentials=edit.credentials or user.credentials,
+        old_credentials=() if edit.credentials else user.old_credentials,
         admin=user.admin if edit.admin is None else edit.admin,
         connections=user.connections if edit.connections == UNCHANGED else edit.connections,
         bytes_per_s=user.bytes_per_s if edit.bytes_per_s == UNCHANGED else edit.bytes_per_s,
     )
     return directory if updated == user else _with_user(directory, updated)
+
+
+def _rotate_password(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
+    """Set a password, and keep the current one as the old one."""
+    user = _user(directory, edit.user)
+    if set(edit.credentials) == set(user.credentials):
+        return directory  # a repeated request
+    if user.old_credentials:
+        what = f"the user {user.name!r} already has two passwords; first run: corgi user drop-old-password"
+        raise CorgiError("invalid-argument", what)
+    if not set(map(salting_of, user.credentials)) <= set(map(salting_of, edit.credentials)):
+        raise CorgiError("invalid-argument", f"the password of {user.name!r} was changed meanwhile; try again")
+    return _with_user(directory, replace(user, credentials=edit.credentials, old_credentials=user.credentials))
+
+
+def _drop_old_password(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
+    user = _user(directory, edit.user)
+    return _with_user(directory, replace(user, old_credentials=())) if user.old_credentials else directory
+
+
+def _with_credentials(directory: Directory, user: UserRecord, credentials: tuple[str, ...]) -> Directory:
+    """Set the credentials. The old password stays only for the mechanisms whose credential is unchanged."""
+    unchanged = {mechanism_of(one) for one in credentials if one in user.credentials}
+    old = tuple([one for one in user.old_credentials if mechanism_of(one) in unchanged])
+    return _with_user(directory, replace(user, credentials=credentials, old_credentials=old))
 
 
 def _remove_user(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
@@ -324,7 +354,7 @@ def _put_credential(directory: Directory, edit: Edit, now_ms: int) -> Directory:
     if user is None:
         return _add_user(directory, edit, now_ms)
     by_mechanism = {mechanism_of(one): one for one in (*user.credentials, *edit.credentials)}
-    return _with_user(directory, replace(user, credentials=tuple(by_mechanism.values())))
+    return _with_credentials(directory, user, tuple(by_mechanism.values()))
 
 
 def _drop_credential(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
@@ -333,7 +363,7 @@ def _drop_credential(directory: Directory, edit: Edit, _now_ms: int) -> Director
     kept = tuple([one for one in user.credentials if mechanism_of(one) not in edit.credentials])
     if len(kept) + len(edit.credentials) != len(user.credentials):
         raise CorgiError("unknown-user", f"the user {user.name!r} has no such credential")
-    return _with_user(directory, replace(user, credentials=kept)) if kept else _without_user(directory, user.name)
+    return _with_credentials(directory, user, kept) if kept else _without_user(directory, user.name)
 
 
 def _grant(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
@@ -400,4 +430,6 @@ _EDITS: dict[str, Callable[[Directory, Edit, int], Directory]] = {
     "create-token": _create_token,
     "revoke-token": _revoke_token,
     "end-sessions": _end_sessions,
+    "rotate-password": _rotate_password,
+    "drop-old-password": _drop_old_password,
 }

@@ -13,7 +13,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from corgi.base.directory import Directory
+from corgi.base.directory import Directory, UserRecord
 from corgi.state.blocks import ChunkColumns
 from corgi.state.cursors import NO_RESET
 from corgi.state.dedup import DedupIds
@@ -108,7 +108,9 @@ def _plain(thing: object) -> object:
 
 
 def _as_released(thing: object) -> object:
-    """Omit the unused fields of feature levels 7 and 8, so that a schedule has the fingerprint that it had before."""
+    """Omit the unused fields of feature levels 7 to 9, so that a record has the fingerprint that it had before."""
+    if isinstance(thing, UserRecord) and not thing.old_credentials:
+        return msgspec.structs.astuple(thing)[:-1]
     if isinstance(thing, Schedule) and not thing.generation and not thing.phase:
         *fields, owner, _, _ = msgspec.structs.astuple(thing)
         return *fields, owner if owner is None or owner.subject else (owner.user, owner.version)

@@ -97,6 +97,7 @@ class UserSummary(WireMessage, frozen=True, array_like=True, gc=False):
     """A user without its credentials. ``source`` is "directory" or "file".
 
     ``no_login`` says why no login can have the rights of a provider's subject or group, or is empty.
+    ``saltings`` has the mechanism, salt and iterations of each credential, if only this user was requested.
     """
 
     name: str
@@ -106,6 +107,8 @@ class UserSummary(WireMessage, frozen=True, array_like=True, gc=False):
     connections: int = 0
     bytes_per_s: int = 0
     no_login: str = ""
+    has_old_password: bool = False
+    saltings: tuple[tuple[str, bytes, int], ...] = ()
 
 
 class ListUsersReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -22,7 +22,7 @@ from corgi.auth.tokens import SECRET_BYTES
 from corgi.base import directory as limits
 from corgi.base import levels
 from corgi.base.command import CommandKind
-from corgi.base.directory import UNCHANGED, Edit, Owner, RuleRecord, TokenRecord, UserCopy, mechanism_of
+from corgi.base.directory import UNCHANGED, Edit, Owner, RuleRecord, TokenRecord, UserCopy, mechanism_of, salting_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.topic_names import check_topic_name
@@ -37,7 +37,7 @@ from corgi.broker.service.waits import write
 from corgi.broker.users.audit import audit_batch, entry_of
 from corgi.broker.users.audit_budget import AuditBudget
 from corgi.broker.users.copy import DirectoryCopy
-from corgi.state.directory import Change, changed, encode_change
+from corgi.state.directory import ROTATION_ACTIONS, Change, changed, encode_change
 from corgi.state.outcomes import Outcome
 
 META_GROUP = GroupId(0)
@@ -81,6 +81,8 @@ class Changes:
         level = self._host.groups[META_GROUP].level
         if any(edit.action == "end-sessions" for edit in edits):
             self._host.require_level(level, levels.OWNERS, "ending sessions")
+        if any(edit.action in ROTATION_ACTIONS for edit in edits):
+            self._host.require_level(level, levels.OLD_PASSWORDS, "keeping an old password")
         if level >= levels.OWNERS:
             change = replace(change, session=Owner(caller.principal.user, caller.connected_at))
         self._check_administrator(change, level)
@@ -157,7 +159,10 @@ class Changes:
 
     def copy(self, caller: Caller, copy: UserCopy, timeout_s: float) -> Future[None]:
         """Apply changes from the cluster that this one is a standby of. Raises CorgiError."""
-        self._host.require_level(self._host.groups[META_GROUP].level, levels.COPIED_USERS, "copying users")
+        level = self._host.groups[META_GROUP].level
+        self._host.require_level(level, levels.COPIED_USERS, "copying users")
+        if any(user.old_credentials for user in copy.users):
+            self._host.require_level(level, levels.OLD_PASSWORDS, "copying an old password")
         _validate_copy(copy)
         edits = [
             *[Edit("remove-user", name) for name, _ in copy.removed],
@@ -351,6 +356,9 @@ def _validate_copy(copy: UserCopy) -> None:
     check_range("number of removals", len(copy.removed), 0, limits.COPIED_REMOVALS_MAX)
     check_range("number of rules", len(copy.granted) + len(copy.revoked), 0, limits.COPIED_RULES_MAX)
     for user in copy.users:
+        _validate_settings(Edit("update-user", user.name, user.old_credentials))
+        if not set(map(salting_of, user.old_credentials)) <= set(map(salting_of, user.credentials)):
+            raise CorgiError("invalid-argument", "an old password must have the salts of the current one")
         check_range("quota", min(user.connections, user.bytes_per_s), 0, QUOTA_MAX)
         for version in (user.since, user.sessions_since):
             check_range("version of a user", version, 0, copy.origin.version)
@@ -367,7 +375,7 @@ def _validate_settings(edit: Edit) -> None:
         mechanisms = [mechanism_of(str(parse_credential(text))) for text in edit.credentials]
     if len(set(mechanisms)) != len(mechanisms) or not HASHES.keys() >= set(mechanisms):
         raise CorgiError("invalid-argument", "a user has at most one credential per SCRAM mechanism")
-    if edit.action in ("put-credential", "drop-credential") and not mechanisms:
+    if edit.action in ("put-credential", "drop-credential", "rotate-password") and not mechanisms:
         raise CorgiError("invalid-argument", f"the action {edit.action} needs a credential")
     check_range("connection quota", edit.connections, UNCHANGED, QUOTA_MAX)
     if edit.bytes_per_s not in (UNCHANGED, 0):

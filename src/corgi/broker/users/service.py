@@ -229,6 +229,8 @@ class Users(Service):
                 user.connections,
                 user.bytes_per_s,
                 policy.why_no_login(name),
+                any(one.old is not None for one in user.credentials.values()),
+                tuple([one.salting for one in user.credentials.values()]) if message.user else (),
             )
             for name, user in sorted(policy.users.items())
             if message.user in ("", name)

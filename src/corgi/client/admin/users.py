@@ -14,11 +14,12 @@ import msgspec
 
 from corgi.auth import roles
 from corgi.auth.access import Kind, Operation, Rule
-from corgi.auth.credentials import new_credentials
+from corgi.auth.credentials import Salting, new_credentials
 from corgi.auth.policy import record_of, rule_of
 from corgi.auth.providers import is_subject, lockout_of
 from corgi.auth.security import check_user_name
 from corgi.auth.tokens import SECRET_BYTES, digest_of, token_text
+from corgi.base import levels
 from corgi.base.directory import TOKEN_ID_BYTES, UNCHANGED, Edit, RuleRecord, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT_NAME
@@ -32,6 +33,7 @@ from corgi.client.transport.requests import ask_each_node, ask_for
 from corgi.client.transport.shell import Shell
 from corgi.client.transport.write_calls import write_call
 from corgi.wire import user_messages as u
+from corgi.wire.messages import Metadata, MetadataReply
 
 LIMIT_MAX = 100_000
 _QUOTA_MAX = 2**40
@@ -80,6 +82,7 @@ class UserInfo(msgspec.Struct, frozen=True):
         source: "directory", or "file" for a user of the node's configuration.
         roles: Its permissions in short form, such as "consume orders.*".
         connections: Like ``bytes_per_s``, its quota on each node, or None.
+        has_old_password: Whether its previous password is still accepted.
     """
 
     name: str
@@ -90,6 +93,7 @@ class UserInfo(msgspec.Struct, frozen=True):
     roles: tuple[str, ...]
     connections: int | None
     bytes_per_s: int | None
+    has_old_password: bool = False
 
 
 class TokenInfo(msgspec.Struct, frozen=True):
@@ -260,7 +264,9 @@ class Users:
         return await self.describe(name)
 
     @write_call
-    async def set_password(self, name: str, password: str, *, end_sessions: bool = False) -> None:
+    async def set_password(
+        self, name: str, password: str, *, end_sessions: bool = False, keep_old: bool = False
+    ) -> None:
         """Replace a user's password.
 
         Args:
@@ -268,11 +274,16 @@ class Users:
             password: The new password.
             end_sessions: Also revoke the user's tokens and close its connections, so that its clients must log in
                 again. If the user is the caller, this client continues with the new password. Needs feature level 4.
+            keep_old: Also accept the current password, until `drop_old_password`. Needs feature level 9.
 
         Raises:
-            CorgiError: "unknown-user"; "invalid-argument" if the caller would revoke the token that it is using.
+            CorgiError: "unknown-user"; "invalid-argument" if the caller would revoke the token that it is using, or
+                with `keep_old` if the user already has an old password.
         """
-        edits = [Edit("update-user", _name(name), await _credentials(password))]
+        if keep_old:
+            edits = [Edit("rotate-password", name, await _credentials(password, await self._saltings(_name(name))))]
+        else:
+            edits = [Edit("update-user", _name(name), await _credentials(password))]
         edits += [Edit("end-sessions", name)] if end_sessions else []
         credentials = self._shell.core.credentials
         before = credentials.options
@@ -286,6 +297,17 @@ class Users:
         except CorgiError:
             credentials.options = before
             raise
+
+    @write_call
+    async def drop_old_password(self, name: str) -> None:
+        """Stop accepting the password that `set_password` has kept, if there is one. Open connections stay.
+
+        Raises:
+            CorgiError: "unknown-user"; "unsupported-version" below feature level 9.
+        """
+        edit = Edit("drop-old-password", _name(name))
+        await self._require_old_passwords()
+        await _change(self._shell, edit)
 
     @write_call
     async def lock_out(self, name: str) -> None:
@@ -383,6 +405,19 @@ class Users:
             return []
         return [user.name for user in reply.users if user.admin and not user.no_login]
 
+    async def _require_old_passwords(self) -> None:
+        """Check the level here too, because an older node closes the connection for an unknown edit."""
+        if self._shell.core.routing.level < levels.OLD_PASSWORDS:
+            reply = await ask_for(self._shell, Metadata(()), MetadataReply)
+            if reply.level < levels.OLD_PASSWORDS:
+                raise levels.not_active("keeping an old password", levels.OLD_PASSWORDS)
+
+    async def _saltings(self, name: str) -> builtins.list[Salting]:
+        """Return the salts that a user's second password must share."""
+        await self._require_old_passwords()
+        reply = await ask_for(self._shell, u.ListUsers(name), u.ListUsersReply)
+        return [Salting(*one) for user in reply.users for one in user.saltings]
+
     async def _describe(self, name: str, *, warns: bool) -> UserInfo:
         found = await self._list(name, warns=warns)
         if not found:
@@ -400,7 +435,7 @@ class Users:
         return [
             UserInfo(
                 one.name, one.admin, one.mechanisms, one.source, *_shown(one.name, one.admin, rules.get(one.name, ())),
-                one.connections or None, one.bytes_per_s or None,
+                one.connections or None, one.bytes_per_s or None, one.has_old_password,
             )
             for one in reply.users
         ]  # fmt: skip
@@ -529,10 +564,11 @@ def _subject(name: object) -> str:
     return subject
 
 
-async def _credentials(password: object) -> tuple[str, ...]:
+async def _credentials(password: object, reused: Sequence[Salting] = ()) -> tuple[str, ...]:
     if not isinstance(password, str):
         raise CorgiError("invalid-argument", f"a password must be a str, not {type(password).__name__}")
-    made = await asyncio.to_thread(new_credentials, password.encode(errors="surrogateescape"), secrets.token_bytes)
+    encoded = password.encode(errors="surrogateescape")
+    made = await asyncio.to_thread(new_credentials, encoded, secrets.token_bytes, reused)
     return tuple(map(str, made))
 
 

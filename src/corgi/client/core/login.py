@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from corgi.auth.credentials import Derivation
 from corgi.auth.scram_client import ScramClient
+from corgi.base.errors import CorgiError
 from corgi.client.core.options import ClientOptions
 from corgi.wire.user_messages import CERTIFICATE, SCRAM, TOKEN, Login, LoginReply
 
@@ -18,12 +20,14 @@ class Credentials:
     Attributes:
         user: The user that the last login established, or an empty string.
         certificate: The client has a TLS certificate, which it uses if it has no password or token.
+        reload_password: Returns the current content of the password's file, if it has one.
     """
 
     def __init__(self, options: ClientOptions) -> None:
         self.options = options
         self.user = ""
         self.certificate = False
+        self.reload_password: Callable[[], str] | None = None
         self._derived: tuple[Derivation, bytes] | None = None
 
     @property
@@ -39,6 +43,16 @@ class Credentials:
             scram = ScramClient(options.user, options.password.encode(errors="surrogateescape"), nonce(), self._derive)
             return ClientLogin(self, Login(SCRAM, scram.first()), scram)
         return ClientLogin(self, Login(CERTIFICATE)) if self.certificate else None
+
+    def for_redial(self, error: CorgiError, password: str) -> CorgiError:
+        """Return the error of a connection that has used ``password``. It is retryable if the file has another one."""
+        if error.code != "authentication-failed" or not password or self.reload_password is None:
+            return error
+        current = self.reload_password()
+        if current == password:
+            return error
+        self.options = replace(self.options, password=current)
+        return CorgiError("unsettled", "the password was refused, and its file has a new one")
 
     def _derive(self, work: Derivation) -> bytes:
         if self._derived is None or self._derived[0] != work:

@@ -90,6 +90,7 @@ class Connection(asyncio.BufferedProtocol):
         self._up = False
         self._login: ClientLogin | None = None
         self._token_login: TokenLogin | None = None
+        self._password = ""  # that of its login
         self._closing = False
         self._gone = False
         self._error = CorgiError("unreachable", NO_HANDSHAKE)
@@ -247,6 +248,7 @@ class Connection(asyncio.BufferedProtocol):
             if self._error.code == "authentication-failed":
                 self._shell.tokens.refused()
             self._error = self._shell.tokens.for_redial(self._error, was_accepted=self._up)
+        self._error = self._shell.core.credentials.for_redial(self._error, self._password)
         self._shell.lost(self)
         if not self._up:
             self._shell.core.dial_failed(self._address, self._error)
@@ -291,7 +293,9 @@ class Connection(asyncio.BufferedProtocol):
     def _next_step(self, message: WireMessage) -> WireMessage | None:
         """Return the next request of the login, or None if the connection is ready. Raises CorgiError."""
         if isinstance(message, HelloReply) and self._login is None:
-            self._login = self._shell.core.credentials.begin(lambda: secrets.token_urlsafe(NONCE_BYTES))
+            credentials = self._shell.core.credentials
+            self._password = credentials.options.password
+            self._login = credentials.begin(lambda: secrets.token_urlsafe(NONCE_BYTES))
             return None if self._login is None else self._login.first
         if isinstance(message, LoginReply) and self._token_login is not None:
             self._shell.core.credentials.user = message.user

@@ -18,9 +18,10 @@ from corgi.client.transport.addresses import (
     split_addresses,
 )
 from corgi.client.transport.login_files import LoginFiles
+from corgi.client.transport.password_file import PasswordFile
 from corgi.client.transport.profiles import OAUTH_KEYS, TLS_KEYS, TOKEN_KEYS, Settings, find_cluster, load_profile
 from corgi.client.transport.saved_login import SavedLogin
-from corgi.client.transport.token_sources import ClientCredentials, TokenFile, TokenSource
+from corgi.client.transport.token_sources import ClientCredentials, CredentialsInFile, TokenFile, TokenSource
 
 TLS_SCHEME = "corgis"
 CLUSTER_VARIABLE = "CORGI_CLUSTER"
@@ -69,7 +70,8 @@ class TLS:
 class Endpoint:
     """The addresses of a cluster, and the TLS settings and credentials for it. Empty credentials are unset.
 
-    A ``token_source`` takes the place of the other credentials.
+    A ``token_source`` takes the place of the other credentials. The ``password_file`` of a profile
+    is read again after a refused login.
     """
 
     addresses: tuple[Address, ...]
@@ -78,6 +80,7 @@ class Endpoint:
     password: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
     token_source: TokenSource | None = field(default=None, repr=False, compare=False)
+    password_file: PasswordFile | None = field(default=None, repr=False, compare=False)
 
     @property
     def servers(self) -> str:
@@ -87,9 +90,10 @@ class Endpoint:
     def url(self) -> str:
         """Return a URL that ``connect`` turns into this endpoint. It contains the password or token.
 
-        It cannot express a callback for tokens.
+        It cannot express a callback for tokens, or the file that the password came from.
         """
-        login = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@" if self.user else ""
+        password = self.password if self.password_file is None else self.password_file.password
+        login = f"{quote(self.user, safe='')}:{quote(password, safe='')}@" if self.user else ""
         options = self.tls.settings() if self.tls else {}
         options |= _token_settings(self.token_source or self.token or None, in_url=True)
         query = f"?{urlencode(options, safe='/', quote_via=quote)}" if options else ""
@@ -126,7 +130,7 @@ def resolve(
     profile: str | os.PathLike[str] | None = None,
     tls: bool | TLS | None = None,
     user: str | None = None,
-    password: str | None = None,
+    password: str | PasswordFile | None = None,
     token: str | TokenSource | None = None,
 ) -> Endpoint:
     """Merge the arguments of ``connect``. They override the URL, which overrides the profile.
@@ -143,7 +147,7 @@ def resolve(
         layers = [_cluster_of_environment(), environment_settings()]
     if isinstance(token, ClientCredentials) and user is not None:
         raise _both_identities()
-    layers.append(_tls_settings(tls) | _texts({"user": user, "password": password}) | _token_settings(token))
+    layers.append(_tls_settings(tls) | _texts({"user": user}) | _password_settings(password) | _token_settings(token))
     settings = merge(layers)
     endpoint = build_endpoint(settings)
     if callable(token):
@@ -211,6 +215,8 @@ def merge(layers: Sequence[Settings]) -> Settings:
                 replaced.update(OAUTH_KEYS)
         if "password" in layer:
             password_of = layer.get("user", "")
+        if "password" in layer or "password" in replaced:
+            replaced.add("password_file")
         if "cert" in layer:
             replaced.add("key")
         if layer.get("tls") == "false":
@@ -236,10 +242,17 @@ def build_endpoint(settings: Settings) -> Endpoint:
         raise CorgiError("invalid-argument", missing, hint="give both, or use a token")
     tls = TLS(**files) if files or settings.get("tls") == "true" else None
     addresses = tuple(parse_addresses(settings.get("servers", DEFAULT_SERVERS)))
-    return Endpoint(addresses, tls, user, password, token, _token_source(settings))
+    password_file = PasswordFile(settings["password_file"], password) if "password_file" in settings else None
+    return Endpoint(addresses, tls, user, password, token, _token_source(settings, password_file), password_file)
 
 
-def _token_source(settings: Settings) -> TokenSource | None:
+def _password_settings(password: object) -> Settings:
+    if isinstance(password, PasswordFile):
+        return {"password": password.password, "password_file": password.path}
+    return _texts({"password": password})
+
+
+def _token_source(settings: Settings, password_file: PasswordFile | None) -> TokenSource | None:
     if not settings.keys() & OAUTH_KEYS:
         return TokenFile(settings["token_file"]) if "token_file" in settings else None
     if "token_url" not in settings or "user" not in settings:
@@ -247,7 +260,8 @@ def _token_source(settings: Settings) -> TokenSource | None:
         raise CorgiError("invalid-argument", "the settings for client credentials are incomplete", hint=hint)
     scope = settings.get("scope", "")
     audience = settings.get("audience", "")
-    return ClientCredentials(settings["token_url"], settings["user"], settings["password"], scope, audience)
+    credentials = ClientCredentials(settings["token_url"], settings["user"], settings["password"], scope, audience)
+    return credentials if password_file is None else CredentialsInFile.of(credentials, password_file)
 
 
 def _token_settings(token: object, *, in_url: bool = False) -> Settings:

@@ -14,7 +14,7 @@ from typing import Any
 
 from corgi.base.errors import CorgiError
 
-Settings = dict[str, str]  # "servers", "tls" ("true" or "false"), "user", "password", and the keys listed below
+Settings = dict[str, str]  # by the keys of a profile; "tls" is "true" or "false"
 
 CLUSTERS_VARIABLE = "CORGI_CLUSTERS"
 PROFILE_FILE = "profile.toml"  # the file that is read if a profile is given as a folder
@@ -71,6 +71,14 @@ def known_names_hint() -> str:
     return f"known names are {', '.join(names)}" if names else f"define the name in {path}"
 
 
+def read_secret(path: Path) -> str:
+    """Return the password or token in a file. Raises CorgiError "invalid-configuration"."""
+    secret = _text(path).rstrip("\r\n")
+    if not secret:
+        raise _invalid(f"{path} is empty")
+    return secret
+
+
 def _settings(table: dict[str, Any], path: Path, where: str) -> Settings:
     settings: Settings = {}
     for key, value in table.items():
@@ -88,10 +96,7 @@ def _settings(table: dict[str, Any], path: Path, where: str) -> Settings:
         raise _invalid(f"{where}: the key 'servers' is missing")
     for key in ("password", "token"):
         if secret_file := settings.get(f"{key}_file"):
-            settings[key] = _text(Path(secret_file)).rstrip("\r\n")
-            if not settings[key]:
-                raise _invalid(f"{secret_file} is empty")
-    settings.pop("password_file", None)  # the token's file is read again for renewals
+            settings[key] = read_secret(Path(secret_file))
     return settings
 
 

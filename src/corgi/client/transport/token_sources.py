@@ -9,6 +9,7 @@ from pathlib import Path
 
 from corgi.base.errors import CorgiError
 from corgi.client.transport.oauth import REFUSALS, basic_authorization, reason_in
+from corgi.client.transport.password_file import PasswordFile
 from corgi.client.transport.provider_http import check_url, request_json
 from corgi.client.transport.retry_after import Pause
 
@@ -60,9 +61,12 @@ class ClientCredentials:
         check_url(self.token_url, "token_url")
 
     def __call__(self) -> str:
+        return self._request(self.client_secret)
+
+    def _request(self, secret: str) -> str:
         fields = {"grant_type": "client_credentials", "scope": self.scope, "audience": self.audience}
         form = {name: value for name, value in fields.items() if value}
-        authorization = basic_authorization(self.client_id, self.client_secret)
+        authorization = basic_authorization(self.client_id, secret)
         pause = _pauses.setdefault((self.token_url, self.client_id), Pause())
         with pause.observed(self.token_url):
             status, document = request_json(self.token_url, form=form, authorization=authorization)
@@ -70,7 +74,27 @@ class ClientCredentials:
         if isinstance(token, str) and token:
             return token
         if status in REFUSALS:
-            reason = reason_in(document, status, self.client_secret)
+            reason = reason_in(document, status, secret)
             message = f"the identity provider refused the client {self.client_id!r}: {reason}"
             raise CorgiError("authentication-failed", message, hint="check the client ID, its secret and the scope")
         raise CorgiError("unreachable", f"{self.token_url} answered with status {status} and no token")
+
+
+@dataclass(frozen=True, slots=True)
+class CredentialsInFile(ClientCredentials):
+    """Client credentials whose secret is read again from its file if the provider refuses it."""
+
+    file: PasswordFile = field(kw_only=True)
+
+    @classmethod
+    def of(cls, given: ClientCredentials, file: PasswordFile) -> CredentialsInFile:
+        return cls(given.token_url, given.client_id, given.client_secret, given.scope, given.audience, file=file)
+
+    def __call__(self) -> str:
+        secret = self.file.password
+        try:
+            return self._request(secret)
+        except CorgiError as error:
+            if error.code != "authentication-failed" or self.file.reload() == secret:
+                raise
+        return self._request(self.file.password)

@@ -115,6 +115,7 @@ class Cluster:
             self._client = jobs.client_for(
                 self._url,
                 token=self.token if callable(self.token) else None,  # a URL cannot hold a callback
+                password=self.endpoint.password_file,  # nor this
                 connect_timeout=self._connect_timeout_s,
                 publish_timeout=self.options.publish_timeout,
                 compression=self.options.compression,
@@ -123,7 +124,11 @@ class Cluster:
 
     def discover(self) -> None:
         """Connect briefly, so that this process and its future children know the other nodes. Raises CorgiError."""
-        options = {"token": self.token if callable(self.token) else None, "connect_timeout": CONNECT_TIMEOUT_S}
+        options = {
+            "token": self.token if callable(self.token) else None,
+            "password": self.endpoint.password_file,
+            "connect_timeout": CONNECT_TIMEOUT_S,
+        }
         with closing(jobs.ProcessClient(self._url, options)) as client:
             client.wait_for(client.connected, limit=limits.CONNECTING)
 

@@ -68,10 +68,12 @@ class NewPassword(msgspec.Struct, forbid_unknown_fields=True):
     Attributes:
         password: The new password.
         end_sessions: Also revoke the user's tokens, and close its connections.
+        keep_old: Also accept the current password, until it is dropped.
     """
 
     password: str
     end_sessions: bool = False
+    keep_old: bool = False
 
 
 class Quotas(msgspec.Struct, forbid_unknown_fields=True):
@@ -200,7 +202,13 @@ async def revoke_roles(mq: Client, user: UserPath, data: JSONBody[Roles]) -> Use
 @put("/users/{user:str}/password", status_code=204)
 async def set_password(mq: Client, user: UserPath, data: JSONBody[NewPassword]) -> None:
     """Change a password"""
-    await mq.users.set_password(user, data.password, end_sessions=data.end_sessions)
+    await mq.users.set_password(user, data.password, end_sessions=data.end_sessions, keep_old=data.keep_old)
+
+
+@delete("/users/{user:str}/old-password")
+async def drop_old_password(mq: Client, user: UserPath) -> None:
+    """Stop accepting the old password"""
+    await mq.users.drop_old_password(user)
 
 
 @patch("/users/{user:str}/quotas")
@@ -290,6 +298,7 @@ def _issued(token: TokenInfo, secret: str | None = None) -> IssuedToken:
 
 
 HANDLERS = (
-    whoami, list_users, add_user, describe_user, remove_user, grant_roles, revoke_roles, set_password, set_quotas,
+    whoami, list_users, add_user, describe_user, remove_user, grant_roles, revoke_roles, set_password,
+    drop_old_password, set_quotas,
     list_audit_entries, list_denials, list_tokens, create_token, revoke_token,
 )  # fmt: skip

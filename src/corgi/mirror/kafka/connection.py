@@ -20,6 +20,7 @@ from corgi.auth.scram_client import ScramClient
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.client.transport.endpoint import TLS
+from corgi.client.transport.password_file import PasswordFile
 from corgi.client.transport.token_cache import TokenCache
 from corgi.client.transport.token_sources import TokenSource
 from corgi.kafka.apis import api_versions, sasl_authenticate, sasl_handshake
@@ -51,6 +52,11 @@ class Login:
     user: str = ""
     password: str = field(default="", repr=False)
     token_source: TokenSource | None = field(default=None, repr=False)
+    password_file: PasswordFile | None = None
+
+    @property
+    def current_password(self) -> str:
+        return self.password if self.password_file is None else self.password_file.password
 
     def context(self) -> ssl.SSLContext | None:
         """Read the TLS files. Raises CorgiError "invalid-configuration"."""
@@ -123,6 +129,16 @@ class Connection:
             return None  # a broker refuses renewals that follow each other within a second
 
     async def _connect(self) -> None:
+        """Connect, and do so once more if the password is refused and its file has a new one."""
+        password, file = self._login.current_password, self._login.password_file
+        try:
+            await self._open()
+        except CorgiError as error:
+            if error.code != "authentication-failed" or file is None or file.reload() == password:
+                raise
+            await self._open()
+
+    async def _open(self) -> None:
         self.close()
         login, self._renew_at = self._login, inf
         server_name = login.tls.server_name if login.tls else None
@@ -142,9 +158,9 @@ class Connection:
             return
         await self._choose(login.mechanism)
         if login.mechanism == "PLAIN":
-            await self._authenticate(f"\0{login.user}\0{login.password}".encode())
+            await self._authenticate(f"\0{login.user}\0{login.current_password}".encode())
             return
-        scram = ScramClient(login.user, login.password.encode(), secrets.token_hex(16), Derivation.run)
+        scram = ScramClient(login.user, login.current_password.encode(), secrets.token_hex(16), Derivation.run)
         challenge = await self._authenticate(scram.first())
         scram.verify(await self._authenticate(scram.final(login.mechanism, challenge)))
 

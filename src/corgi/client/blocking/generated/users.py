@@ -67,7 +67,7 @@ class Users:
         """
         return self._thread.call(lambda: self._users.revoke(name, **revoked))
 
-    def set_password(self, name: str, password: str, *, end_sessions: bool = False) -> None:
+    def set_password(self, name: str, password: str, *, end_sessions: bool = False, keep_old: bool = False) -> None:
         """Replace a user's password.
 
         Args:
@@ -75,11 +75,23 @@ class Users:
             password: The new password.
             end_sessions: Also revoke the user's tokens and close its connections, so that its clients must log in
                 again. If the user is the caller, this client continues with the new password. Needs feature level 4.
+            keep_old: Also accept the current password, until `drop_old_password`. Needs feature level 9.
 
         Raises:
-            CorgiError: "unknown-user"; "invalid-argument" if the caller would revoke the token that it is using.
+            CorgiError: "unknown-user"; "invalid-argument" if the caller would revoke the token that it is using, or
+                with `keep_old` if the user already has an old password.
         """
-        self._thread.call(lambda: self._users.set_password(name, password, end_sessions=end_sessions))
+        self._thread.call(
+            lambda: self._users.set_password(name, password, end_sessions=end_sessions, keep_old=keep_old)
+        )
+
+    def drop_old_password(self, name: str) -> None:
+        """Stop accepting the password that `set_password` has kept, if there is one. Open connections stay.
+
+        Raises:
+            CorgiError: "unknown-user"; "unsupported-version" below feature level 9.
+        """
+        self._thread.call(lambda: self._users.drop_old_password(name))
 
     def lock_out(self, name: str) -> None:
         """Close the connections of a provider's subject, refuse its tokens and suspend its schedules, until `unlock`.
