@@ -26,5 +26,5 @@ def test_only_an_outdated_program_runs_its_control(tmp_path):
 
 def test_program_that_hangs_fails(tmp_path, monkeypatch):
     monkeypatch.setattr(fault_programs, "LIMIT_S", 0.0)
-    (tmp_path / "hanging-fault.py").write_text("import time; time.sleep(3600)")
+    (tmp_path / "hanging-fault.py").write_text("import signal; signal.pause()")
     assert fault_programs.main(tmp_path) == 1

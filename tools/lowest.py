@@ -17,7 +17,9 @@ TOOLS = ("aiomysql", "aiosqlite", "asyncpg", "confluent-kafka", "faststream", "g
          "psycopg-binary", "psycopg-pool", "psycopg2-binary", "pydantic", "pymysql", "pytest", "pytest-asyncio",
          "pytest-randomly", "pytest-timeout", "pytest-xdist")  # fmt: skip
 OPENTELEMETRY_SDK = "opentelemetry-sdk>=1.27"  # its version must be that of the API
-TESTS = ("tests/base", "tests/cli/test_command_line.py", "tests/cli/test_commands.py", "tests/client/test_typed.py",
+TESTS = ("tests/base", "tests/cli/test_command_line.py", "tests/cli/test_cluster_selection.py",
+         "tests/cli/test_message_commands.py", "tests/cli/test_queue_commands.py", "tests/cli/test_status_command.py",
+         "tests/cli/test_topic_commands.py", "tests/client/test_typed.py",
          "tests/contrib", "tests/databases", "tests/server/test_metrics.py", "tests/wire")  # fmt: skip
 
 
