@@ -18,6 +18,7 @@ pytest_plugins = [
     "suites.durations",
     "suites.isolation",
     "suites.journal",
+    "suites.known_issues",
     "suites.requirements",
     "suites.seeds",
     "suites.selection",

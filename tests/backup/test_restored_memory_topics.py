@@ -5,6 +5,7 @@ from tests.backup.restore_commands import command, restore
 from tests.server.founding_support import FixedCommandCluster
 
 import corgi
+from suites.known_issues import expect
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
@@ -29,7 +30,8 @@ async def test_backup_warns_and_a_lost_job_gets_no_other_ending(tmp_path):
             assert (await mq.job(lost.id).status()).state == "result_expired"
 
 
-async def test_backup_omits_schedules_and_pauses(tmp_path):
+@pytest.mark.known_issue("backup-omits-schedules-of-memory-topics")
+async def test_backup_has_the_schedules_and_pauses(tmp_path):
     backup, topics = tmp_path / "backup", {"durable": {}, "fast": {"durability": "memory"}}
 
     async def steer(topic):
@@ -47,10 +49,12 @@ async def test_backup_omits_schedules_and_pauses(tmp_path):
         await command("backup", backup, "--cluster", cluster.native)
         await restore(cluster, backup)
         async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
-            assert [await steering(topic) for topic in topics] == [(1, True), (0, False)]
-            for topic in topics:
+            assert await steering("durable") == (1, True)
+            restored = await steering("fast")
+            for topic in topics:  # the remedy
                 await steer(topic)
             assert [await steering(topic) for topic in topics] == [(1, True), (1, True)]
+    expect(restored, (1, True))
 
 
 async def ignore(_message):

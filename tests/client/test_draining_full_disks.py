@@ -13,6 +13,7 @@ from corgi.base.limits import KIB
 from corgi.contrib.jobs.lifecycle import follow_up_headers, retry_headers
 from corgi.contrib.jobs.results import ResultStore
 from corgi.contrib.jobs.workers import current_task
+from suites.known_issues import expect
 
 pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=2, segment_bytes=256 * KIB, snapshot_segments=1)
 
@@ -100,7 +101,8 @@ async def test_fan_out_leaves_space_for_results(virtual_cluster, topic, options)
 
 
 @pytest.mark.long
-async def test_waiting_next_step_delays_its_clients_retries(virtual_cluster):
+@pytest.mark.known_issue("next-task-stalls-a-worker-on-a-full-disk")
+async def test_waiting_next_step_does_not_delay_its_clients_retries(virtual_cluster):
     mq, other = await connect(virtual_cluster), await connect(virtual_cluster)
     await mq.topics.create("jobs", **SETTLED)
     await mq.topics.create("filler", partitions=1)
@@ -113,11 +115,13 @@ async def test_waiting_next_step_delays_its_clients_retries(virtual_cluster):
     retry = asyncio.create_task(mq.publish("jobs", b"retry", headers=retries, timeout="1h"))
     await other.publish("jobs", b"other client's retry", headers=retries)
     await asyncio.sleep(60)
-    assert (step.done(), retry.done()) == (False, False)
+    assert not step.done()
+    is_retry_stored = retry.done()
     await mq.topics.delete("filler")
     await asyncio.gather(step, retry)
     values = [message.value.removeprefix(JOB) async for message in mq.replay("jobs")]
-    assert values == [b""] * steps + [b"earlier retry", b"other client's retry", b"step", b"retry"]
+    assert sorted(values) == [b""] * steps + [b"earlier retry", b"other client's retry", b"retry", b"step"]
+    expect(is_retry_stored, True)
 
 
 async def test_status_names_the_lag_that_keeps_a_disk_full(virtual_cluster):

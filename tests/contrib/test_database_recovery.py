@@ -15,6 +15,7 @@ from corgi import CorgiError
 from corgi.client.core.routing import Routing
 from corgi.contrib.sqlalchemy import Database
 from corgi.testing.embedded import Broker
+from suites.known_issues import expect
 from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
@@ -133,7 +134,8 @@ async def restore(cluster, backup, cluster_id):
 
 
 @pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
-async def test_restore_loses_a_later_dead_letter_of_a_passed_message(tmp_path, engine):
+@pytest.mark.known_issue("restore-loses-later-dead-letters")
+async def test_restore_keeps_a_later_dead_letter_of_a_passed_message(tmp_path, engine):
     database, backup = Database(engine), tmp_path / "backup"
 
     async def letters():
@@ -166,9 +168,10 @@ async def test_restore_loses_a_later_dead_letter_of_a_passed_message(tmp_path, e
             await handle(servers, database, "t", last=b"new")
         database.set_offset("t", "t", 0, 2)  # the partition's end after the restore
         assert await handle(servers, database, "t", last=b"new") == [b"new"]
-        assert await letters() == []
+        restored = await letters()
         database.set_offset("t", "t", 0, 1)  # the committed offset in the backup
         assert await handle(servers, database, "t", last=b"new") == [b"bad", b"new"]
+    expect(restored, [b"bad"])
 
 
 @pytest.mark.parametrize("engine", ["sqlite"], indirect=True)

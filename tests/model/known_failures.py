@@ -1,4 +1,4 @@
-"""Open faults of the product. Random programs avoid their triggers, and a test checks that each still occurs.
+"""Open faults of the product. Random programs avoid their triggers, and ``test_job_model.py`` expects each to fail.
 
 The model has no excuse for any of them. With a fix, move the entry's program to ``test_model_findings.py``.
 """

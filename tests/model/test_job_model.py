@@ -1,6 +1,7 @@
 """Fixed seeds of the job model, and its known failures."""
 
 import re
+from pathlib import Path
 
 import pytest
 
@@ -9,6 +10,7 @@ from model.jobs.run import JobRun
 from model.known_failures import KNOWN, is_triggered
 from model.runs import STEPS
 from model.states import Mismatch
+from suites.known_issues import expect
 
 
 def explore(seed, length):
@@ -31,13 +33,22 @@ def test_program_follows_the_manual(seed):
 
 
 @pytest.mark.long
-def test_known_failures_still_occur():
-    for known in KNOWN.values():  # without parameters, because an empty list would count as a skip
-        with pytest.raises(Mismatch, match=re.escape(known.rule)):
-            check_with_several_seeds(known)
+@pytest.mark.known_issue("dropped-redelivery-uses-the-rate")
+def test_dropped_redelivery_does_not_use_the_rate():
+    check_known_failure(KNOWN["dropped-redelivery-uses-the-rate"])
 
 
-def check_with_several_seeds(known):
+def test_each_avoided_failure_is_a_known_issue():
+    source = Path(__file__).read_text(encoding="utf-8")
+    assert set(re.findall(r'known_issue\("([\w-]+)"\)', source)) == set(KNOWN)
+
+
+def check_known_failure(known):
     """A race occurs only with some seeds."""
     for seed in range(1, 21):
-        JobRun.check(*known.steps, seed=seed, features=known.features, partitions=known.partitions)
+        try:
+            JobRun.check(*known.steps, seed=seed, features=known.features, partitions=known.partitions)
+        except Mismatch as mismatch:
+            if known.rule not in str(mismatch):
+                raise
+            expect(known.rule, "no mismatch")

@@ -13,6 +13,7 @@ from corgi.broker.consumers import reset_writes, resets
 from corgi.broker.service.futures import Future
 from corgi.client.transport.requests import ask_for, info_of
 from corgi.wire.group_messages import ResetGroup, ResetGroupReply
+from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 each_topic = pytest.mark.parametrize("topic", ["events", "jobs"])
@@ -90,6 +91,21 @@ def test_freeze_during_a_reset_is_reported_truly_and_blocks_nothing(topic):
         assert await offsets(scene.mq, topic) in expected
 
     after_each_write(used_group, partial(rewind, topic), check)
+
+
+@each_topic
+@pytest.mark.known_issue("freeze-splits-a-reset")
+def test_freeze_during_a_reset_leaves_all_or_nothing(topic):
+    outcomes = []
+
+    async def check(scene, task):
+        await freeze(await scene.connect(), topic)
+        scene.release()
+        await task
+        outcomes.append(await offsets(scene.mq, topic))
+
+    after_each_write(used_group, partial(rewind, topic), check)
+    expect([outcome for outcome in outcomes if outcome not in ([0, 0], [1, 1])], [])
 
 
 @each_topic

@@ -10,6 +10,7 @@ import corgi
 from corgi.base import levels
 from corgi.client.arguments import OwnHeaders
 from corgi.state import dedup
+from suites.known_issues import expect
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
@@ -159,15 +160,17 @@ async def test_copy_reaches_no_other_group(mq, name, consume, declared):
 
 
 @pytest.mark.virtual_cluster(nodes=3, clock_skew=True)
-async def test_copy_with_append_time_reaches_other_offset_readers(mq, name):
+@pytest.mark.known_issue("retried-copy-reaches-other-readers")
+async def test_other_offset_readers_skip_a_copy_with_append_time(mq, name):
     """The clocks differ, because readers do skip a copy that was stored in the millisecond in which it was made."""
     await create(mq, name, cleanup="settled", cleanup_groups=["mail"], timestamp_type="LogAppendTime")
     handled = await by_offset(mq, name, "ledger")
     await as_worker(mq, name, "mail", rejects=True)
     assert await mq.dead_letters(name, **MAIL).retry() == (1, 0)
     handled += await by_offset(mq, name, "ledger")
-    assert [(one.value, one.header("corgi-retry-for")) for one in handled] == [(b"paid", None), (b"paid", b"mail")]
     assert len(await as_worker(mq, name, "mail")) == 1
+    assert [one.value for one in handled if one.header("corgi-retry-for") is None] == [b"paid"]  # the remedy
+    expect([one.value for one in handled], [b"paid"])
 
 
 async def by_polling(mq, topic, group):

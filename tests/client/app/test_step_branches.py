@@ -9,6 +9,7 @@ from app_support import app_of, until_state, working
 
 import corgi
 from results_support import failure_of
+from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -173,3 +174,53 @@ async def test_stored_winner_of_a_race_outlasts_a_late_value(virtual_cluster):
             await job.send(name, editor)
         await job.result()
     assert winners == {("reject", "ada")}
+
+
+@pytest.mark.known_issue("wait-interrupts-a-busy-branch")
+async def test_branch_that_is_busy_outside_a_step_finishes_before_the_wait(virtual_cluster):
+    app, asked = app_of(virtual_cluster), []
+
+    async def ask() -> None:
+        await asyncio.sleep(5)
+        asked.append("approval")
+
+    @app.job()
+    async def flow(job: corgi.Context) -> None:
+        await asyncio.gather(job.wait_for("approval", str, timeout="1h"), ask())
+
+    job = await flow.submit()
+    async with working(app):
+        await until_state(job, "waiting")
+        await asyncio.sleep(30)
+    expect(asked, ["approval"])
+
+
+@pytest.mark.known_issue("retry-repeats-a-caught-failure")
+async def test_retry_of_a_letter_keeps_a_failure_that_another_branch_has_caught(virtual_cluster):
+    app, runs, broken = app_of(virtual_cluster), Counter(), {0, 1}
+
+    @app.job()
+    async def child(number: int) -> int:
+        runs[number] += 1
+        await asyncio.sleep(1 + 5 * number)
+        if number in broken:
+            raise corgi.FinalError("broken")
+        return number
+
+    @app.job()
+    async def flow(job: corgi.Context) -> None:
+        async def optional():
+            with suppress(corgi.JobFailed):
+                await job.call("optional", child, 0)
+
+        await asyncio.gather(optional(), job.call("required", child, 1))
+
+    job, mq = await flow.submit(), await app.client()
+    async with working(app):
+        await asyncio.sleep(40)
+        assert (await job.status()).state == "dead"
+        broken.clear()
+        await mq.dead_letters(flow.topic, group="workers").retry()
+        await asyncio.sleep(20)
+        assert (await job.status()).state == "succeeded"
+    expect(runs, {0: 1, 1: 2})

@@ -15,6 +15,7 @@ from corgi.broker.queues.outcomes import reports
 from corgi.client.admin import letter_copies
 from corgi.testing.embedded import Broker
 from results_support import GROUP, TOPIC, connected, error_of, failure_of, stored, upper, waiting_for_failure, working
+from suites.known_issues import expect
 from waiting import PATIENCE_S
 
 SETTLED = {"cleanup": "settled", "cleanup_groups": [GROUP]}
@@ -476,7 +477,8 @@ async def test_kafka_producer_can_pass_headers_on(options):
 
 
 @pytest.mark.long
-async def test_kafka_consumer_receives_the_copy_for_another_group():
+@pytest.mark.known_issue("retried-copy-reaches-other-readers")
+async def test_kafka_consumer_does_not_receive_the_copy_for_another_group():
     async with Broker(groups=1, kafka=True) as broker, corgi.connect(broker.servers) as mq:
         await mq.topics.create(TOPIC, partitions=1, queues=True, keyless=True, **SETTLED)
         await mq.publish(TOPIC, b"x")
@@ -486,7 +488,21 @@ async def test_kafka_consumer_receives_the_copy_for_another_group():
             await reject_all(mq)
             assert await mq.dead_letters(TOPIC, group=GROUP).retry() == (1, 0)
             await mq.publish(TOPIC, b"last")
-            records += [await consumer.getone(), await consumer.getone()]
-        received = [(one.value, dict(one.headers).get("corgi-retry-for")) for one in records]
-        assert received == [(b"x", None), (b"x", GROUP.encode()), (b"last", None)]
+            while records[-1].value != b"last":
+                records.append(await consumer.getone())
         assert sorted(one.value for one in await acknowledge_all(mq)) == [b"last", b"x"]
+    assert [one.value for one in records if "corgi-retry-for" not in dict(one.headers)] == [b"x", b"last"]  # the remedy
+    expect([one.value for one in records], [b"x", b"last"])
+
+
+@pytest.mark.known_issue("cleaned-job-is-ready-after-a-reset")
+async def test_cleaned_job_is_not_ready_after_a_reset(virtual_cluster):
+    mq = await connected(virtual_cluster, partitions=1, **SETTLED)
+    await mq.publish(TOPIC, b"holds the start of the log")
+    jobs = [await mq.submit(TOPIC, bytes(500_000)) for _ in range(8)]
+    for job in jobs:
+        await job.cancel()
+    await asyncio.sleep(CLEANUP_S)
+    assert 2 not in [one.offset for one in await stored(mq, TOPIC)]
+    await mq.groups.reset(GROUP, TOPIC, 0)
+    expect(await state_of(jobs[1]), "cancelled")

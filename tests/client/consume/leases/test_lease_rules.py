@@ -13,6 +13,7 @@ import uvloop
 import corgi
 from corgi.client.consume.leases import keeper, queue_partition
 from corgi.client.core import queue_workers
+from suites.known_issues import expect
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
@@ -80,7 +81,8 @@ async def test_crash_during_a_change_of_leader_costs_a_poison_message_no_attempt
     assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"0"]
 
 
-async def test_poison_backlog_uses_up_the_attempts_of_a_healthy_job(mq, name):
+@pytest.mark.known_issue("crashes-use-the-attempts-of-a-healthy-job")
+async def test_poison_backlog_leaves_the_attempts_of_a_healthy_job(mq, name):
     """The job 0 is healthy but slow. Each of the others crashes its worker, until the handler is repaired."""
     finished, dead = [], []
 
@@ -93,7 +95,7 @@ async def test_poison_backlog_uses_up_the_attempts_of_a_healthy_job(mq, name):
     await mq.topics.create(name, queues=True, keyless=True, partitions=1)
     await mq.publish_many(name, [b"%d" % n for n in range(100)])
     letters = mq.dead_letters(name, group="g")
-    while b"0" not in dead:
+    while b"0" not in dead + finished:
         dying, poisoned = await corgi.connect(mq.servers), asyncio.Event()
         run = asyncio.create_task(dying.run(handle, name, group="g", attempts=3, concurrency=2))
         await poisoned.wait()
@@ -101,13 +103,14 @@ async def test_poison_backlog_uses_up_the_attempts_of_a_healthy_job(mq, name):
         run.cancel()
         await asyncio.gather(run, return_exceptions=True)
         await asyncio.sleep(60)
-        assert finished == []
         dead = [letter.value async for letter in letters.unresolved()]
-    assert await letters.retry(lambda letter: letter.value == b"0") == (1, 0)
+    has_died = b"0" in dead
+    await letters.retry(lambda letter: letter.value == b"0")  # the remedy
     await mq.run(lambda message: finished.append(message.value), name, group="g", attempts=3, until_idle=True)
     dead = [letter.value async for letter in letters.unresolved()]
     assert b"0" in finished
     assert sorted(map(int, finished + dead)) == list(range(100))
+    expect(has_died, False)
 
 
 @pytest.mark.parametrize(("deliver_exhausted", "dead"), [(False, 1), (True, 0)])
