@@ -15,7 +15,7 @@ TARGETS = test
 NEWEST_PYTHON = 3.15
 # A part of `make campaign` starts no test after this time.
 MINUTES ?= 55
-RUN_TESTS = $(BIN)/python -m pytest $(PYTEST_FLAGS) --slowest-modules=10
+RUN_TESTS = $(BIN)/python -m pytest $(PYTEST_FLAGS) --slowest-modules=10 --module-times=build/module-times/$@.txt
 # One process first compiles the modules, or every worker would do it.
 COMPILE_TESTS = $(BIN)/python -m pytest --collect-only --quiet > /dev/null 2>&1
 # The same order of sets in every run. Only a campaign varies it.

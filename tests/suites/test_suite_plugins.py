@@ -177,3 +177,34 @@ def test_release_check_that_hangs_is_interrupted(tmp_path: Path) -> None:
     environment = os.environ | {"CHECK_LIMIT_S": "3"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (1, "FAILED: check.py did not end within 3 s\n")
+
+
+def test_known_issue_expects_only_its_own_failure(checkout: Path) -> None:
+    tests = """
+import pytest
+from suites.known_issues import expect
+
+pytestmark = pytest.mark.known_issue("sample")
+
+def test_open(): expect(1, 2)
+def test_fixed(): expect(2, 2)
+def test_broken_setup(): assert False
+"""
+    (checkout / "test_sample.py").write_text(tests)
+    _, output = run(checkout, "-p", "suites.known_issues", "-rfx")
+    outcomes = {test: outcome for outcome, test in re.findall(r"^(\w+) test_sample.py::(\w+)", output, re.MULTILINE)}
+    assert outcomes == {"test_open": "XFAIL", "test_fixed": "FAILED", "test_broken_setup": "FAILED"}
+
+
+@pytest.mark.parametrize("workers", ["0", "2"])
+def test_module_times_include_child_processes(checkout: Path, workers: str) -> None:
+    child = "import time\\nwhile time.process_time() < 0.3: pass"
+    tests = f"import subprocess, sys\ndef test_child(): subprocess.run([sys.executable, '-c', '{child}'], check=True)"
+    (checkout / "test_sample.py").write_text(tests)
+    (checkout / "test_other.py").write_text("def test_quick(): pass")
+    plugins = ("-p", "suites.durations", "-p", "xdist")
+    _, output = run(checkout, *plugins, "-n", workers, "--module-times=times/all.txt")
+    assert "2 passed" in output
+    cpu_s = {line.split()[-1]: float(line.split()[0]) for line in (checkout / "times/all.txt").read_text().splitlines()}
+    assert cpu_s.keys() == {"test_sample.py", "test_other.py"}
+    assert cpu_s["test_sample.py"] >= 0.25
