@@ -1,0 +1,146 @@
+"""The ``corgi`` command for a node that counts its objects when it receives ``COUNT``.
+
+A forked child does the counting, so the node's own memory stays as it is. The child appends one line of JSON to a file
+beside the node's configuration.
+
+With the variable ``SMALL_TABLES``, the node also shrinks the caches and tables whose limits are not settings. Under a
+light load, the real limits take days to reach, and until then such a table looks like a leak.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import json
+import os
+import signal
+import sys
+import time
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator
+from functools import partial
+from pathlib import Path
+from types import FrameType, FunctionType, ModuleType
+
+from corgi.__main__ import main
+from corgi.base.limits import MIB
+from corgi.server import assemble
+from corgi.sim.limits import shrunk
+from corgi.state.index import PartitionLog
+
+COUNT = signal.SIGRTMIN
+SUFFIX = ".objects.jsonl"
+LISTED_BYTES_MIN = 2_000
+SMALL_TABLES = "SMALL_TABLES"
+PRODUCER_IDLE_S = 600.0
+LIMITS = {
+    ("delivery.limits", "COLD_CACHE_BYTES"): MIB,
+    ("delivery.limits", "COLD_CACHE_VALUES"): 2_048,
+    ("broker.service.boundaries", "CACHE_BYTES"): MIB // 2,
+    ("broker.queues.storage.queue_files", "CACHE_BYTES"): MIB,
+    ("broker.queues.led_partitions", "OPENED_BYTES"): MIB,
+    ("broker.queues.led_partitions", "MEMORY_BYTES"): MIB,
+    ("broker.key_index.memtable", "MEMTABLE_POSTINGS"): 8_192,
+    ("broker.trace.index", "POSTINGS_MAX"): 50_000,
+    ("state.producer_names", "NAMES_MAX"): 1_000,
+}
+
+
+class _MallocInfo(ctypes.Structure):
+    """See mallinfo2(3)."""
+
+    _NAMES = ("arena", "ordblks", "smblks", "hblks", "hblkhd", "usmblks", "fsmblks", "uordblks", "fordblks", "keepcost")
+    _fields_ = [(name, ctypes.c_size_t) for name in _NAMES]
+
+
+def bytes_by_owner(roots: Iterable[object]) -> Counter[str]:
+    """Return the bytes that these objects reach, by the nearest ``Class.attribute`` or module that refers to them."""
+    sizes: Counter[str] = Counter()
+    waiting = deque((root, "") for root in roots)
+    seen = {id(root) for root, _ in waiting}
+    while waiting:
+        current, owner = waiting.popleft()
+        sizes[owner] += sys.getsizeof(current)
+        names = _attribute_names(current)
+        for referent in gc.get_referents(current):
+            if id(referent) not in seen:
+                seen.add(id(referent))
+                waiting.append((referent, names.get(id(referent), owner)))
+    return sizes
+
+
+def _attribute_names(one: object) -> dict[int, str]:
+    """Return the name of each attribute of one of Corgi's objects, by the identity of its value."""
+    kind = type(one)
+    if isinstance(one, ModuleType):
+        return {id(vars(one)): one.__name__}
+    if isinstance(one, (type, FunctionType, tuple)) or not kind.__module__.startswith("corgi"):
+        return {}
+    slots = [name for base in kind.__mro__ for name in vars(base).get("__slots__", ())]
+    names = [*slots, *getattr(one, "__dict__", ())]
+    return {id(getattr(one, name, None)): f"{kind.__name__}.{name}" for name in names}
+
+
+def count() -> dict[str, object]:
+    """Return the process's live bytes by owner, its unreachable objects by type, and the state of the C heap."""
+    mallinfo = ctypes.CDLL(None).mallinfo2
+    mallinfo.restype = _MallocInfo
+    heap = mallinfo()
+    blocks = sys.getallocatedblocks()
+    gc.callbacks.clear()
+    gc.unfreeze()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    gc.collect()
+    gc.disable()
+    garbage = Counter(type(one).__qualname__ for one in gc.garbage)
+    gc.garbage.clear()
+    batches = Counter[int]()
+    for log in gc.get_objects():
+        if isinstance(log, PartitionLog):
+            batches[log.topic] += log.count
+    frames = [frame for top in sys._current_frames().values() for frame in _stack(top)]
+    sizes = bytes_by_owner([sys.modules, *[frame.f_locals for frame in frames if frame.f_globals is not globals()]])
+    return {
+        "time": time.time(),
+        "python_blocks": blocks,
+        "heap_used_bytes": heap.uordblks + heap.hblkhd,
+        "heap_free_bytes": heap.fordblks,
+        "garbage": dict(garbage.most_common(30)),
+        "batches_by_topic": batches,
+        "live_bytes": sizes.total(),
+        "owners": {owner: size for owner, size in sizes.items() if size >= LISTED_BYTES_MIN},
+    }
+
+
+def _stack(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _count_in_child(*_: object) -> None:
+    """Count in a grandchild, which nobody has to wait for."""
+    if child := os.fork():
+        os.waitpid(child, 0)
+        return
+    try:
+        if os.fork() == 0:
+            os.closerange(3, 65_536)  # its copies would keep the node's connections open
+            os.nice(10)
+            configuration = Path(sys.argv[sys.argv.index("--config") + 1])
+            line = json.dumps(count())
+            with configuration.with_suffix(SUFFIX).open("a") as file:
+                print(line, file=file)
+    except Exception:  # noqa: BLE001 - the child must not return to the event loop
+        sys.excepthook(*sys.exc_info())
+    finally:
+        os._exit(0)
+
+
+if __name__ == "__main__":
+    signal.signal(COUNT, _count_in_child)
+    is_small = bool(os.environ.get(SMALL_TABLES))
+    if is_small:
+        assemble.NodeOptions = partial(assemble.NodeOptions, producer_idle_s=PRODUCER_IDLE_S)
+    with shrunk(LIMITS if is_small else {}):
+        sys.exit(main())
