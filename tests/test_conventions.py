@@ -19,7 +19,7 @@ from tools.contracts import find_cycles
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src" / "corgi"
 TOP_LEVEL = (
-    ".ci", ".github", "benchmarks", "deploy", "docs", "examples", "packaging", "src", "tests", "tools",
+    ".ci", ".github", "benchmarks", "deploy", "docs", "examples", "packaging", "src", "tests", "tools", "trials",
     ".*ignore", "Makefile", "*.lock", "*.md", "*.toml", "requirements*.txt",
 )  # fmt: skip
 
