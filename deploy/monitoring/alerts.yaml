@@ -1,6 +1,8 @@
-# Prometheus alert rules. They expect the nodes in a scrape job named "corgi", and need Prometheus 2.42 or later.
-# What only a leader reports vanishes during a failover and then moves to another node. Such an alert therefore has
-# keep_firing_for, and no label of the node.
+# Prometheus alert rules. They expect the nodes in a scrape job named "corgi".
+#
+# What only a leader reports vanishes during a failover. Once such an alert fires, it therefore reads its own state from
+# ALERTS, and continues for 5 minutes without its cause. If it names a node, it also continues until the alert of the
+# next leader fires. keep_firing_for cannot do the latter, and Prometheus before 2.42 refuses a file that has it.
 groups:
   - name: corgi
     rules:
@@ -125,9 +127,12 @@ groups:
           summary: "Nothing reads the node's log output, so lines are dropped."
           description: "Restart the program that collects its stderr."
       - alert: CorgiUnderReplicated
-        expr: max by (job) (corgi_groups_under_replicated) > 0
+        expr: |
+          corgi_groups_under_replicated > 0
+          or max_over_time(corgi_groups_under_replicated[20m]) > 0
+            and on (job, instance) ALERTS{alertname="CorgiUnderReplicated", alertstate="firing"}
+            and on (job) max_over_time(corgi_groups_under_replicated[5m]) > 0
         for: 15m
-        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
@@ -149,10 +154,14 @@ groups:
         annotations:
           summary: "The node is near its memory limit."
           description: "corgi status shows what its memory is used for."
-      - alert: CorgiLimitNearlyReached
+      - record: corgi:limit_nearly_reached
         expr: max by (job, limit) (corgi_limit_used_ratio) >= 0.8
+      - alert: CorgiLimitNearlyReached
+        expr: |
+          corgi:limit_nearly_reached
+          or max_over_time(corgi:limit_nearly_reached[5m])
+            and on (job, limit) ALERTS{alertname="CorgiLimitNearlyReached", alertstate="firing"}
         for: 15m
-        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
@@ -167,35 +176,46 @@ groups:
           summary: "The topic {{ $labels.topic }} has used over 80% of its max_bytes."
           description: "Add workers, delete messages, or raise its max_bytes, before it refuses new messages."
       - alert: CorgiUploadsLagging
-        expr: max by (job) (corgi_upload_lag_seconds) > 300 or corgi_object_store_failing == 1
+        expr: |
+          corgi_upload_lag_seconds > 300 or corgi_object_store_failing == 1
+          or max_over_time(corgi_upload_lag_seconds[15m]) > 300
+            and on (job, instance) ALERTS{alertname="CorgiUploadsLagging", alertstate="firing"}
+            and on (job) max_over_time(corgi_upload_lag_seconds[5m]) > 300
         for: 10m
-        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
           summary: "Old messages are not moving to object storage."
           description: "They stay on the disks, which may fill up. See corgi store status."
       - alert: CorgiObjectsLost
-        expr: max by (job) (corgi_objects_lost) > 0
-        keep_firing_for: 5m
+        expr: |
+          corgi_objects_lost > 0
+          or max_over_time(corgi_objects_lost[5m]) > 0
+            and on (job, instance) ALERTS{alertname="CorgiObjectsLost", alertstate="firing"}
         labels:
           severity: critical
         annotations:
           summary: "Objects with old messages are missing or damaged, and their readers wait."
           description: "List them with corgi store verify, and put them back. If they are gone, run corgi store accept-loss."
       - alert: CorgiObjectStoreDisplaced
-        expr: max by (job) (corgi_object_store_displaced) > 0
+        expr: |
+          corgi_object_store_displaced > 0
+          or max_over_time(corgi_object_store_displaced[6m]) > 0
+            and on (job, instance) ALERTS{alertname="CorgiObjectStoreDisplaced", alertstate="firing"}
+            and on (job) max_over_time(corgi_object_store_displaced[5m]) > 0
         for: 1m
-        keep_firing_for: 5m
         labels:
           severity: critical
         annotations:
           summary: "Another copy of this cluster owns the object store, so this one neither uploads nor deletes."
           description: "Run corgi store take-over on the cluster that is in use, and stop or detach the copy."
       - alert: CorgiObjectMoveFailing
-        expr: max by (job) (corgi_object_moves_failing) > 0
+        expr: |
+          corgi_object_moves_failing > 0
+          or max_over_time(corgi_object_moves_failing[15m]) > 0
+            and on (job, instance) ALERTS{alertname="CorgiObjectMoveFailing", alertstate="firing"}
+            and on (job) max_over_time(corgi_object_moves_failing[5m]) > 0
         for: 10m
-        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
@@ -257,30 +277,38 @@ groups:
         annotations:
           summary: "This node has no date, so delays, schedules and tokens do not work on it."
           description: "Start the missing nodes, or correct the clocks that corgi status names."
-      - alert: CorgiConsumerBehind
+      - record: corgi:consumer_behind
         expr: |
           max by (job, group, topic) (corgi_consumer_behind_seconds) > 600
           unless (
             sum by (job, group, topic) (corgi_jobs_postponed) > 0
             and sum by (job, group, topic) (corgi_jobs{state="ready"}) == 0
           )
+      - alert: CorgiConsumerBehind
+        expr: |
+          corgi:consumer_behind
+          or max_over_time(corgi:consumer_behind[5m])
+            and on (job, group, topic) ALERTS{alertname="CorgiConsumerBehind", alertstate="firing"}
         for: 10m
-        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
           summary: "Consumer group {{ $labels.group }} is over ten minutes behind in {{ $labels.topic }}."
           description: "See corgi group describe."
-      - alert: CorgiDeadLetters
+      - record: corgi:dead_letters
         expr: sum by (job, group, topic) (corgi_jobs{state="dead"}) > 0
+      - alert: CorgiDeadLetters
+        expr: |
+          corgi:dead_letters
+          or max_over_time(corgi:dead_letters[5m])
+            and on (job, group, topic) ALERTS{alertname="CorgiDeadLetters", alertstate="firing"}
         for: 5m
-        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
           summary: "Consumer group {{ $labels.group }} has {{ $value }} dead letters in {{ $labels.topic }}."
           description: "See corgi dlq errors, fix the cause, and then retry or drop them."
-      - alert: CorgiJobsWithoutWorker
+      - record: corgi:jobs_without_worker
         expr: |
           max by (job, group, topic) (corgi_jobs_oldest_seconds{group!=""}) > 300
           and sum by (job, group, topic) (corgi_jobs{state="running"}) == 0
@@ -293,14 +321,18 @@ groups:
             and max by (job, group, topic) (corgi_jobs_workers) > 0
           )
           unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
+      - alert: CorgiJobsWithoutWorker
+        expr: |
+          corgi:jobs_without_worker
+          or max_over_time(corgi:jobs_without_worker[5m])
+            and on (job, group, topic) ALERTS{alertname="CorgiJobsWithoutWorker", alertstate="firing"}
         for: 5m
-        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:
           summary: "Jobs are waiting in {{ $labels.topic }}, and {{ $labels.group }} runs none."
           description: "Start its workers, or check their logs."
-      - alert: CorgiJobsRetrying
+      - record: corgi:jobs_retrying
         expr: |
           sum by (job, group, topic) (
             corgi_jobs{state="retrying"} - ignoring (state) corgi_jobs_postponed
@@ -308,8 +340,12 @@ groups:
           ) > 0
           and max by (job, group, topic) (corgi_jobs_failing_seconds or corgi_jobs_oldest_seconds) > 900
           unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
+      - alert: CorgiJobsRetrying
+        expr: |
+          corgi:jobs_retrying
+          or max_over_time(corgi:jobs_retrying[5m])
+            and on (job, group, topic) ALERTS{alertname="CorgiJobsRetrying", alertstate="firing"}
         for: 15m
-        keep_firing_for: 5m
         labels:
           severity: warning
         annotations:

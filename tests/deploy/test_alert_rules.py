@@ -260,20 +260,53 @@ REPORTED_BY_LEADER = {
 }
 
 
-@pytest.mark.parametrize("alert", REPORTED_BY_LEADER)
-def test_alert_outlasts_a_failover_and_resolves_with_its_cause(tmp_path: Path, alert: str) -> None:
-    """Node 1 leads until minute 30, and node 2 from minute 34. The cause ends after minute 60."""
+# Alertmanager routes, silences and inhibitions match the labels of their scrape targets.
+WITH_TARGET_LABELS = ("UnderReplicated", "UploadsLagging", "ObjectsLost", "ObjectStoreDisplaced", "ObjectMoveFailing")
+
+
+def leaders_series(alert: str, *patterns: str) -> list[dict[str, str]]:
+    """Return the series that make an alert fire. Each node has a pattern, with V for the value."""
     series = []
     for start, value in REPORTED_BY_LEADER[alert].items():
         separator = "" if start.endswith("{") else ","
-        for node, values in ((1, f"{value}x30 stale"), (2, f"_x34 {value}x26 0x15")):
-            series.append({"series": f'corgi_{start}{separator}job="corgi",instance="{node}"}}', "values": values})
+        for node, pattern in enumerate(patterns, 1):
+            name = f'corgi_{start}{separator}job="corgi",instance="{node}",team="shop"}}'
+            series.append({"series": name, "values": pattern.replace("V", str(value))})
+    return series
+
+
+@pytest.mark.parametrize("alert", REPORTED_BY_LEADER)
+def test_alert_outlasts_a_failover_and_resolves_with_its_cause(tmp_path: Path, alert: str) -> None:
+    """Node 1 leads until minute 30, and node 2 from minute 34. The cause ends after minute 60."""
+    series = leaders_series(alert, "Vx30 stale", "_x34 Vx26 0x15")
     firing = f'ALERTS{{alertname="Corgi{alert}",alertstate="firing"}}'
     checks = [
-        {"expr": f"max(count_over_time({firing}[29m30s]))", "eval_time": "55m", "exp_samples": [{"value": 30}]},
-        {"expr": firing, "eval_time": "70m", "exp_samples": []},
+        {"expr": f"count_over_time(count({firing})[29m30s:1m])", "eval_time": "55m", "exp_samples": [{"value": 30}]},
+        {"expr": f"count({firing})", "eval_time": "55m", "exp_samples": [{"value": 1}]},
+        {"expr": firing, "eval_time": "66m", "exp_samples": []},
     ]
     run_rules(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": checks})
+
+
+@pytest.mark.parametrize("alert", WITH_TARGET_LABELS)
+def test_alert_keeps_the_labels_of_its_target(tmp_path: Path, alert: str) -> None:
+    firing = f'count(ALERTS{{alertname="Corgi{alert}",alertstate="firing",instance="1",team="shop"}})'
+    checks = [{"expr": firing, "eval_time": "20m", "exp_samples": [{"value": 1}]}]
+    run_rules(tmp_path, {"interval": "1m", "input_series": leaders_series(alert, "Vx20"), "promql_expr_test": checks})
+
+
+@pytest.mark.parametrize("alert", ["DeadLetters", "UnderReplicated"])
+def test_brief_cause_raises_no_alert(tmp_path: Path, alert: str) -> None:
+    series = leaders_series(alert, "Vx3 0x30")
+    checks = [{"expr": 'count_over_time(ALERTS{alertstate="firing"}[30m])', "eval_time": "30m", "exp_samples": []}]
+    run_rules(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": checks})
+
+
+def test_rules_have_only_fields_that_every_prometheus_2_knows() -> None:
+    """Prometheus refuses to start with an unknown field, such as keep_firing_for before 2.42."""
+    [group] = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
+    fields = {field for rule in group["rules"] for field in rule}
+    assert fields <= {"alert", "record", "expr", "for", "labels", "annotations"}
 
 
 @pytest.mark.parametrize(("used", "alerts"), [(79, []), (80, ["NearlyFull"]), (100, ["NearlyFull", "Full"])])
