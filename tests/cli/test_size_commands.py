@@ -82,3 +82,17 @@ def test_unknown_size_is_not_shown_as_zero(run: Run, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(sdk_topics, "measure", unknown)
     assert re.search(r"scans +1 +\? +\?", run("topic list --sort size"))
     assert json.loads(run("topic describe scans -o json"))["disk_bytes"] is None
+
+
+@pytest.mark.parametrize("user", ["admin", "clicker"])
+def test_deleted_topic_does_not_hide_the_sizes_of_others(servers: str, user: str) -> None:
+    with (
+        connect(servers, user="admin", password=PASSWORD) as admin,
+        connect(servers, user=user, password=PASSWORD) as mq,
+    ):
+        deleted = admin.topics.create("deleted", partitions=2)
+        admin.publish("deleted", os.urandom(100))
+        admin.topics.delete("deleted")
+        sizes = mq.topics.sizes(deleted, "clicks")
+        assert sizes["clicks"].disk_bytes
+        assert sizes["deleted"].disk_bytes == 0

@@ -24,7 +24,8 @@ from corgi.wire.size_messages import DescribeSizes, DescribeSizesReply
 
 def may_measure(check: Check, message: DescribeSizes, _: memoryview) -> None:
     for topic in message.topics:
-        check.topic_id(Operation.DESCRIBE, topic)
+        if not check.topics.deleted(topic):  # its size is 0, and it must not fail the request for the others
+            check.topic_id(Operation.DESCRIBE, topic)
 
 
 class StoredSizes(Service):
@@ -51,7 +52,8 @@ class StoredSizes(Service):
                 in_objects[log.topic] += log.remote_bytes
 
         numbers = group.machine.open_partitions
-        partitions = ((topic, number) for topic in set(message.topics) for number in tuple(numbers.get(topic, ())))
+        topics = {topic for topic in message.topics if not self._host.meta.topics.deleted(topic)}
+        partitions = ((topic, number) for topic in topics for number in tuple(numbers.get(topic, ())))
         await for_each(self._host, client, partitions, add)
         self._require_replica(message)  # it may have moved away meanwhile
         return DescribeSizesReply(0, sizes=tuple([(on_disk[topic], in_objects[topic]) for topic in message.topics]))
