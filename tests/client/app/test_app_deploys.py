@@ -105,6 +105,13 @@ async def test_check_shows_what_a_release_has_left_behind(virtual_cluster):
     ]
 
 
+async def test_companion_of_another_topic_is_not_a_removed_function(virtual_cluster):
+    app = release(virtual_cluster)
+    await app.run(until_idle=True)
+    await (await app.client()).topics.create("shop", kind="tasks")  # with the companion shop.batches
+    assert await differences(app) == []
+
+
 async def test_worker_completes_an_interrupted_creation(virtual_cluster):
     app = release(virtual_cluster)
     job = await app.functions["sweep"].submit()

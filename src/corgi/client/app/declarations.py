@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 from corgi.base.errors import CorgiError
-from corgi.base.job_results import GROUP_DEFAULT
+from corgi.base.job_results import GROUP_DEFAULT, source_of
 from corgi.base.part_names import batches_name, results_name
 from corgi.client.admin.queue_controls import QueueControls, QueueLimits
 from corgi.client.admin.schedules import Schedule
@@ -129,6 +129,8 @@ async def differences_of(mq: Corgi, declarations: Sequence[Declaration], *, app:
 
 def is_function_of(app: str, topic: TopicDescription) -> bool:
     """Return whether a topic has the name and the results of a function of this app."""
+    if source_of(topic.name, topic.config):  # the companion of a topic that has the app's name
+        return False
     owner, _, function = topic.name.partition(".")
     return owner == app and bool(function) and "." not in function and topic.config.get("results_group") == GROUP
 

@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 
 from corgi import Corgi, CorgiError, Page, QueueControls, Schedule, TopicDescription, WorkerDescription
 from corgi._internal import is_function_of
-from corgi.base.job_results import GROUP_DEFAULT, source_of
+from corgi.base.job_results import GROUP_DEFAULT
 from corgi.gateway.console.monitor import AT_ONCE
 from corgi.gateway.console.queue_counts import counts_of
 from corgi.gateway.console.visit import Result, View, Visit, page
@@ -42,7 +42,7 @@ async def app(visit: Visit) -> Result:
 def app_of(topic: TopicDescription) -> str:
     """Return the app of a function's queue, or "" for any other topic."""
     name = topic.name.partition(".")[0]
-    return name if is_function_of(name, topic) and not source_of(topic.name, topic.config) else ""
+    return name if is_function_of(name, topic) else ""
 
 
 async def deploy_effects(visit: Visit, topic: str, subject: str) -> list[str]:
