@@ -58,8 +58,8 @@ class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
     ``timers``, the partition's pending and cancelled timers are searched instead, by the time they were scheduled.
     ``timer`` selects one timer by its ID, whatever its state.
 
-    With ``finished_by``, only messages that this consumer group has settled are found, except those that are recorded
-    to have another ending than ``ending``. Releases before 0.9.0 ignore both fields.
+    With ``finished_by``, only messages that this consumer group has settled are found, except those that still run or
+    are recorded to have another ending than ``ending``. Releases before 0.9.0 ignore both fields.
     """
 
     TYPE: ClassVar[int] = 60
@@ -90,7 +90,10 @@ class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
 
 
 class EventInfo(WireMessage, frozen=True, array_like=True, gc=False):
-    """One event of a trace; see ``corgi.TraceEvent``. ``places`` has topic names, partitions and offsets."""
+    """One event of a trace; see ``corgi.TraceEvent``. ``places`` has topic names, partitions and offsets.
+
+    ``noted`` marks a failure that a consumer has recorded without settling the message.
+    """
 
     timestamp: int
     kind: str
@@ -102,6 +105,7 @@ class EventInfo(WireMessage, frozen=True, array_like=True, gc=False):
     places: tuple[tuple[str, int, int], ...] = ()
     node: int = 0
     traceback: str = ""
+    noted: bool = False
 
 
 class RecordInfo(WireMessage, frozen=True, array_like=True, gc=False):

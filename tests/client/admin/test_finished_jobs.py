@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from steering_support import G, Worker, fail_over, topic_with
+from steering_support import G, Worker, fail_over, jobs_in, topic_with
 
 import corgi
+from corgi._internal import finish_running, keep_running
 from corgi.broker.trace import finished, search, service
 from corgi.client.admin import finished_jobs
 from corgi.client.trace.traces import Traces
@@ -44,7 +45,7 @@ async def topic_with_results(mq, topic, partitions=1):
 @pytest.mark.parametrize("nodes", ["current", "0.8.0"])
 async def test_each_ending_is_listed_in_its_state(mq, name, virtual_cluster, monkeypatch, nodes):
     if nodes == "0.8.0":
-        monkeypatch.setattr(service, "find_finished", search.find_messages)
+        monkeypatch.setattr(service, "find_finished", lambda *arguments: search.find_messages(*arguments[:3]))
     await topic_with_results(mq, name)
     good, bad, cancelled = [await mq.submit(name, value) for value in (b"ab", b"bad", b"x")]
     await mq.submit(name, b"x", key="purged")
@@ -113,8 +114,8 @@ async def test_rare_state_is_found_without_tracing_the_other_jobs(mq, name, monk
     await asyncio.gather(*[mq.submit(name, b"x") for _ in range(300)])
     await run_all(mq, name)
     await mq.publish_many(name, [b"waiting"] * 100)
-    traced, of_hits = [], Traces.of_hits
-    monkeypatch.setattr(Traces, "of_hits", lambda self, route, hits: traced.extend(hits) or of_hits(self, route, hits))
+    traced, infos = [], Traces.infos_of
+    monkeypatch.setattr(Traces, "infos_of", lambda self, route, hits: traced.extend(hits) or infos(self, route, hits))
     monkeypatch.setattr(finished, "WINDOW", 16)
     monkeypatch.setattr(finished, "WINDOWS_MAX", 2)
     pages = await pages_of(mq, name, "dead")
@@ -154,3 +155,41 @@ async def test_invalid_arguments_are_refused(mq, name, arguments):
     with pytest.raises(corgi.CorgiError) as raised:
         await mq.jobs.finished(name, **G, **arguments)
     assert raised.value.code == "invalid-argument"
+
+
+async def test_failure_of_an_acknowledged_job_is_listed(mq, name):
+    await topic_with(mq, name, *[(None, b"x")] * 5)
+    async with mq.receiver(name, **G) as receiver:
+        deliveries = aiter(receiver)
+        good, dead, failed_later, failed_first, retried = [await anext(deliveries) for _ in range(5)]
+        await failed_first.record_failure("KeyError: first")
+        await retried.record_failure("KeyError: once")
+        await asyncio.sleep(1)
+        await retried.retry(0)
+        await asyncio.gather(good.ack(), dead.ack(), failed_later.ack(), failed_first.ack())
+        await (await anext(deliveries)).ack()
+        await dead.record_failure("ValueError: late", dead_letter=True)
+        await failed_later.record_failure("KeyError: later")
+        await asyncio.sleep(5)
+    jobs = await finished_in(mq, name)
+    assert [(job.state, job.error) for job in jobs[::-1]] == [
+        ("succeeded", ""),
+        ("dead", "ValueError: late"),
+        ("failed", "KeyError: later"),
+        ("failed", "KeyError: first"),
+        ("succeeded", ""),
+    ]
+    for state in ("succeeded", "dead", "failed"):
+        assert await finished_in(mq, name, state) == [job for job in jobs if job.state == state]
+
+
+async def test_acknowledged_job_is_not_listed_while_it_runs(mq, name):
+    await topic_with(mq, name, ("a", b"x"))
+    async with mq.receiver(name, **G) as receiver:
+        message = await anext(aiter(receiver))
+        keep_running(message)
+        await message.ack()
+        await eventually(lambda: jobs_in(mq, name, "running"))
+        assert await finished_in(mq, name) == []
+        finish_running(message)
+        await eventually(lambda: finished_in(mq, name, "succeeded"))

@@ -96,6 +96,7 @@ from corgi.broker.queues.steering.job_lists import JobLists
 from corgi.broker.queues.steering.notice_checks import NoticeChecks
 from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.queues.top import HotQueues
+from corgi.broker.queues.workers import continuing_jobs
 from corgi.broker.service.answers import Answers, QueryKind
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.boundaries import Boundaries
@@ -333,7 +334,7 @@ class Services:
         self.administration.preferred_leader = node.membership.roster.preferred_of
         self.traces = Traces(
             node, self.router, self.barriers, self.producer_names, node.values.read, node.values.in_memory,
-            self._holders,
+            self._holders, self._continuing,
             self.key_indexes.search,
         )  # fmt: skip
         history = JobHistory(node, self.traces.indexes, node.values.read)
@@ -481,3 +482,9 @@ class Services:
         led = self.led_partitions.partitions.get((topic, partition))
         works = {} if led is None else led.works
         return [(name, worker) for name, work in works.items() if (worker := work.holder_of(offset))]
+
+    def _continuing(self, topic: TopicId, partition: int, group: str) -> set[int]:
+        """Return the jobs that run although a consumer group has acknowledged them, if this node leads them."""
+        led = self.led_partitions.partitions.get((topic, partition))
+        work = None if led is None else led.works.get(group)
+        return set() if work is None else set(continuing_jobs(work))

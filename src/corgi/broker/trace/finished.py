@@ -8,10 +8,12 @@ Invariant: a request examines at most WINDOWS_MAX windows of offsets, and yields
 
 from __future__ import annotations
 
+from collections.abc import Callable, Container
+
 from msgspec.structs import replace
 
 from corgi.base.errors import OK
-from corgi.base.ids import Offset
+from corgi.base.ids import Offset, TopicId
 from corgi.base.offset_ranges import difference
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.trace.jobs import Job
@@ -19,6 +21,8 @@ from corgi.broker.trace.search import find_among
 from corgi.state.ending_ranges import Reason
 from corgi.state.index import PartitionLog
 from corgi.wire.trace_messages import FindMessages, FindMessagesReply
+
+Continuing = Callable[[TopicId, int, str], Container[int]]  # topic, partition, consumer group -> offsets
 
 WINDOW = 2_048  # offsets
 WINDOWS_MAX = 512
@@ -38,8 +42,10 @@ _STATES = {
 }
 
 
-def find_finished(group: PaxosGroup, log: PartitionLog, request: FindMessages) -> Job[FindMessagesReply]:
-    """Search the partition backwards until ``limit`` candidates are found."""
+def find_finished(
+    group: PaxosGroup, log: PartitionLog, request: FindMessages, running: Container[int]
+) -> Job[FindMessagesReply]:
+    """Search the partition backwards until ``limit`` candidates are found. Skip the ``running`` jobs."""
     before: int = log.end if request.before < 0 else min(request.before, log.end)
     found: list[tuple[Offset, int]] = []
     for _ in range(WINDOWS_MAX):
@@ -47,7 +53,7 @@ def find_finished(group: PaxosGroup, log: PartitionLog, request: FindMessages) -
         if before <= log.start or len(found) == request.limit:
             return FindMessagesReply(OK, found=tuple(found))
         first = max(before - WINDOW, log.start)
-        candidates = _candidates(group, log, request, first, before)
+        candidates = [offset for offset in _candidates(group, log, request, first, before) if offset not in running]
         rest = replace(request, limit=request.limit - len(found))
         found += (yield from find_among(group, log, rest, candidates, exhaustive=True)).found
         before = first

@@ -33,7 +33,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline, write
 from corgi.broker.trace import rules
 from corgi.broker.trace.assembly import Assembly, InFlight
-from corgi.broker.trace.finished import find_finished
+from corgi.broker.trace.finished import Continuing, find_finished
 from corgi.broker.trace.index import FOLLOW_POSTINGS_MAX, INLINE_POSTINGS_MAX, HistoryIndexes, InMemory
 from corgi.broker.trace.jobs import Job, check_open, run_job
 from corgi.broker.trace.search import find_among, find_messages
@@ -79,6 +79,7 @@ class Traces(Service):
         read: ReadValue,
         in_memory: InMemory,
         in_flight: InFlight,
+        continuing: Continuing,
         search_key: SearchKey,
     ) -> None:
         self._host = host
@@ -87,6 +88,7 @@ class Traces(Service):
         self._names = names
         self._read = read
         self._in_flight = in_flight
+        self._continuing = continuing
         self._search_key = search_key
         self.indexes = HistoryIndexes(in_memory, read)
         self._changed: dict[GroupId, PaxosGroup] = {}  # that have applied values since they were last indexed
@@ -134,7 +136,8 @@ class Traces(Service):
         if request.timers or request.timer is not None:
             job = find_timers(group, request)
         elif request.finished_by:
-            job = find_finished(group, log, request)
+            running = self._continuing(request.topic, request.partition, request.finished_by)
+            job = find_finished(group, log, request, running)
         elif request.key is not None and request.before < 0 and log.settings.queues:
             limit = request.limit if request.header is None and request.until_ms < 0 else FOUND_MAX
             offsets = await self._search_key(group.id, log, request.key, limit)

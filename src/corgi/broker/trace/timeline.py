@@ -196,7 +196,7 @@ class Timeline:
         for failure in body.failures:
             if failure.offset == self.offset:
                 # The report may be stored after the commit of the successful retry, so it is sorted by its own time.
-                event = _failure_event(record, body.by, failure)
+                event = replace(_failure_event(record, body.by, failure), noted=True)
                 self._append(event, event.timestamp - (failure.outcome != DROPPED))
         commit = body.commit
         if commit and contains(commit.handled, self.offset) and self._in_slice(record.key.slice, commit.slices):

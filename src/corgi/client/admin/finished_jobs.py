@@ -20,17 +20,19 @@ from corgi.client.pages import Page
 from corgi.client.results.ids import is_submitted, job_id_of, parse_id
 from corgi.client.results.watch import ask_about
 from corgi.client.trace.finder import Finder, bounded, parse_cursor
-from corgi.client.trace.model import MessageTrace, TraceEvent
 from corgi.client.trace.search import PARTITIONS_AT_ONCE
-from corgi.client.trace.traces import Traces
+from corgi.client.trace.traces import Traces, traced_message
 from corgi.client.transport.shell import Shell
-from corgi.wire.trace_messages import FindMessages
+from corgi.wire.trace_messages import EventInfo, FindMessages
 
-FinishedState = Literal["succeeded", "dead", "cancelled", "purged", "expired", "skipped", "filtered", "unknown"]
+FinishedState = Literal[
+    "succeeded", "failed", "dead", "cancelled", "purged", "expired", "skipped", "filtered", "unknown"
+]
 
 ROUNDS_MAX = 10  # of one page; each traces at most as many jobs as the page holds
 _STATES = {state: state for state in get_args(FinishedState)}
 _BY_EVENT = _STATES | {"done": "succeeded", "passed": "unknown"}
+_ENDINGS = _BY_EVENT.keys() - {"failed"}
 _BY_REPORT = _STATES | {"no_result": "succeeded"}
 
 
@@ -40,11 +42,13 @@ class FinishedJob(msgspec.Struct, frozen=True):
     Attributes:
         id: The ID of a submitted job, for `mq.job`. Otherwise `topic/partition@offset`.
         state: "succeeded" if it was acknowledged, "dead", "cancelled", "purged", "expired", "skipped" or "filtered".
-            It is "unknown" if its history was deleted, and it has no stored outcome.
+            It is "failed" if it was acknowledged with `Received.record_failure` and no dead letter, like a task that
+            its framework retries as a new message. It is "unknown" if its history was deleted, and it has no stored
+            outcome.
         message: The message.
         ended_ms: When it has ended, in milliseconds since 1970, or 0 if that is not known.
         by: The worker or the operator's client that has ended it, or "".
-        error: The error of a dead job, or a further explanation of another ending, or "".
+        error: The error of a failed or dead job, or a further explanation of another ending, or "".
         result: The result of a submitted job. None if it has none, or if the result has expired.
     """
 
@@ -67,33 +71,42 @@ async def finished_page(
     has_results = group == route.info.settings.results_group
     jobs: list[FinishedJob] = []
     for _ in range(ROUNDS_MAX):
-        traces = await Traces(shell).of_hits(route, await finder.take(limit - len(jobs)))
-        found = [job for trace in traces if (job := _job_of(trace, group, has_results=has_results))]
+        found = []
+        for partition, info in await Traces(shell).infos_of(route, await finder.take(limit - len(jobs))):
+            events = [event for event in info.events if event.group == group]
+            if ending := _ending_of(events, has_results=has_results):
+                found.append(_job_of(traced_message(route.name, partition, info), ending, has_results=has_results))
         jobs += [job for job in await _with_outcomes(shell, route, found) if state in (None, job.state)]
         if len(jobs) == limit or not finder.positions:
             break
     return Page(jobs, finder.cursor)
 
 
-def _job_of(trace: MessageTrace, group: str, *, has_results: bool) -> FinishedJob | None:
-    message, event = trace.message, _ending_of(trace, group)
-    if event is None:
-        return None
+def _job_of(message: Message[bytes], event: EventInfo, *, has_results: bool) -> FinishedJob:
     id_ = (has_results and job_id_of(message)) or f"{message.topic}/{message.partition}@{message.offset}"
     state = _BY_EVENT[event.kind]
     is_recorded = state != "unknown" and event.text != STARTED_LATER  # otherwise the event has the time of the trace
     return FinishedJob(id_, state, message, event.timestamp if is_recorded else 0, event.by, event.text)
 
 
-def _ending_of(trace: MessageTrace, group: str) -> TraceEvent | None:
-    """Return the first ending since the job was last reopened. A worker may still acknowledge a cancelled job."""
-    ending = None
-    for event in [event for event in trace.events if event.group == group]:
+def _ending_of(events: Sequence[EventInfo], *, has_results: bool) -> EventInfo | None:
+    """Return the first ending since the job was last reopened. A worker may still acknowledge a cancelled job.
+
+    Frameworks also acknowledge tasks that fail, and record the failure before or after that. Such a failure replaces
+    the acknowledgement, except in a group with results, whose jobs are listed with the states of their handles.
+    """
+    ending = failure = None
+    for event in events:
         if event.kind == "reopened":
-            ending = None
-        elif ending is None and event.kind in _BY_EVENT:
+            ending = failure = None
+        elif ending is None and event.kind in _ENDINGS:
             ending = event
-    return ending
+        elif event.kind in ("failed", "dead"):
+            is_last_attempt = event.noted or ending is not None  # nodes before release 0.9.0 omit `noted`
+            failure = event if is_last_attempt else None
+    if ending is None or ending.kind != "done" or has_results:
+        return ending
+    return failure or ending
 
 
 async def _with_outcomes(shell: Shell, route: TopicRoute, jobs: Sequence[FinishedJob]) -> list[FinishedJob]:

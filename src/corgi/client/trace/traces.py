@@ -64,7 +64,7 @@ class Traces:
         if timer is not None:
             return await self._timer(route, timer, limit)
         requests = self._requests(route, key, header, since, until)
-        traces = await self.of_hits(
+        traces = await self._traces_of(
             route, sorted((await self._newest(route, requests, parse_cursor(None), limit)).items)
         )
         if include_timers:
@@ -95,7 +95,7 @@ class Traces:
         between(limit, "limit", 1, FOUND_MAX)
         position, route = parse_cursor(after), await route_of(self._shell, topic_name(topic))
         hits = await self._newest(route, self._requests(route, key, header, since, until), position, limit)
-        return Page(await self.of_hits(route, hits.items), hits.next)
+        return Page(await self._traces_of(route, hits.items), hits.next)
 
     def _requests(
         self,
@@ -150,7 +150,7 @@ class Traces:
         # It has a result, and the leader has not looked for its offset.
         search = self._requests(route, None, (TOKEN, query.token), _EVER, None)[partition]
         hits = await self._newest(route, [search], parse_cursor(None), 1)
-        return await self.of_hits(route, hits.items) or own
+        return await self._traces_of(route, hits.items) or own
 
     async def _offsets_of(self, address: JobAddress) -> set[Offset] | None:
         """Return the known offsets of a job's messages, or None if they belong to a topic that was deleted."""
@@ -174,14 +174,19 @@ class Traces:
         check_partition(route, partition)
         return await self._timers(route, FindMessages(route.topic, partition, limit, timer=name))
 
-    async def of_hits(self, route: TopicRoute, newest: list[Hit]) -> list[MessageTrace]:
+    async def _traces_of(self, route: TopicRoute, newest: list[Hit]) -> list[MessageTrace]:
         """Return the traces of those hits that are still stored, in the same order."""
+        return [_trace(route.name, partition, info) for partition, info in await self.infos_of(route, newest)]
+
+    async def infos_of(self, route: TopicRoute, newest: list[Hit]) -> list[tuple[int, TraceInfo]]:
+        """Like ``_traces_of``, but return each partition and trace as the node has sent it."""
         offsets: dict[int, list[Offset]] = {}
         for _, partition, offset in newest:
             offsets.setdefault(partition, []).append(Offset(offset))
-        found = await bounded(self._traces(route, partition, sorted(some)) for partition, some in offsets.items())
-        traces = {(trace.message.partition, trace.message.offset): trace for some in found for trace in some}
-        return [traces[partition, offset] for _, partition, offset in newest if traces[partition, offset].stored]
+        found = await bounded(self._infos(route, partition, sorted(some)) for partition, some in offsets.items())
+        infos = {(number, info.offset): info for number, some in zip(offsets, found, strict=True) for info in some}
+        ordered = [(partition, infos[partition, offset]) for _, partition, offset in newest]
+        return [(partition, info) for partition, info in ordered if info.record is not None]
 
     async def _timers(self, route: TopicRoute, request: FindMessages) -> list[MessageTrace]:
         """Repeat the request until the search is complete. Return the traces, oldest first."""
@@ -194,20 +199,28 @@ class Traces:
             request = replace(request, limit=request.limit - len(reply.timers), before=reply.resume)
 
     async def _traces(self, route: TopicRoute, partition: int, offsets: list[Offset]) -> list[MessageTrace]:
-        traces: list[MessageTrace] = []
+        return [_trace(route.name, partition, info) for info in await self._infos(route, partition, offsets)]
+
+    async def _infos(self, route: TopicRoute, partition: int, offsets: list[Offset]) -> list[TraceInfo]:
+        traces: list[TraceInfo] = []
         while len(traces) < len(offsets):
             request = TraceMessages(route.topic, partition, tuple(offsets[len(traces) : len(traces) + TRACED_MAX]))
             reply = await ask_leader(self._shell, route, partition, request, TraceMessagesReply)
             if not reply.traces:
                 raise CorgiError("malformed-frame", "the node's reply has no traces")
-            traces += [_trace(route.name, partition, info) for info in reply.traces]
+            traces += reply.traces
         return traces
 
 
+def traced_message(topic: str, partition: int, info: TraceInfo) -> Message[bytes]:
+    """Return the message of a trace. A deleted one has only its position."""
+    if (record := info.record) is None:
+        return Message(topic, partition, info.offset)
+    return Message(topic, partition, info.offset, record.timestamp, record.key, record.value, record.headers)
+
+
 def _trace(topic: str, partition: int, info: TraceInfo) -> MessageTrace:
-    message: Message[bytes] = Message(topic, partition, info.offset)
-    if (record := info.record) is not None:
-        message = Message(topic, partition, info.offset, record.timestamp, record.key, record.value, record.headers)
+    message = traced_message(topic, partition, info)
     events = [
         TraceEvent(
             event.timestamp, cast("Kind", event.kind), event.group, event.by, event.attempt, event.text, event.again,
@@ -216,4 +229,4 @@ def _trace(topic: str, partition: int, info: TraceInfo) -> MessageTrace:
         for event in info.events
     ]  # fmt: skip
     timer = timer_id(topic, partition, info.timer) if info.timer else ""
-    return MessageTrace(message, tuple(events), info.history_start_ms, record is not None, timer)
+    return MessageTrace(message, tuple(events), info.history_start_ms, info.record is not None, timer)

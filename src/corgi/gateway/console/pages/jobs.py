@@ -11,8 +11,8 @@ from corgi.gateway.console.formats import count, url
 from corgi.gateway.console.visit import ROWS, Redirect, Result, View, Visit, confirm, page
 
 STATES = ("running", "ready", "retrying", "delayed")
-FINISHED_STATES = (None, "succeeded", "dead", "cancelled", "purged", "expired")
-_TONES = {"succeeded": "good", "dead": "bad", "expired": "warn"}
+FINISHED_STATES = (None, "succeeded", "failed", "dead", "cancelled", "purged", "expired")
+_TONES = {"succeeded": "good", "failed": "warn", "dead": "bad", "expired": "warn"}
 
 
 async def jobs(visit: Visit) -> Result:
