@@ -23,7 +23,7 @@ from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
 
 from corgi.__main__ import main
-from corgi.base.limits import MIB
+from corgi.base.limits import KIB, MIB
 from corgi.server import assemble
 from corgi.sim.limits import shrunk
 from corgi.state.index import PartitionLog
@@ -42,7 +42,11 @@ LIMITS = {
     ("broker.queues.led_partitions", "MEMORY_BYTES"): MIB,
     ("broker.key_index.memtable", "MEMTABLE_POSTINGS"): 8_192,
     ("broker.trace.index", "POSTINGS_MAX"): 50_000,
+    ("broker.topics.retention", "SYSTEM_BYTES"): 128 * KIB,
+    ("broker.topics.compaction", "TIMERS_BYTES_MIN"): 32 * KIB,
+    ("state.ending_ranges", "ENTRIES_MAX"): 2_048,
     ("state.producer_names", "NAMES_MAX"): 1_000,
+    ("state.topics", "DELETED_NAMES_MAX"): 100,
 }
 
 

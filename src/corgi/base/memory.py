@@ -17,6 +17,7 @@ USES = {
     "timers": "timers",
     "dedup_ids": "deduplication IDs",
     "producers": "producers",
+    "producer_names": "names of producers",
     "aborted_transactions": "aborted transactions",
     OTHER: "other",
 }

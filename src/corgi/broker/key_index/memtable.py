@@ -47,6 +47,10 @@ class Memtable:
     def full(self) -> bool:
         return len(self.hashes) >= MEMTABLE_POSTINGS or self.log_bytes >= MEMTABLE_LOG_BYTES
 
+    @property
+    def memory_bytes(self) -> int:
+        return sum([column.itemsize * len(column) for column in (self.hashes, self.offsets, self._directory)])
+
     def reaches(self, end: int) -> bool:
         """Return whether offsets up to ``end`` fit in the same run as the present postings."""
         return not self.offsets or end - self.offsets[0] < SPAN_MAX

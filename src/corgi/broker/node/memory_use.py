@@ -23,6 +23,7 @@ from corgi.state.settled import FULL, PIECE, Settled
 PARTITION_BYTES = 700
 BLOCK_BYTES = 700  # of an index, without its entries
 PRODUCER_BYTES = 400  # in one partition
+PRODUCER_NAME_BYTES = 200
 ABORTED_BYTES = 33
 ABORTING_PRODUCER_BYTES = 190
 TIMER_BYTES = 45
@@ -34,7 +35,6 @@ FULL_PIECE_BYTES = 70
 RETRY_BYTES = 33
 RUN_BYTES = 2_400
 RUN_BLOCK_BYTES = 32
-MEMTABLE_POSTING_BYTES = 16
 TRACE_POSTING_BYTES = 8
 
 Sizes = dict[str, int]
@@ -75,6 +75,7 @@ def estimate(node: Node, sizes: Sizes, states: StateSizes | None = None) -> Iter
     services = node.services
     sizes["value_caches"] += node.values.tail.cached_bytes + node.values.objects.size
     sizes["value_caches"] += services.delivering.values.cached_bytes + services.led_partitions.cached_bytes
+    sizes["value_caches"] += services.queue_files.cache.bytes + services.boundaries.cached_bytes
     postings = sum(index.postings + len(index.live.segment.postings) for index in services.traces.indexes)
     sizes["trace_indexes"] += postings * TRACE_POSTING_BYTES
     yield from (states or StateSizes(node.groups.copy)).add_to(sizes)
@@ -88,6 +89,7 @@ def _add_state(sizes: Sizes, group: Group) -> Iterator[None]:
     machine = group.machine
     sizes["slot_tables"] += group.slots.memory_bytes
     sizes["timers"] += len(machine.timers.by_id) * TIMER_BYTES + len(machine.timers.history) * ENDED_TIMER_BYTES
+    sizes["producer_names"] += len(machine.producer_names.by_producer) * PRODUCER_NAME_BYTES
     sizes["dedup_ids"] += len(machine.dedup_ids) * DEDUP_ID_BYTES
     yield from in_steps(list(machine.partitions.values()), partial(_add_partition, sizes))
     sets = (one for by_group in list(machine.settled.by_partition.values()) for one in list(by_group.values()))
@@ -114,7 +116,7 @@ def _add_dispatcher(sizes: Sizes, work: GroupConsumers) -> None:
 
 
 def _add_key_index(sizes: Sizes, index: KeyIndex) -> int:
-    sizes["key_indexes"] += len(index.tail.hashes) * MEMTABLE_POSTING_BYTES
+    sizes["key_indexes"] += index.tail.memory_bytes
     for run in index.runs:
         sizes["key_indexes"] += RUN_BYTES + run.blocks * RUN_BLOCK_BYTES + len(run.unsaved or b"")
     return 1 + len(index.runs) // 10

@@ -276,20 +276,20 @@ class Services:
         self.end_notices = EndNotices(node, node.values.read, self.led_partitions.opened)
         self.revocations = Revocations(node)
         endings = Endings(node, self.led_partitions, self.revocations, self.end_notices, letters)
-        boundaries = Boundaries(node, node.values.read)
+        self.boundaries = Boundaries(node, node.values.read)
         self.limits = Limits(
             node,
             self.router,
             self.led_partitions,
             endings,
             node.timekeeper.deletion_ms,
-            boundaries,
+            self.boundaries,
             lambda: node.disk_space.restricted,
         )
         self.retention = Retention(
             node,
             node.timekeeper.deletion_ms,
-            boundaries,
+            self.boundaries,
             lambda group, log, start: self.flows.hold_results(group, log, self.limits.hold(group, log, start)),
             node.disk_space.history_limits,
         )

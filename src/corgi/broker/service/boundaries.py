@@ -38,7 +38,7 @@ class Boundaries:
         self._host = host
         self._read = read
         self._cache: OrderedDict[_Key, Directory] = OrderedDict()
-        self._cache_bytes = 0
+        self.cached_bytes = 0
         self._wanted: dict[PartitionLog, tuple[PaxosGroup, Offset]] = {}  # in the order of their first request
         self._read_at = 0.0
 
@@ -122,9 +122,9 @@ class Boundaries:
             return
         at, size = entry.at + entry.length, entry.directory(value).size
         self._cache[_key(log, entry)] = Directory(bytes(value[at : at + size]))
-        self._cache_bytes += size + _ENTRY_BYTES
-        while self._cache_bytes > CACHE_BYTES:
-            self._cache_bytes -= self._cache.popitem(last=False)[1].size + _ENTRY_BYTES
+        self.cached_bytes += size + _ENTRY_BYTES
+        while self.cached_bytes > CACHE_BYTES:
+            self.cached_bytes -= self._cache.popitem(last=False)[1].size + _ENTRY_BYTES
 
 
 def _key(log: PartitionLog, entry: Entry) -> _Key:
