@@ -883,6 +883,7 @@ EXEMPT = {
     "corgi app apply": "it needs a module: see test_missing_right_names_the_administrators_command",
     "corgi user recover": "access to the data folder authorizes it",
     "corgi node safe-to-delete": "it needs a data folder, and sends the requests of corgi status and safe-to-stop",
+    "corgi cluster tls client": "it works without the cluster",
     "corgi cluster tls renew": "it works without the cluster",
     "corgi mirror run": "it needs a second cluster: see test_mirror_permissions.py",
     "corgi mirror promote": "it needs a second cluster: see test_mirror_permissions.py",

@@ -8,6 +8,7 @@ from tls_world import HOST, make_authority, tls_cluster
 from corgi.cli.main import main
 from corgi.client.transport.profiles import load_profile
 from corgi.server.cluster_folder import ClusterFolder
+from corgi.server.machine_files import Site
 
 
 def servers_of(profile):
@@ -24,6 +25,13 @@ def test_only_unedited_addresses_are_replaced(tmp_path):
     assert [servers_of(one) for one in (tmp_path / "admin", plain, edited)] == ["[::3]:3", "[::3]:3", "alias:1"]
     assert load_profile(plain)["server_name"] == "mq"
     assert servers_of(ClusterFolder(tmp_path).issue_client("later")) == "[::3]:3"
+
+
+def test_profiles_keep_the_name_of_a_kubernetes_service(tmp_path):
+    service = "mq.prod.svc.cluster.local:7450"
+    folder = ClusterFolder.create(tmp_path, Site(cluster="0" * 32, servers=service))
+    folder.follow([f"mq-1.{service}"])
+    assert servers_of(folder.issue_client("billing")) == service
 
 
 @pytest.mark.long

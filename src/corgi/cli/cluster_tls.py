@@ -154,7 +154,8 @@ def client(
             pass
 
     try:
-        run(update_addresses())
+        if not folder.is_in_kubernetes:
+            run(update_addresses())
     except CorgiError as error:
         say(printable(f"warning: cannot ask for the nodes, so the profile lists {folder.servers}: {error.message}"))
     profile = folder.issue_client(name, lifetime)

@@ -87,10 +87,15 @@ class ClusterFolder:
         """The addresses for profiles."""
         return self.site.current_servers or self.site.servers
 
+    @property
+    def is_in_kubernetes(self) -> bool:
+        """Whether the addresses are names of Kubernetes, which outlast every pod."""
+        return ".svc." in self.site.servers
+
     def follow(self, addresses: Sequence[str]) -> None:
         """Record the nodes' current addresses, and put them into each profile whose addresses nobody has edited."""
         servers = ",".join(dict.fromkeys(addresses))
-        if servers == self.servers:
+        if servers == self.servers or self.is_in_kubernetes:
             return
         before, after = _profile_line("servers", self.servers), _profile_line("servers", servers)
         for profile in self.path.glob(f"*/{PROFILE_FILE}"):
