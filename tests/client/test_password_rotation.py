@@ -10,11 +10,16 @@ from functools import partial
 import httpx
 import pytest
 from confluent_kafka import KafkaError, Producer
+from tests.backup.restore_commands import command, restore
+from tests.server.founding_support import FixedCommandCluster
 
 import corgi
 from corgi.auth.credentials import MECHANISMS
+from corgi.base import levels
+from corgi.base.directory import Edit
 from corgi.cli.main import main
 from corgi.cli.mirror import SourceOptions
+from corgi.client.admin.users import _change
 from corgi.client.corgi import connect_with_memory
 from corgi.contrib.celery.settings import Cluster
 from corgi.gateway.options import GatewayOptions
@@ -188,6 +193,32 @@ async def test_both_passwords_work_everywhere_until_the_old_one_is_dropped(broke
     await admin.users.drop_old_password("app")
     assert not (await admin.users.describe("app")).has_old_password
     assert [await verdicts(broker, one) for one in ("old", "new")] == [{False}, {True}]
+
+
+async def test_backup_has_both_passwords(tmp_path):
+    async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
+        connect = partial(corgi.connect, cluster.native, connect_timeout=PATIENCE_S, request_timeout=PATIENCE_S)
+        async with connect() as mq:
+            await mq.users.add("app", password="old")
+            await mq.users.set_password("app", "new", keep_old=True)
+        await command("backup", tmp_path / "backup", "--cluster", cluster.native)
+        await restore(cluster, tmp_path / "backup")
+        for password in ("old", "new"):
+            async with connect(user="app", password=password) as mq:
+                assert (await mq.whoami()).user == "app"
+
+
+async def test_rotation_below_its_feature_level_is_refused(admin, monkeypatch):
+    monkeypatch.setattr(levels, "OLD_PASSWORDS", levels.NEWEST + 1)
+    calls = [
+        admin.users.set_password("app", "new", keep_old=True),
+        admin.users.drop_old_password("app"),
+        _change(admin._shell, Edit("drop-old-password", "app")),  # without the SDK's own check
+    ]
+    for call in calls:
+        with pytest.raises(corgi.CorgiError, match="unsupported-version"):
+            await call
+    assert not (await admin.users.describe("app")).has_old_password
 
 
 async def test_rotation_of_an_unknown_user_is_refused(admin):
