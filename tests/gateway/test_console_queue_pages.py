@@ -9,9 +9,12 @@ from gateway_support import Site, embedded_site
 from msgspec.structs import replace
 
 import corgi
+from corgi.auth.access import Kind, Operation, Rule
+from corgi.client.admin import users
 from corgi.client.admin.queues import Queues
 from corgi.gateway.console import visit
 from corgi.gateway.console.formats import url
+from corgi.testing.embedded import Broker
 
 pytestmark = pytest.mark.long
 
@@ -87,3 +90,18 @@ async def test_app_page_queries_only_the_functions_that_it_shows(site: Site, mon
     assert asked == {"shop.a", "shop.b"}
     assert "None" not in first  # unknown workers are not shown as missing
     await page_with(site.http, link(first, "skip=2"), "topic=shop.c&")
+
+
+async def test_finished_jobs_of_a_hidden_group_are_refused_and_not_empty() -> None:
+    async with (
+        Broker(groups=1, admin_password="admin-secret") as broker,
+        corgi.connect(broker.servers, user="admin", password="admin-secret") as mq,
+    ):
+        await mq.topics.create("mail", kind="jobs", partitions=1)
+        await mq.users.add("ann", password="ann-secret", consume=["mail"], groups=["g"])
+        hidden = Rule("ann", False, Operation.DESCRIBE, Kind.GROUP, "g")
+        await users._change(mq._shell, *users._rule_edits("grant", [hidden]))
+        async with corgi.connect(broker.servers, user="ann", password="ann-secret") as ann:
+            await ann.jobs.list("mail", group="g", state="ready")
+            with pytest.raises(corgi.CorgiError, match="lacks the permission describe"):
+                await ann.jobs.finished("mail", group="g")

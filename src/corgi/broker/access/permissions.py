@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import Any
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.ids import TopicId
 from corgi.broker.access.check import Check
 from corgi.broker.access.declarations import Permission
 
@@ -50,15 +49,10 @@ def manages(check: Check, message: Any, _payload: memoryview) -> None:
 
 
 def views_jobs(check: Check, message: Any, _payload: memoryview) -> None:
-    """Like ``views_jobs_of``, for the fields ``topic`` and ``group``."""
-    views_jobs_of(check, message.topic, message.group)
-
-
-def views_jobs_of(check: Check, topic: TopicId, group: str) -> None:
-    """Require Read on the topic, and Describe on the consumer group. Read on it outweighs a denied Describe."""
-    check.topic_id(Operation.READ, topic)
-    if not check.caller.has(Operation.READ, Kind.GROUP, group):
-        check.group(Operation.DESCRIBE, group)
+    """Require Read on the field ``topic``, and Describe on ``group``. Read on it outweighs a denied Describe."""
+    check.topic_id(Operation.READ, message.topic)
+    if not check.caller.has(Operation.READ, Kind.GROUP, message.group):
+        check.group(Operation.DESCRIBE, message.group)
 
 
 def awaits_jobs(check: Check, message: Any, _payload: memoryview) -> None:

@@ -6,17 +6,16 @@ from msgspec.structs import replace
 
 from corgi.auth.access import Operation
 from corgi.broker.access.check import Check
-from corgi.broker.access.permissions import views_jobs_of
 from corgi.wire import trace_messages as r
 
 _OWN_EVENTS = frozenset({"made"})  # it belongs to the message, although it names the group whose handler published it
 
 
 def may_find(check: Check, request: r.FindMessages, _payload: memoryview) -> None:
+    """Finished jobs also need Describe on their consumer group, without which their traces omit the endings."""
+    check.topic_id(Operation.READ, request.topic)
     if request.finished_by:
-        views_jobs_of(check, request.topic, request.finished_by)
-    else:
-        check.topic_id(Operation.READ, request.topic)
+        check.group(Operation.DESCRIBE, request.finished_by)
 
 
 def visible_together(check: Check, reply: r.FindTogetherReply) -> r.FindTogetherReply:
