@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 from address_support import temporary_address
 from celery import Celery
+from msgspec.structs import replace
 
 import corgi
 from corgi._internal import LeaseTerms
@@ -120,12 +121,34 @@ async def taken_by_another_cluster(address):
         yield admin
 
 
-async def test_new_client_stays_with_its_cluster_if_another_has_the_configured_address(servers):
+async def cluster_of_a_new_client(address):
+    async with await connect_with_memory(corgi.connect(address, connect_timeout=PATIENCE_S)) as mq:
+        return mq.cluster
+
+
+@pytest.mark.parametrize("was_a_node", [False, True])
+async def test_new_clients_follow_a_repointed_address_while_the_old_cluster_runs(
+    servers, name, was_a_node, monkeypatch
+):
+    monkeypatch.setattr(known_nodes, "HEAD_START_S", PATIENCE_S)
     async with temporary_address(servers) as address:
-        nodes = await find_nodes(address)
-    async with taken_by_another_cluster(address) as admin:
-        assert await find_nodes(address) == nodes
-        assert await admin.users.denials() == []
+        await cluster_of_a_new_client(address)
+    if was_a_node:
+        [known] = known_nodes.export()
+        known_nodes.restore([replace(known, was_listed=True)])
+    before = known_nodes.export()
+    async with (
+        Broker(groups=1) as standby,
+        temporary_address(standby.servers, own_port=int(address.rpartition(":")[2])),
+        corgi.connect(standby.servers) as mq,
+    ):
+        assert await cluster_of_a_new_client(address) == mq.cluster
+        known_nodes.restore(before)
+        await mq.topics.create(name, partitions=1, queues=True)
+        pool = ClientPool(GatewayOptions(address, port=0))
+        _, close = await pool.connect_to_queue(ANONYMOUS, name, LeaseTerms("g", b"a", 1, 30, 5))
+        close()
+        await pool.close()
 
 
 async def test_running_client_sends_no_credentials_to_another_cluster():

@@ -467,13 +467,14 @@ def options_of(client: Corgi | Connecting) -> ClientOptions:
 
 
 async def connect_with_memory(connecting: Connecting) -> Corgi:
-    """Connect, also through the nodes that this process has last seen behind the same addresses (``known_nodes``)."""
+    """Connect, with a fallback to the nodes that this process has last seen behind the same addresses."""
     options, endpoint = connecting._options, connecting._endpoint
 
     async def attempt(known: KnownNodes | None) -> Corgi:
         if known is None or options.cluster not in ("", known.cluster):
             return await connecting
-        return await Connecting(options, endpoint, connecting._name, known)
+        patient = options.patient and known.has_moved  # otherwise the first attempt has had the whole timeout
+        return await Connecting(replace(options, patient=patient), endpoint, connecting._name, known)
 
     mq = await known_nodes.follow(endpoint.addresses, attempt)
     remember_nodes(mq)

@@ -67,7 +67,7 @@ class CorgiSource:
     def address(self) -> str:
         """The given URL or, once all its nodes have been replaced, that of the current nodes."""
         known = known_nodes.lookup(self._mq.endpoint.addresses)
-        if known is None or not known.has_moved:
+        if known is None or known.cluster != self._mq.cluster or not known.has_moved:
             return self._address
         scheme = self._address.partition("://")[0]
         return f"{scheme}://{','.join(map(str, sorted(known.addresses.values())))}"

@@ -1,5 +1,7 @@
 """Which cluster a later client may connect to, and the addresses that it gets."""
 
+import asyncio
+
 import msgspec
 import pytest
 
@@ -23,37 +25,49 @@ def see(configured, *nodes, cluster="ours"):
     known_nodes.record([configured], routing)
 
 
-async def reached(configured, code):
-    """Return the outcome if the attempt at the known cluster fails with this code."""
+async def reached(configured, *outcomes):
+    """Return the result, given each attempt's error code. None is a success, and "silent" never ends."""
+    remaining = list(outcomes)
 
     async def attempt(known):
-        if known is not None:
-            raise CorgiError(code)
-        return "any cluster"
+        outcome = remaining.pop(0)
+        if outcome == "silent":
+            await asyncio.Event().wait()
+        if outcome is not None:
+            raise CorgiError(outcome)
+        return "configured" if known is None else "remembered"
 
     try:
         return await known_nodes.follow([configured], attempt)
     except CorgiError as error:
         return error.code
+    finally:
+        assert not remaining
 
 
 @pytest.mark.parametrize("configured", [FIRST, ALIAS])
-async def test_cluster_that_replaces_a_lost_one_at_its_address_is_accepted(configured):
+async def test_remembered_nodes_are_only_a_fallback(configured):
     see(configured, FIRST, SECOND)
-    assert await reached(configured, "wrong-cluster") == "any cluster"
+    assert await reached(configured, None) == "configured"
+    assert await reached(configured, "unreachable", None) == "remembered"
+    assert await reached(configured, "unreachable", "wrong-cluster") == "unreachable"
+    assert await reached(configured, "tls-failed") == "tls-failed"
+    assert await reached(configured, "authentication-failed") == "authentication-failed"
 
 
-async def test_address_that_the_cluster_has_given_up_leads_to_no_other_cluster():
+async def test_address_that_the_cluster_has_given_up_gets_a_head_start(monkeypatch):
+    monkeypatch.setattr(known_nodes, "HEAD_START_S", 0)
     see(FIRST, FIRST)
     see(FIRST, SECOND)
-    assert await reached(FIRST, "wrong-cluster") == "unreachable"
-    assert await reached(FIRST, "tls-failed") == "tls-failed"
+    assert await reached(FIRST, None) == "configured"
+    assert await reached(FIRST, "silent", None) == "remembered"
+    assert await reached(FIRST, "tls-failed", None) == "remembered"
+    assert await reached(FIRST, "silent", "wrong-cluster", None) == "configured"
 
 
-@pytest.mark.parametrize("code", ["unreachable", "authentication-failed"])
-async def test_outage_or_refused_login_gets_no_second_attempt(code):
+async def test_outage_gets_no_second_attempt_at_the_same_addresses():
     see(FIRST, FIRST)
-    assert await reached(FIRST, code) == code
+    assert await reached(FIRST, "unreachable") == "unreachable"
 
 
 def test_history_of_an_address_ends_with_its_cluster():

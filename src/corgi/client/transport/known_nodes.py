@@ -4,11 +4,16 @@ A running client follows its cluster by itself. This table does the same for the
 program's behalf, when the configured nodes may have been replaced. A forked child inherits the table, and
 ``corgi worker`` passes it to each new process. ``connect`` does not use it, since its caller chooses the addresses.
 
-Invariant: a remembered address is only ever used together with the cluster's id, so another cluster cannot take it.
+Invariants:
+
+- The configured addresses come first, as in a restarted process. An operator may point them at a promoted standby
+  while the old cluster still runs.
+- A remembered address is only ever used together with the cluster's id, so another cluster cannot take it.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
@@ -20,7 +25,8 @@ from corgi.client.core.links import Address
 from corgi.client.core.routing import Routing
 
 T = TypeVar("T")
-_OF_STRANGERS = ("wrong-cluster", "tls-failed", "tls-required", "malformed-frame")  # errors from a reused address
+HEAD_START_S = 2.0  # for configured addresses that are probably gone
+OF_STRANGERS = ("wrong-cluster", "tls-failed", "tls-required", "malformed-frame")  # errors from a reused address
 
 
 class KnownNodes(Struct, frozen=True):
@@ -37,7 +43,7 @@ class KnownNodes(Struct, frozen=True):
 
     @property
     def has_moved(self) -> bool:
-        """Whether the cluster has given up the configured addresses, so that they no longer stand for it."""
+        """Whether the cluster has given up the configured addresses, so that they are probably gone."""
         return self.was_listed and self.configured.isdisjoint(self.addresses.values())
 
 
@@ -66,19 +72,33 @@ def restore(entries: Iterable[KnownNodes]) -> None:
     _table.update({entry.configured: entry for entry in entries})
 
 
-async def follow(configured: Iterable[Address], attempt: Callable[[KnownNodes | None], Awaitable[T]]) -> T:
-    """Reach the remembered cluster, or else the one that has replaced it at the configured addresses.
+async def follow(
+    configured: Iterable[Address], attempt: Callable[[KnownNodes | None], Awaitable[T]], *, hurries: bool = False
+) -> T:
+    """Reach the cluster at the configured addresses or, if they are unreachable, the remembered one.
 
     ``attempt`` tries the configured addresses. If it is given known nodes, it tries those too, and accepts only their
-    cluster.
+    cluster. The first attempt ends after ``HEAD_START_S`` if the cluster has moved, or with ``hurries``.
     """
     known = lookup(configured)
-    if known is not None:
-        try:
-            return await attempt(known)
-        except CorgiError as error:
-            if error.code == "wrong-cluster" and known.has_moved:
-                raise CorgiError("unreachable", f"no node can be reached: {error.message}") from None
-            if error.code not in _OF_STRANGERS or known.has_moved:
-                raise
-    return await attempt(None)
+    if known is None or known.configured.issuperset(known.addresses.values()):
+        return await attempt(None)
+    failure = None
+    try:
+        async with asyncio.timeout(HEAD_START_S if hurries or known.has_moved else None):
+            return await attempt(None)
+    except TimeoutError:
+        pass
+    except CorgiError as error:
+        is_reused = known.has_moved and error.code in OF_STRANGERS
+        if error.code != "unreachable" and not is_reused:
+            raise
+        failure = error
+    try:
+        return await attempt(known)
+    except CorgiError as error:
+        if error.code not in OF_STRANGERS:
+            raise
+    if failure is not None:
+        raise failure
+    return await attempt(None)  # the configured addresses were only slow

@@ -77,7 +77,15 @@ class QueueClients:
         assert terms.key is not None, "this client reads one queue"
         if (invalid := name_error(topic)) is not None:
             raise invalid
-        return await known_nodes.follow(self.seeds, partial(self._open, token, topic, terms.key, terms, settle))
+        attempt = partial(self._open, token, topic, terms.key, terms, settle)
+        known, hint = known_nodes.lookup(self.seeds), self.hints.get(topic)
+        if known is not None and hint is not None and hint.cluster == known.cluster:
+            try:
+                return await attempt(known)  # it starts at the queue's leader
+            except CorgiError as error:
+                if error.code not in known_nodes.OF_STRANGERS:
+                    raise
+        return await known_nodes.follow(self.seeds, attempt, hurries=True)
 
     async def _open(
         self, token: str, topic: str, key: bytes, terms: LeaseTerms, settle: Settle, known: KnownNodes | None
