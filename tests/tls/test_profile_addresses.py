@@ -1,6 +1,7 @@
 """The profiles in the operator's folder follow the cluster's nodes."""
 
 import asyncio
+import tempfile
 
 import pytest
 from tls_world import HOST, make_authority, tls_cluster
@@ -32,6 +33,27 @@ def test_profiles_keep_the_name_of_a_kubernetes_service(tmp_path):
     folder = ClusterFolder.create(tmp_path, Site(cluster="0" * 32, servers=service))
     folder.follow([f"mq-1.{service}"])
     assert servers_of(folder.issue_client("billing")) == service
+
+
+def test_updated_profile_keeps_its_permissions(tmp_path):
+    folder = make_authority(tmp_path, 1)
+    profile = folder.issue_client("billing") / "profile.toml"
+    profile.chmod(0o640)
+    folder.follow(["b:2"])
+    assert (servers_of(profile), profile.stat().st_mode & 0o777) == ("b:2", 0o640)
+
+
+def test_profile_that_cannot_be_written_is_skipped(tmp_path, monkeypatch):
+    def create_file(dir, prefix):
+        if dir == locked:
+            raise PermissionError
+        return mkstemp(dir=dir, prefix=prefix)
+
+    folder, mkstemp = make_authority(tmp_path, 1), tempfile.mkstemp
+    locked = folder.issue_client("billing")
+    monkeypatch.setattr(tempfile, "mkstemp", create_file)
+    folder.follow(["b:2"])
+    assert [servers_of(one) for one in (tmp_path / "admin", locked)] == ["b:2", f"{HOST}:1"]
 
 
 @pytest.mark.long

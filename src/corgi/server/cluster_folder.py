@@ -29,7 +29,7 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.client.transport.profiles import PROFILE_FILE
 from corgi.server.layout import CA_FILE, NODE_CERT, NODE_KEY
-from corgi.server.machine_files import Site, write_files
+from corgi.server.machine_files import Site, edit_file, write_files
 from corgi.tls import certificates as x
 from corgi.tls.certificates import VALID, Authority
 from corgi.wire.tls_messages import DescribeTlsReply
@@ -103,7 +103,7 @@ class ClusterFolder:
                 lines = profile.read_text(encoding="utf-8").splitlines(keepends=True)
                 if before in lines and not profile.is_symlink():
                     lines[lines.index(before)] = after
-                    write_files(profile.parent, {PROFILE_FILE: "".join(lines)})
+                    edit_file(profile, "".join(lines))
         self.site = msgspec.structs.replace(self.site, current_servers=servers)
         write_files(self._ca, _site_file(self.site))  # last, so that an interrupted call is repeated
 

@@ -70,13 +70,22 @@ def write_files(folder: Path, files: Mapping[str, str]) -> None:
         raise CorgiError("output-failed", what, hint="check the path and its permissions") from None
 
 
-def _replace(path: Path, text: str) -> None:
+def edit_file(path: Path, text: str) -> None:
+    """Replace an existing file atomically, and keep its owner and permissions. Raises OSError."""
+    _replace(path, text, path.stat())
+
+
+def _replace(path: Path, text: str, access: os.stat_result | None = None) -> None:
     descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=".corgi-")
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
             file.write(text)
             file.flush()
             os.fsync(descriptor)
+        if access is not None:
+            if hasattr(os, "chown"):  # not on Windows
+                os.chown(name, access.st_uid, access.st_gid)
+            Path(name).chmod(access.st_mode)
         Path(name).replace(path)
     finally:
         Path(name).unlink(missing_ok=True)
