@@ -65,9 +65,10 @@ def test_plain_change_ends_a_rotation_and_other_settings_do_not(rotating):
     assert accepted(after(rotating, "update-user", admin=True)) == [b"old", b"new"]
 
 
-def test_kafka_change_ends_the_rotation_of_its_mechanism(rotating):
+def test_kafka_change_ends_a_rotation(rotating):
     replaced = after(rotating, "put-credential", credential(b"third", salt=b"other"))
-    assert [accepted(replaced, one) for one in (SCRAM_SHA_256, SCRAM_SHA_512)] == [[b"third"], [b"old", b"new"]]
+    found = [accepted(replaced, one) for one in (PLAIN, SCRAM_SHA_256, SCRAM_SHA_512)]
+    assert found == [[b"third"], [b"third"], [b"new"]]
     assert accepted(after(rotating, "drop-credential", SCRAM_SHA_256), SCRAM_SHA_256) == []
 
 

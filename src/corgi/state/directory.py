@@ -333,9 +333,10 @@ def _drop_old_password(directory: Directory, edit: Edit, _now_ms: int) -> Direct
 
 
 def _with_credentials(directory: Directory, user: UserRecord, credentials: tuple[str, ...]) -> Directory:
-    """Set the credentials. The old password stays only for the mechanisms whose credential is unchanged."""
-    unchanged = {mechanism_of(one) for one in credentials if one in user.credentials}
-    old = tuple([one for one in user.old_credentials if mechanism_of(one) in unchanged])
+    """Set the credentials. A new one ends a rotation for all mechanisms, because PLAIN can use any of them."""
+    is_new = not set(credentials) <= set(user.credentials)
+    kept = set() if is_new else set(map(mechanism_of, credentials))
+    old = tuple([one for one in user.old_credentials if mechanism_of(one) in kept])
     return _with_user(directory, replace(user, credentials=credentials, old_credentials=old))
 
 
