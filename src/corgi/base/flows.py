@@ -24,6 +24,7 @@ VALUE_BYTES_MAX = RESULT_BYTES_MAX
 SENT_MAX = 1_000  # values that are sent to one flow
 NAME_CHARACTERS_MAX = 200
 TEXT_CHARACTERS_MAX = 1_000
+FIRST_TOKEN = "corgi-first-token"  # the header of a child that replaces a failed one: that one's token, ``masked``
 TOO_LARGE = "too_large"  # the state of an outcome whose result did not fit into the journal
 
 assert TOPIC_NAME_MAX <= TEXT_CHARACTERS_MAX
@@ -81,6 +82,19 @@ def derived_token(*parts: object) -> bytes:
     return blake2b(msgspec.msgpack.encode(parts), digest_size=TOKEN_CHARACTERS // 2).hexdigest().encode()
 
 
+def child_token(parent: bytes, name: str, generation: int, position: int) -> bytes:
+    return derived_token(parent, name, generation, position)
+
+
+def masked(value: bytes, token: bytes) -> bytes:
+    """Encode or decode a job's ``FIRST_TOKEN``. A header that is copied to another job decodes to another token."""
+    try:
+        number = int(value[:TOKEN_CHARACTERS], 16)
+    except ValueError:
+        return token
+    return b"%0*x" % (TOKEN_CHARACTERS, number ^ int(derived_token(FIRST_TOKEN, token), 16))
+
+
 def encode_places(places: Iterable[tuple[int, int]]) -> bytes:
     """Return the value of a CALL, from the position and the partition of each child."""
     return msgspec.msgpack.encode(list(places))
@@ -92,7 +106,7 @@ def children_of(parent: bytes, call: Entry) -> list[tuple[int, int, bytes]]:
         places = _PLACES.decode(call.value or b"")
     except msgspec.DecodeError:
         return []
-    return [(at, partition, derived_token(parent, call.name, call.generation, at)) for at, partition in places]
+    return [(at, partition, child_token(parent, call.name, call.generation, at)) for at, partition in places]
 
 
 def offsets_of(submitted: Entry) -> list[int]:

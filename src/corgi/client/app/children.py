@@ -48,6 +48,12 @@ class Call(NamedTuple):
     create: Callable[[Corgi], Awaitable[object]]
 
 
+def first_token(job: Delivered[bytes], token: bytes) -> bytes:
+    """Return the token that this job would have if no dead letter of a caller had been retried."""
+    header = job.header(flows.FIRST_TOKEN)
+    return token if header is None else flows.masked(header, token)
+
+
 class Children:
     """The requests for one call in one attempt."""
 
@@ -55,6 +61,7 @@ class Children:
         self._updates = updates
         self._shell = updates.shell
         self._parent = Parent(job.topic, job.partition, token)
+        self._first_token = first_token(job, token)
         self._name = name
         self._call = call
         held = (job.header(job_results.HELD_KEYS) or b"").split()
@@ -155,5 +162,8 @@ class Children:
     def _record(self, position: int, token: bytes) -> RecordFields:
         call, job = self._call, self._call.jobs[position]
         headers = with_current_trace(job_headers(following(job.headers, call.topic), call.priority, None)) or []
+        headers = [header for header in headers if header[0] != flows.FIRST_TOKEN]
+        if (first := flows.child_token(self._first_token, self._name, 0, position)) != token:
+            headers.append((flows.FIRST_TOKEN, flows.masked(first, token)))
         held = [(job_results.HELD_KEYS, b" ".join(self._held))] if self._held else []
         return job.key, job.value, [*headers, *held, (job_results.TOKEN, token)], int(self._shell.wall() * 1000)

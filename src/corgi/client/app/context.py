@@ -29,7 +29,7 @@ from uuid import uuid4
 
 from corgi.base import flows
 from corgi.base.errors import CorgiError
-from corgi.client.app.children import Call
+from corgi.client.app.children import Call, first_token
 from corgi.client.app.errors import Interrupted, StepError
 from corgi.client.app.flow import Flow, token_of_flow
 from corgi.client.app.value_types import ValueType
@@ -132,10 +132,14 @@ class Context:
             self.message.progress(value)
 
     def idempotency_key(self, name: str) -> str:
-        """Return 24 characters that are the same in every attempt of this job's step, for the service that it calls."""
+        """Return 24 characters that are the same in every attempt of this job's step, for the service that it calls.
+
+        A child keeps them when the retry of a caller's dead letter submits it again.
+        """
         if self.message is None:
             return flows.derived_token(uuid4().bytes).decode()
-        return flows.derived_token(token_of_flow(self.message), name).decode()
+        token = first_token(self.message, token_of_flow(self.message))
+        return flows.derived_token(token, name).decode()
 
     @overload
     async def step(self, name: str, work: Callable[[*A], Awaitable[R]], *arguments: *A, returns: Any = ...) -> R: ...
