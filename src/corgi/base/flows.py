@@ -36,7 +36,7 @@ class EntryKind(IntEnum):
     STEP = 1  # name, value; number: its duration in ms
     FAILURE = 2  # name, text, generation; number: the run of the failed attempt; state: "stored" if it would repeat
     SLEEP = 3  # name; number: its duration in ms
-    WAIT = 4  # name, generation; number: its timeout in ms, or -1
+    WAIT = 4  # name, generation; number: its timeout in ms, or -1; a call has one while retried children run
     ELAPSED = 5  # name, generation: the sleep or the timeout is over
     CALL = 6  # name, generation; text: the children's topic; number: their count; value: their places
     SUBMITTED = 7  # name, generation; value: the children's offsets, in the order of the CALL

@@ -1,17 +1,22 @@
 """The children of a flow whose dead letter is retried, and values that come after a timeout."""
 
-from collections import defaultdict
+import asyncio
+from collections import Counter, defaultdict
 
 import pytest
-from app_support import app_of
+from app_support import app_of, steps_of, working
 
 import corgi
+from results_support import failure_of
 
 pytestmark = pytest.mark.long
 
 
 async def retry(app, function):
     await (await app.client()).dead_letters(function.topic, group="workers").retry()
+
+
+async def nothing() -> None: ...
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
@@ -40,3 +45,39 @@ async def test_resubmitted_child_keeps_its_idempotency_keys(virtual_cluster, is_
     assert [len(keys[employee]) for employee in range(3)] == [1, 4, 4]
     assert [len(set(some)) for some in keys.values()] == [1, 1, 1]
     assert len({some[0] for some in keys.values()}) == 3
+
+
+@pytest.mark.parametrize("duration_s", [0, 100])
+@pytest.mark.parametrize("failures", [1, 2])
+async def test_retried_flow_waits_for_a_retried_child(virtual_cluster, failures, duration_s):
+    app, runs = app_of(virtual_cluster), Counter()
+
+    @app.job()
+    async def pay(employee: int) -> int:
+        runs[employee] += 1
+        if runs[employee] == 2:
+            await asyncio.sleep(duration_s)
+        if employee and runs[employee] <= failures:
+            raise corgi.FinalError("the bank is closed")
+        return employee
+
+    async def beside(job: corgi.Context) -> None:
+        await job.sleep("pause", "20s")
+        await job.step("beside", nothing)
+
+    @app.job()
+    async def pay_run(job: corgi.Context) -> list[int]:
+        paid, _ = await asyncio.gather(job.call_all("pay", pay, range(2)), beside(job))
+        return paid
+
+    job = await pay_run.submit()
+    async with working(app):
+        await failure_of(job)
+    await retry(app, pay)
+    await retry(app, pay_run)
+    async with working(app):
+        await asyncio.sleep(duration_s / 2)
+        assert not duration_s or runs[1] == 2
+        assert await job.result("10m") == [0, 1]
+    assert runs == {0: 1, 1: failures + 1}
+    assert (await steps_of(job))["pay"] == "succeeded"

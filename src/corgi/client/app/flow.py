@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from math import ceil, inf
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -26,11 +27,17 @@ from corgi.client.app.value_types import ValueType
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import error_text
 from corgi.client.results.flow_requests import check_size, step_name
+from corgi.client.results.ids import parse_id
 from corgi.client.results.job import JobFailed
+from corgi.client.results.journal import Journal
+from corgi.client.results.watch import JobWatch
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 
 T = TypeVar("T")
 RECHECK_S = 86_400.0  # after which a caller checks that its children still exist; no notice reports a deleted topic
+RETRIED_RECHECK_MS = (
+    600_000  # the same for a child that runs again; no notice need follow one that a reset has reopened
+)
 FAILURES_MAX = 100  # that one attempt records
 
 
@@ -149,6 +156,8 @@ class Flow:
                 raise StepError("invalid-step", f"{text}, but now has {len(call.jobs)} of {call.topic}")
             if raises and self._has_failed_unheeded(name, generation):
                 generation += 1
+            if generation:
+                await self._await_retried_children(name, generation)
             tokens = await self._submit(name, generation, call)
 
             def missing() -> int:
@@ -169,6 +178,32 @@ class Flow:
         ended = [one for one in outcomes if one is not None]
         has_failed = len(ended) == len(outcomes) and any(one.state != "succeeded" for one in ended)
         return has_failed and any((one.name, one.generation) in self._unheeded for one in ended)
+
+    async def _await_retried_children(self, name: str, generation: int) -> None:
+        """Wait for the failed children whose own dead letters were retried, so that none is also submitted again."""
+        journal = self._journal
+        while journal.get(EntryKind.CALL, name, generation) is None:
+            arrivals = journal.arrivals
+            if not (unfinished := await self._refresh_failed_children(name)):
+                return
+            await self._begin(Entry(EntryKind.WAIT, name, number=-1, generation=generation))  # for later attempts
+            missing = partial(_missing_arrivals, journal, arrivals + unfinished)
+            await self._wait(_Wait(missing, self._updates.now_ms() + RETRIED_RECHECK_MS))
+
+    async def _refresh_failed_children(self, name: str) -> int:
+        """Store the results that failed children have by now, and return how many of them are unfinished again."""
+        journal, watch = self._journal, JobWatch(self._updates.shell)
+        failed = []
+        for child in [parse_id(id_) for id_, _ in journal.children(name) if id_ is not None]:
+            outcome = journal.outcome(child.query.token, latest=True)
+            if outcome is not None and outcome.state not in ("succeeded", "deleted"):
+                failed.append(child)
+        reports = await asyncio.gather(*[watch.report(child, wait=False) for child in failed])
+        for child, report in zip(failed, reports, strict=True):
+            if (job := report.job).state == "succeeded":
+                token = child.query.token.decode()
+                await self._update(Entry(EntryKind.OUTCOME, token, job.value, job.offset, state=job.state))
+        return sum([report.job.query is not None and report.job.state != "unknown" for report in reports])
 
     async def _submit(self, name: str, generation: int, call: Call) -> list[bytes]:
         """Store a call and its children, unless that is done. Return the tokens of those without outcomes."""
@@ -371,6 +406,10 @@ class Flow:
         self._is_closed = True
         for woken in self._waits:
             woken.cancel()
+
+
+def _missing_arrivals(journal: Journal, expected: int) -> int:
+    return max(expected - journal.arrivals, 0)
 
 
 def _resolve(future: asyncio.Future[None]) -> None:
