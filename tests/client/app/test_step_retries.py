@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter, defaultdict
 
 import pytest
-from app_support import app_of, steps_of, working
+from app_support import app_of, steps_of, until_state, working
 
 import corgi
 from results_support import failure_of
@@ -81,3 +81,25 @@ async def test_retried_flow_waits_for_a_retried_child(virtual_cluster, failures,
         assert await job.result("10m") == [0, 1]
     assert runs == {0: 1, 1: failures + 1}
     assert (await steps_of(job))["pay"] == "succeeded"
+
+
+@pytest.mark.parametrize(("sent_s", "outcome", "state"), [(30, "ada", "succeeded"), (90, "expired", "timed_out")])
+async def test_timeout_holds_while_no_worker_runs(virtual_cluster, sent_s, outcome, state):
+    app = app_of(virtual_cluster)
+
+    @app.job()
+    async def approve(job: corgi.Context) -> str:
+        try:
+            return await job.wait_for("approval", str, timeout="1m")
+        except corgi.WaitTimeoutError:
+            return "expired"
+
+    job = await approve.submit()
+    async with working(app):
+        await until_state(job, "waiting")
+    await asyncio.sleep(sent_s)
+    await job.send("approval", "ada")
+    await asyncio.sleep(60)
+    async with working(app):
+        assert await job.result() == outcome
+    assert await steps_of(job) == {"approval": state}

@@ -127,7 +127,7 @@ class Flow:
                 await self._update(Entry(EntryKind.ELAPSED, name))
 
     async def wait_for(self, name: str, type_: ValueType, timeout_ms: int) -> Any:
-        """The order of the entries decides between a value and the timeout, so that all attempts agree."""
+        """The order and the times of the entries decide between a value and the timeout, so that all attempts agree."""
         with self._operation(name):
             journal, generation = self._journal, await self._generation_of(name)
             if (name, generation) in self._unheeded and journal.received(name, generation) is None:
@@ -140,7 +140,7 @@ class Flow:
                 return int(ending is None)
 
             await self._wait(_Wait(missing, due_ms))
-            if missing():
+            if not (journal.received(name, generation) or journal.get(EntryKind.ELAPSED, name, generation)):
                 await self._update(Entry(EntryKind.ELAPSED, name, generation=generation))
             if (sent := journal.received(name, generation)) is None:
                 raise WaitTimeoutError(f"no value for {name!r} was sent within {begun.number / 1000:g} s")

@@ -109,7 +109,11 @@ class Journal:
             self.last_endings.add((name, entry.generation))
         elif kind == EntryKind.CALL and not entry.generation:
             self.steps += max(entry.number - 1, 0)
-        elif kind == EntryKind.ELAPSED and self.get(EntryKind.SENT, name) is None:
+        elif kind == EntryKind.SENT:
+            wait = self.get(EntryKind.WAIT, name, self.generation_of(name))
+            if wait is not None and 0 <= wait.number < entry.time_ms - wait.time_ms:  # no worker has noticed that yet
+                self._late.add((name, wait.generation))
+        elif kind == EntryKind.ELAPSED and self.received(name, entry.generation) is None:
             self._late.add((name, entry.generation))
             self.last_endings.add((name, entry.generation))
 
