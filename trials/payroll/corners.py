@@ -112,6 +112,26 @@ async def cancel_while_paying(name):
     return await outcome(job), await outcome(later)
 
 
+async def unique_run(name):
+    """Return whether a run is a duplicate while the first one waits, is dead, is retried and has succeeded."""
+
+    async def is_duplicate() -> bool:
+        other = await c.pay_run.submit(c.Run(f"{name}2", patience="1m"), key=name, unique=name)
+        if not other.duplicate:
+            await other.cancel()
+        return other.duplicate
+
+    job = await c.pay_run.submit(c.Run(name, patience="3s"), key=name, unique=name)
+    await until(name, 1)
+    duplicates = [await is_duplicate()]
+    await outcome(job)
+    duplicates.append(await is_duplicate())
+    await retry(c.pay_run, name)
+    duplicates.append(await is_duplicate())
+    await job.send("approval", "ada")
+    return await outcome(job), [*duplicates, await is_duplicate()]
+
+
 async def report(scenario) -> None:
     name = scenario.__name__
     (result,) = await asyncio.gather(scenario(name), return_exceptions=True)
@@ -142,7 +162,7 @@ async def without_workers(rig: Rig, worker) -> None:
 async def main(rig: Rig) -> None:
     worker = rig.worker(app="corner_app:app")
     await asyncio.sleep(5)
-    retries = [retry_run, retry_child_first, retry_child_last, retry_beside_next_run, approve_dead_run]
+    retries = [retry_run, retry_child_first, retry_child_last, retry_beside_next_run, approve_dead_run, unique_run]
     await asyncio.gather(*map(report, [*retries, cancel_dead_run, cancel_retried_run, employee_leaves, no_staff]))
     await report(cancel_while_paying)
     await without_workers(rig, worker)
