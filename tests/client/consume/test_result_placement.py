@@ -77,6 +77,22 @@ async def test_result_for_a_colocated_queue_goes_to_that_queue(mq):
     assert {partition for _, partition in await pay_all(mq, "payments")} == {await partition_of_key(mq, "payments")}
 
 
+async def test_table_stays_current_after_its_input_has_grown(mq, caplog):
+    await mq.topics.create("readings", partitions=2)
+    await mq.topics.create("state", kind="table", partitions=2, colocate_with="readings")
+    keys = [f"meter-{n}" for n in range(COUNT)]
+
+    async def store(reading):
+        return Message(topic="state", key=reading.key, value=reading.value)
+
+    for value in (b"before", b"after"):
+        await mq.publish_many("readings", [(key, value) for key in keys])
+        await mq.run(store, "readings", group=GROUP, semantics="exactly_once", start="earliest", until_idle=True)
+        assert {(await mq.get("state", key)).value for key in keys} == {value}
+        await mq.topics.alter("readings", partitions=3)
+    assert not warnings_in(caplog)
+
+
 async def older_topics(mq, monkeypatch):
     for name in ("orders", "payments"):
         await ask_for(mq._shell, CreateTopic(name, 4, {}, anchor=1), TopicReply)

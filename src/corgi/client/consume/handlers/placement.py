@@ -3,6 +3,9 @@
 A result goes to the partition of its key, unless its topic was declared to be colocated with the input. Paxos groups
 that two topics merely happen to share change the cost of the commit, and not the partition.
 
+``get`` finds a key of a compacted topic only in that key's partition. If such a topic has fewer partitions than the
+input, as after the input has grown, their numbers no longer correspond, and results follow their keys.
+
 There are two exceptions, in which a result stays in its input's partition if that is in the same Paxos group, as it did
 before release 0.7.0: the cluster cannot tell whether the topics are colocated, or the commit cannot take two phases.
 """
@@ -15,6 +18,8 @@ from corgi.client.core.routing import Routing, TopicRoute
 
 logger = logging.getLogger("corgi.client")
 _UNKNOWN = "the cluster does not record whether these older or copied topics are colocated"
+_COLOCATE_REMEDY = "create the topic with colocate_with, or give each result a partition"
+_KEYS_REMEDY = "use the same keys, partitioner and partition count for both topics, or do not colocate them"
 
 
 class Placement:
@@ -29,8 +34,12 @@ class Placement:
         group = source.groups[input_partition]
         is_beside = input_partition < target.partitions and target.groups[input_partition] == group
         colocated = source.is_colocated_with(target)
-        if is_beside and colocated and not target.queues:
-            return input_partition  # without hashing the key
+        is_outgrown = target.settings.compacted and target.partitions < source.partitions
+        if is_beside and colocated and not target.queues and not is_outgrown:
+            if target.settings.compacted and key is not None and target.keyed[key] != input_partition:
+                problem = "stay in the partition of their input, where mq.get does not find their keys"
+                self._warn(source, target, problem, _KEYS_REMEDY)
+            return input_partition
         partition = self._choose(source, input_partition, target, key, is_beside=is_beside)
         is_declared = partition == input_partition and colocated
         if target.groups[partition] == group and not is_declared and source.info.settings.in_memory:
@@ -52,10 +61,9 @@ class Placement:
         self._warn(source, target, f"go to the partition of their input, and not to that of their key: {obstacle}")
         return input_partition
 
-    def _warn(self, source: TopicRoute, target: TopicRoute, problem: str) -> None:
+    def _warn(self, source: TopicRoute, target: TopicRoute, problem: str, remedy: str = _COLOCATE_REMEDY) -> None:
         if (source.name, target.name) not in self._warned:
             self._warned.add((source.name, target.name))
-            remedy = "create the topic with colocate_with, or give each result a partition"
             logger.warning("the results of %r in %r %s; %s", source.name, target.name, problem, remedy)
 
 
