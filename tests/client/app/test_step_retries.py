@@ -83,6 +83,31 @@ async def test_retried_flow_waits_for_a_retried_child(virtual_cluster, failures,
     assert (await steps_of(job))["pay"] == "succeeded"
 
 
+async def test_cancelled_flow_cancels_a_retried_child(virtual_cluster):
+    app, children = app_of(virtual_cluster), []
+
+    @app.job()
+    async def pay(job: corgi.Context) -> None:
+        children.append(job.id)
+        if len(children) == 1:
+            raise corgi.FinalError("the bank is closed")
+        await asyncio.sleep(60)
+
+    @app.job()
+    async def pay_run(job: corgi.Context) -> None:
+        await job.call("pay", pay)
+
+    job = await pay_run.submit()
+    async with working(app):
+        await failure_of(job)
+        await retry(app, pay)
+        await retry(app, pay_run)
+        await until_state(job, "waiting")
+        assert await job.cancel()
+        await asyncio.sleep(120)
+    assert (await pay.job(children[0]).status()).state == "cancelled"
+
+
 @pytest.mark.parametrize(("sent_s", "outcome", "state"), [(30, "ada", "succeeded"), (90, "expired", "timed_out")])
 async def test_timeout_holds_while_no_worker_runs(virtual_cluster, sent_s, outcome, state):
     app = app_of(virtual_cluster)

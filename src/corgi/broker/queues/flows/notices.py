@@ -202,7 +202,7 @@ class Finisher:
     async def _add_cancellations(
         self, outgoing: dict[Destination, list[tuple[bytes, Notice]]], token: bytes, head: Head
     ) -> None:
-        """Add an order for each child without an outcome, whether or not it has been submitted."""
+        """Add an order for each child that has not succeeded. It may not be submitted yet, or may have been retried."""
         children: dict[bytes, Destination] = {}
         number = 0
         while number < head.count:
@@ -210,7 +210,7 @@ class Finisher:
                 number += 1
                 if entry.kind == EntryKind.CALL:
                     children |= {one: (entry.text, partition) for _, partition, one in flows.children_of(token, entry)}
-                elif entry.kind == EntryKind.OUTCOME:
+                elif entry.kind == EntryKind.OUTCOME and entry.state == "succeeded":
                     children.pop(entry.name.encode(), None)
         for child, destination in children.items():
             outgoing.setdefault(destination, []).append((token, Notice(child)))
