@@ -75,7 +75,7 @@ async def resets(rig: Rig, mq) -> None:
     print("abc:", await drain(mq, "mixed", "r", start="earliest"), "lag", (await mq.groups.describe("r")).lag)
     await mq.groups.reset("r", "mixed", 4)
     print("c:", await drain(mq, "mixed", "r"))
-    for how, expected in [("--to-earliest", "abc"), ("--shift-by=-6", "c"), ("--by-duration=PT1H", "abc")]:
+    for how, expected in [("--to-earliest", "abc"), ("--shift-by=-6", "bc"), ("--by-duration=PT1H", "abc")]:
         print(rig.kafka_groups("--reset-offsets", "--group=r", "--topic=mixed", how, "--execute"))
         print(f"{expected}:", await drain(mq, "mixed", "r"))
     await mq.topics.trim("mixed", before={0: 4})
@@ -84,7 +84,7 @@ async def resets(rig: Rig, mq) -> None:
     transact(producer, "mixed", ["d"], "open")
     print(await mq.groups.reset("r", "mixed", "latest"))
     producer.commit_transaction(20)
-    print("d:", await drain(mq, "mixed", "r"))
+    print("nothing:", await drain(mq, "mixed", "r"))
     print(rig.corgi("group", "reset", "r", "mixed", "--to=1000"), rig.corgi("group", "reset", "r", "mixed", "--to=0"))
 
 
@@ -144,6 +144,27 @@ async def growth_while_stopped(rig: Rig, mq) -> None:
     print("0 and 1:", await drain(mq, "growing", "g", start="latest"))
 
 
+async def workers_start_together(rig: Rig, mq) -> None:
+    """Three workers start within milliseconds, after partitions were added to their stopped consumer group."""
+
+    async def work(topic: str, delay_s: float, seen: list[int]) -> None:
+        await asyncio.sleep(delay_s)
+        stop = asyncio.Event()
+        asyncio.get_running_loop().call_later(2.5, stop.set)
+        async with corgi.connect(rig.cluster) as own:
+            await own.run(lambda message: seen.append(message.partition), topic, group=topic, stop=stop)
+
+    for gap_ms in range(12):
+        topic, seen = f"deploy-{gap_ms}", []
+        await mq.topics.create(topic, partitions=1)
+        await drain(mq, topic, topic, start="latest")
+        await mq.topics.alter(topic, partitions=6)
+        for partition in range(6):
+            await mq.publish(topic, b"reading", partition=partition)
+        await asyncio.gather(*[work(topic, n * gap_ms / 1000, seen) for n in range(3)])
+        print("0 to 5:", sorted(seen))
+
+
 async def reset_while_running(rig: Rig, mq) -> None:
     for topic in ("source", "sink"):
         await mq.topics.create(topic, partitions=3)
@@ -172,7 +193,7 @@ async def reset_while_running(rig: Rig, mq) -> None:
 
 async def main(rig: Rig) -> None:
     corners = [grown_table, colocated_state, resets, retention, compacted_transactions]
-    corners += [expired_marker, growth_while_stopped, reset_while_running]
+    corners += [expired_marker, growth_while_stopped, workers_start_together, reset_while_running]
     async with corgi.connect(rig.cluster) as mq:
         for corner in corners:
             if corner.__name__ in sys.argv or not sys.argv[1:]:

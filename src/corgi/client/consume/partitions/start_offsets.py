@@ -6,25 +6,32 @@ later messages. A member recognizes such a partition from the state of the topic
 
 1. A partition with a higher number than existed then is new, and so is every partition of a topic created since.
 2. A group that existed before has owned every partition of that time, so a partition that never had an owner is new.
+
+The second fact is lost if members start together, because a partition can pass to its second owner before the first has
+committed. So a member commits the start of such partitions before it joins.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.base.ids import TopicId
+from corgi.base.ids import Offset, TopicId
 from corgi.client.consume.delivered import AssignedUnit
 from corgi.client.core.progress import Range
+from corgi.client.core.routing import TopicRoute
 from corgi.client.core.subscriber import Start
 from corgi.client.transport.requests import ask, ask_for, route_of
 from corgi.client.transport.shell import Shell
-from corgi.wire.group_messages import Assigned, CursorInfo, Cursors, CursorsReply
+from corgi.wire.group_bounds import ENTRIES_MAX
+from corgi.wire.group_messages import Assigned, Commit, CommitEntry, CursorInfo, Cursors, CursorsReply
 from corgi.wire.messages import ListOffsets, ListOffsetsReply, WireMessage
 
 FIRST_OWNER = 1  # the owner epoch of a unit's first owner
+JOIN_DELAY_MAX_S = 2.0  # how long ``commit_added`` may delay a member's join
 Origin = Callable[[AssignedUnit], Awaitable[int]]
 EARLIEST, LATEST = -2, -1  # special timestamps in ListOffsets
 
@@ -81,6 +88,19 @@ class StartOffsets:
     def close(self) -> None:
         for task in self._before.values():
             task.cancel()
+
+    @property
+    def commits_added(self) -> bool:
+        """Whether the member must run ``commit_added`` before it joins."""
+        return bool(self._before) and self._origin is None and not isinstance(self._start, dict)
+
+    async def commit_added(self, slices: int) -> None:
+        """Commit offset 0 in partitions that were added while the group had no members. Errors are ignored."""
+        for name, inspecting in self._before.items():
+            with suppress(CorgiError):
+                before = await asyncio.shield(inspecting)
+                if before.was_owned and before.partitions > 1:
+                    await self._commit_unowned(await route_of(self._shell, name), slices)
 
     def known(self, unit: AssignedUnit, cursor: Assigned | CursorInfo) -> StartOffset | None:
         """Return the start of a unit with this cursor, if that needs no request."""
@@ -139,6 +159,24 @@ class StartOffsets:
             offset, found_ms = answer.partitions[0][1:]
             not_before_ms = start.number if start.kind == "time" and found_ms >= 0 else -1
             return StartOffset(offset, decided=True, not_before_ms=not_before_ms)
+
+    async def _commit_unowned(self, route: TopicRoute, slices: int) -> None:
+        """Commit with owner epoch 0 and version 0, which a cursor refuses if it has had an owner or a commit."""
+        last = route.partitions - 1
+        query = Cursors(self._group, ((route.topic, 0, slices - 1), (route.topic, last, 0)))
+        reply = await ask_for(self._shell, query, CursorsReply, group=int(route.groups[last]))
+        owned = {cursor.partition for cursor in reply.cursors if cursor.owner_epoch >= FIRST_OWNER}
+        if owned != {0}:  # no partition is new, or the group has fewer slices than this member
+            return
+        by_group: dict[int, list[CommitEntry]] = {}
+        for partition in range(1, route.partitions):
+            entries = [CommitEntry(route.topic, partition, number, 0, 0, Offset(0)) for number in range(slices)]
+            by_group.setdefault(int(route.groups[partition]), []).extend(entries)
+        timeout_ms = int(JOIN_DELAY_MAX_S * 1000)
+        for group, entries in by_group.items():
+            for at in range(0, len(entries), ENTRIES_MAX):
+                commit = Commit(self._group, "", timeout_ms, tuple(entries[at : at + ENTRIES_MAX]))
+                await ask(self._shell, commit, group=group)
 
     async def _cursor(self, unit: AssignedUnit) -> CursorInfo:
         while True:

@@ -1,0 +1,93 @@
+"""Partitions that are added after a consumer group has started, or after a table has been filled."""
+
+import asyncio
+
+import pytest
+
+from corgi.client.consume.partitions.start_offsets import StartOffsets
+from suites.known_issues import expect
+
+PARTITIONS = 3
+NEW = [(0, b"new"), (1, b"new"), (2, b"new")]
+
+
+async def start_group(mq, name, partitions=1, **options):
+    """Start a group after one message per partition, and stop it."""
+    await mq.topics.create(name, partitions=partitions)
+    await publish_to_each(mq, name, b"old", partitions)
+    async with mq.subscribe(name, group=name, **options) as subscription:
+        await subscription.ready()
+
+
+async def publish_to_each(mq, name, value, partitions=PARTITIONS):
+    for partition in range(partitions):
+        await mq.publish(name, value, partition=partition)
+
+
+async def handle_all(mq, name, **options):
+    handled, options = [], {"start": "latest", **options}
+    await mq.run(lambda one: handled.append((one.partition, one.value)), name, group=name, until_idle=True, **options)
+    return sorted(handled)
+
+
+def stall_start_lookups(patch):
+    patch.setattr(StartOffsets, "find", lambda *_: asyncio.sleep(3600))
+
+
+@pytest.mark.parametrize("partitions", [1, 2])
+@pytest.mark.parametrize("options", [{}, {"sharing": "key", "slices": 2}], ids=["whole", "sliced"])
+async def test_second_owner_reads_an_added_partition_whole(mq, name, monkeypatch, partitions, options):
+    await start_group(mq, name, partitions, **options)
+    await mq.topics.alter(name, partitions=PARTITIONS)
+    await publish_to_each(mq, name, b"new")
+    with monkeypatch.context() as patch:
+        stall_start_lookups(patch)
+        async with mq.subscribe(name, group=name, **options):
+            await asyncio.sleep(1)
+    assert await handle_all(mq, name, **options) == NEW
+
+
+@pytest.mark.known_issue("added-partition-loses-its-start")
+async def test_partition_added_to_a_running_group_survives_its_first_owner(mq, name, monkeypatch):
+    await start_group(mq, name)
+    with monkeypatch.context() as patch:
+        stall_start_lookups(patch)
+        async with mq.subscribe(name, group=name) as subscription:
+            await subscription.ready()
+            await mq.topics.alter(name, partitions=PARTITIONS)
+            await publish_to_each(mq, name, b"new")
+            await asyncio.sleep(5)
+    expect(await handle_all(mq, name), NEW)
+
+
+@pytest.mark.known_issue("lag-omits-added-partitions")
+async def test_lag_of_a_stopped_group_includes_added_partitions(mq, name):
+    await start_group(mq, name)
+    await mq.topics.alter(name, partitions=PARTITIONS)
+    await publish_to_each(mq, name, b"new")
+    expect((await mq.groups.describe(name)).lag, PARTITIONS)
+
+
+@pytest.mark.known_issue("grown-table-hides-keys")
+async def test_get_finds_keys_from_before_a_table_grew(mq, name):
+    keys = [f"meter-{number}" for number in range(10)]
+    await mq.topics.create(name, kind="table", partitions=2)
+    await mq.publish_many(name, [(key, b"state") for key in keys])
+    await mq.topics.alter(name, partitions=PARTITIONS)
+    expect([key for key in keys if await mq.get(name, key) is None], [])
+
+
+@pytest.mark.long
+@pytest.mark.known_issue("expired-marker-is-reported-as-lost")
+async def test_deleted_transaction_marker_is_not_reported_as_unread(real_mq, name, caplog):
+    mq = real_mq
+    await mq.topics.create(name, partitions=PARTITIONS)
+    async with mq.atomic() as tx:
+        for partition in range(PARTITIONS):
+            tx.publish(name, b"new", partition=partition)
+    assert tx.receipt.two_phase
+    assert await handle_all(mq, name, start="earliest", semantics="exactly_once") == NEW
+    await mq.topics.trim(name, before="latest")
+    await publish_to_each(mq, name, b"new")
+    assert await handle_all(mq, name) == NEW
+    expect([text for text in caplog.messages if "retention deleted" in text], [])
