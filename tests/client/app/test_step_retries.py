@@ -7,6 +7,7 @@ import pytest
 from app_support import app_of, steps_of, until_state, working
 
 import corgi
+from corgi.client.results import watch
 from results_support import failure_of
 
 pytestmark = pytest.mark.long
@@ -81,6 +82,42 @@ async def test_retried_flow_waits_for_a_retried_child(virtual_cluster, failures,
         assert await job.result("10m") == [0, 1]
     assert runs == {0: 1, 1: failures + 1}
     assert (await steps_of(job))["pay"] == "succeeded"
+
+
+@pytest.mark.parametrize("outage_s", [0, 30])
+async def test_flow_that_waits_for_a_retried_child_lists_its_call(virtual_cluster, monkeypatch, outage_s):
+    app, runs, attempts = app_of(virtual_cluster), [], []
+
+    @app.job()
+    async def pay(job: corgi.Context) -> None:
+        runs.append(job.id)
+        if len(runs) == 1:
+            raise corgi.FinalError("the bank is closed")
+        await asyncio.sleep(100)
+
+    @app.job()
+    async def pay_run(job: corgi.Context) -> None:
+        attempts.append(job.attempt)
+        await job.call("pay", pay)
+
+    async def ask_about(shell, topic, *arguments, **options):
+        if topic == pay.topic and virtual_cluster.now < recovers_at:
+            raise corgi.CorgiError("no-quorum", "the child's partition is down")
+        return await original(shell, topic, *arguments, **options)
+
+    job = await pay_run.submit()
+    async with working(app):
+        await failure_of(job)
+        original, recovers_at = watch.ask_about, virtual_cluster.now + outage_s
+        monkeypatch.setattr(watch, "ask_about", ask_about)
+        await retry(app, pay)
+        await retry(app, pay_run)
+        await asyncio.sleep(50)
+        assert set(attempts) == {1}
+        [step] = (await job.status()).steps
+        assert (step.kind, step.state) == ("call", "waiting")
+        assert [child.id for child in step.children] == runs[:1]
+        await job.result("10m")
 
 
 async def test_cancelled_flow_cancels_a_retried_child(virtual_cluster):

@@ -22,8 +22,9 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
 from corgi.client.messages import Message
 from corgi.client.publish.job_options import job_headers
+from corgi.client.results.ids import JobAddress
 from corgi.client.results.submitting import route_with_results
-from corgi.client.results.watch import is_outage
+from corgi.client.results.watch import JobWatch, Report, is_outage
 from corgi.client.trace.context import with_current_trace
 from corgi.client.transport.requests import ask_for
 from corgi.wire.flow_messages import CHILDREN_PER_REQUEST, SubmitChildren, SubmitChildrenReply
@@ -52,6 +53,17 @@ def first_token(job: Delivered[bytes], token: bytes) -> bytes:
     """Return the token that this job would have if no dead letter of a caller had been retried."""
     header = job.header(flows.FIRST_TOKEN)
     return token if header is None else flows.masked(header, token)
+
+
+async def report_of(watch: JobWatch, child: JobAddress) -> Report:
+    """Return a child's current state. An outage is waited out, so that it costs the caller no attempt."""
+    while True:
+        try:
+            return await watch.report(child, wait=False)
+        except CorgiError as error:
+            if not is_outage(error):
+                raise
+        await asyncio.sleep(RETRY_S)
 
 
 class Children:

@@ -20,7 +20,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.flows import Entry, EntryKind
 from corgi.base.job_results import State
 from corgi.base.origin_headers import SCHEDULED_AT
-from corgi.client.app.children import Call, Children
+from corgi.client.app.children import Call, Children, report_of
 from corgi.client.app.errors import FinalError, StepError, WaitTimeoutError, leaves
 from corgi.client.app.journal_updates import JournalUpdates
 from corgi.client.app.value_types import ValueType
@@ -35,9 +35,7 @@ from corgi.wire.queue_bounds import DELAY_MS_MAX
 
 T = TypeVar("T")
 RECHECK_S = 86_400.0  # after which a caller checks that its children still exist; no notice reports a deleted topic
-RETRIED_RECHECK_MS = (
-    600_000  # the same for a child that runs again; no notice need follow one that a reset has reopened
-)
+RETRIED_RECHECK_MS = 600_000  # the same for a child that runs again; one that a reset has reopened may send no notice
 FAILURES_MAX = 100  # that one attempt records
 
 
@@ -198,7 +196,7 @@ class Flow:
             outcome = journal.outcome(child.query.token, latest=True)
             if outcome is not None and outcome.state not in ("succeeded", "deleted"):
                 failed.append(child)
-        reports = await asyncio.gather(*[watch.report(child, wait=False) for child in failed])
+        reports = await asyncio.gather(*[report_of(watch, child) for child in failed])
         for child, report in zip(failed, reports, strict=True):
             if (job := report.job).state == "succeeded":
                 token = child.query.token.decode()

@@ -158,6 +158,8 @@ class Journal:
         elapsed = self.get(EntryKind.ELAPSED, name, generation)
         if (call := self.get(EntryKind.CALL, name, generation)) is not None:
             return self._call(call)
+        if (call := self.get(EntryKind.CALL, name, generation - 1)) is not None:  # it waits for retried children
+            return msgspec.structs.replace(self._call(call), state="waiting", ended=None)
         if (sleep := self.get(EntryKind.SLEEP, name)) is not None:
             due = as_datetime(sleep.time_ms + sleep.number)
             return JobStep(name, "sleep", "succeeded" if elapsed else "waiting", _time(sleep), _time(elapsed), due)
