@@ -111,6 +111,8 @@ class VirtualTransport(asyncio.Transport):
         self._connection = connection
         self._receiver = Receiver(_SCRATCH)
         self._server = ServerSession(CLUSTER, node)
+        if self._process is not None and self._process.node.options.cluster_incarnation is None:
+            self._server.incarnation = None  # the node awaits its founding
         self._correlations: dict[int, int] = {}  # the client's, by those of the simulated session
         self._aborted = False
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 
 import pytest
 from msgspec.structs import replace
@@ -88,3 +89,34 @@ async def test_entry_without_a_certain_position_fails(mq, monkeypatch, event):
     monkeypatch.setattr(type(mq), "publish", publish)
     with pytest.raises(corgi.CorgiError, match="outcome-unknown"):
         await journal.claim(base, claim("run", 1))
+
+
+async def connect_before_founding(cluster):
+    """Return a client that has connected while the nodes had no incarnation, as on their first start."""
+    nodes = [cluster.nodes.process_of(member).node for member in cluster.nodes.members]
+    founded = [node.options for node in nodes]
+    for node in nodes:
+        node.options = dataclasses.replace(node.options, cluster_incarnation=None)
+    mq = await corgi.connect(cluster.servers)
+    await asyncio.sleep(1)
+    for node, options in zip(nodes, founded, strict=True):
+        node.options = options
+    return mq
+
+
+async def test_journal_keeps_its_identity_after_the_founding(virtual_cluster):
+    early = await connect_before_founding(virtual_cluster)
+    journal = Journal(early, "shop")
+    base = after(await journal.open())
+    with pytest.raises(corgi.CorgiError, match="unknown-topic"):
+        await early.publish("absent", b"")  # this refreshes the metadata
+    assert await valid_claims(journal, await journal.claim(base, claim("run", 1))) == ["run"]
+
+
+async def test_relays_from_before_and_after_the_founding_agree_on_claims(mq, virtual_cluster):
+    journals = [Journal(client, "shop") for client in (await connect_before_founding(virtual_cluster), mq)]
+    base, other_base = map(after, await asyncio.gather(*[journal.open() for journal in journals]))
+    await journals[0].claim(base, claim("early", 1))
+    await journals[1].claim(other_base, claim("late", 2))
+    for journal in journals:
+        assert await valid_claims(journal, await journal.fence(3)) == ["early", "late"]

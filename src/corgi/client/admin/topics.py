@@ -539,6 +539,8 @@ class Topics:
         reply = await ask_for(self._shell, Metadata(names, confirm=confirm), MetadataReply)
         routing = self._shell.core.routing
         routing.level = max(routing.level, reply.level)
+        if routing.incarnation is None:  # the client has connected before the cluster was founded
+            routing.learn_incarnation(reply.incarnation)
         return reply
 
     async def _administer(self, message: WireMessage, timeout_s: float) -> TopicReply:
@@ -650,7 +652,7 @@ def _offsets_error(answer: WireMessage) -> CorgiError | None:
 
 
 def history_of(topics: Topics) -> tuple[str, int]:
-    """Return the id of the cluster's history, and its feature level as of the last ``describe``. Pass `mq.topics`."""
+    """Return the id of the cluster's history and its feature level, as of the last ``describe``. Pass `mq.topics`."""
     routing = topics._shell.core.routing
     return routing.history, routing.level
 
