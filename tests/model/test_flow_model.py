@@ -4,13 +4,14 @@ import pytest
 
 from model import known_failures, shrinking
 from model.flows.run import FlowRun
-from model.flows.steps import Cancel, Pause, RetryLetters, Submit, WeekWithoutWorkers
+from model.flows.steps import Cancel, Pause, RetryChildrenFirst, RetryLetters, SendLate, Submit, WeekWithoutWorkers
 from model.steps import Fault
 
 pytestmark = pytest.mark.long
 
 STEP = ("step", 0, 0)
 WAIT = ("wait", None, False)
+FAILING_CALL = ("call", "two", False, (("broken",), WAIT))
 
 
 @pytest.mark.parametrize("seed", [1, 3, 12])
@@ -30,6 +31,17 @@ def test_steps_and_results_outlast_a_week_also_as_dead_letters():
         RetryLetters(),
         features=["three_nodes"],
     )
+
+
+@pytest.mark.parametrize(
+    "retry", [RetryLetters(), RetryChildrenFirst(), RetryChildrenFirst(cancels_after_ms=300)], ids=repr
+)
+def test_flow_is_retried_after_its_child_has_failed(retry):
+    FlowRun.check(Submit((FAILING_CALL,)), retry, Pause())
+
+
+def test_value_comes_late_while_no_worker_runs():
+    FlowRun.check(Submit((("wait", 4, True),)), SendLate())
 
 
 def test_new_leader_cancels_the_descendants_of_a_flow():

@@ -14,12 +14,21 @@
 
 FUNCTIONS = ("one", "two", "three")
 DEPTH = 3
+TIMEOUT_S = 4  # the longest
 WEIGHTS = {"step": 6, "broken": 1, "sleep": 2, "wait": 3, "kill": 0.4, "stall": 0.4}
 NESTING_WEIGHTS = {"call": 5, "call_all": 3, "branches": 3}
 
 
 def draw_plan(chance, depth=DEPTH):
     return tuple(_draw_operation(chance, depth) for _ in range(chance.randint(1, max(depth, 2))))
+
+
+def draw_failing_plan(chance, function):
+    """Return a plan that a child makes a dead letter. The child mostly has to wait once its own letter is retried."""
+    rest = (("wait", None, False),) if chance.random() < 0.7 else draw_plan(chance, 1)
+    siblings = [draw_plan(chance, 1)] if chance.random() < 0.3 else []
+    callee = chance.choice([name for name in FUNCTIONS if name != function])
+    return (("call_all", callee, False, (("broken",), *rest), *siblings),)
 
 
 def _draw_operation(chance, depth):
@@ -32,7 +41,7 @@ def _draw_operation(chance, depth):
         case "sleep":
             return kind, chance.choice((0, 0.005, 0.2, 2, 15))
         case "wait":
-            return kind, chance.choice((None, None, 0.2, 4) if catches else (None, 4)), catches
+            return kind, chance.choice((None, None, 0.2, TIMEOUT_S) if catches else (None, TIMEOUT_S)), catches
         case "kill" | "stall":
             return kind, chance.randrange(20) / 2
         case "call":

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from model.flows.plans import branches_of, named
+from model.flows.plans import FUNCTIONS, branches_of, named
 from model.states import Mismatch, State, expect
 
 TIMED_OUT = "timed out"
@@ -26,6 +26,21 @@ class Task(msgspec.Struct, frozen=True):
     place: str = ""  # the name of the call, and the position in it
 
 
+class IdempotencyKeys:
+    """Each step has one key, also in a child that replaces a failed one. No other step has that key."""
+
+    def __init__(self):
+        self._keys = {}  # by lineage and name
+        self._steps = {}  # by key
+
+    def use(self, flow, name, key):
+        step = (*flow.lineage, name)
+        if self._keys.setdefault(step, key) != key:
+            raise Mismatch("a step's idempotency key changes", flow.id, name)
+        if self._steps.setdefault(key, step) != step:
+            raise Mismatch("two steps share an idempotency key", self._steps[key], step)
+
+
 class Flow:
     """What is known about the job with one token.
 
@@ -36,6 +51,10 @@ class Flow:
         offered: By name, the values that may have been sent. ``sent_at`` has the time at which one was accepted.
         errors: How many attempts have raised an exception. ``died_at`` has the times of the final ones.
         worked_at: By step, when its work has first begun.
+        offered_at: By value, when its sending began.
+        postponed_at: By name, when a wait has first postponed the job. Its timeout had begun by then.
+        lineage: What it shares with the children that replace it: its root's ID, and the places below that.
+        revived_after: Its number of deaths when its letter was certainly retried, while its caller was a dead letter.
     """
 
     def __init__(self, id_, task, parent):
@@ -54,14 +73,26 @@ class Flow:
         self.errors = 0
         self.died_at = []
         self.worked_at = {}
+        self.offered_at = {}
+        self.postponed_at = {}
+        self.lineage = (id_,) if parent is None else (*parent.lineage, task.place)
+        self.revived_after = None
         self.has_returned = False
         self.may_be_dropped = False
         self.was_cancel_requested = False
         self.was_cancelled = False
 
     @property
+    def function(self):
+        return next(name for name in FUNCTIONS if f".{name}/" in self.id)
+
+    @property
     def deaths(self):
         return len(self.died_at)
+
+    @property
+    def is_revived(self):
+        return self.revived_after == self.deaths
 
     @property
     def may_be_cancelled(self):
@@ -72,7 +103,8 @@ class Flow:
         """A child that has ended, even as a dead letter, does not pass a cancellation on."""
         if self.was_cancelled:
             return True
-        return not (self.deaths or self.has_returned) and self.parent is not None and self.parent.must_be_cancelled
+        may_have_ended = self.has_returned or (self.deaths and not self.is_revived)
+        return not may_have_ended and self.parent is not None and self.parent.must_be_cancelled
 
     @property
     def has_waiting_child(self):
@@ -82,6 +114,8 @@ class Flow:
     def add_child(self, child):
         earlier = self.children[child.task.place]
         earlier.append(child)
+        if any(one.is_revived and not one.may_be_cancelled for one in earlier):
+            raise Mismatch("a retried child is also submitted again", [one.id for one in earlier])
         may_have_failed = sum(bool(one.deaths or one.may_be_cancelled) for one in earlier)
         if len(earlier) - 1 > min(self.deaths, may_have_failed):
             raise Mismatch("a child is submitted twice", [one.id for one in earlier])
@@ -121,6 +155,12 @@ class Flow:
         self.end_delay(name, seconds, now)
         if self.sent_at.get(name, inf) < self.reached_at[name] + seconds - ROUNDING_S:
             raise Mismatch("a wait misses its value", self.id, name)
+
+    def receive(self, name, seconds, value):
+        """A retried dead letter can start a wait again, which then takes a late value."""
+        due_at = self.postponed_at.get(name, inf) + seconds + ROUNDING_S
+        if self.offered_at[value] > due_at and not self.deaths:
+            raise Mismatch("a wait takes a value that is late", self.id, name)
 
     def child_fails(self, place, state):
         children = self.children[place]

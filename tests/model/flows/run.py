@@ -8,7 +8,7 @@ from corgi.base.part_names import is_steps_name
 from corgi.broker.queues.flows.records import CURSORS_KEY
 from corgi.client.results.ids import parse_id
 from model.flows.plans import FUNCTIONS, named, waits_in
-from model.flows.rules import Flow, FlowModel
+from model.flows.rules import Flow, FlowModel, IdempotencyKeys
 from model.flows.steps import FAULTS, STEPS
 from model.flows.workers import APP, Worker
 from model.runs import Run
@@ -34,6 +34,7 @@ class FlowRun(Run):
 
     async def set_up(self):
         self.flows = {}  # by token
+        self.idempotency_keys = IdempotencyKeys()
         self.workers = []
         self.repairs = 0
         self.disturbances = 0
@@ -76,10 +77,11 @@ class FlowRun(Run):
     async def submit(self, name, task, *, key, delay):
         function = self._app.functions[name]
         job = await self.mq.submit(function.topic, function.message(task).value, key=key, delay=delay)
-        self.spawn(self._check_result(self.flow_of(parse_id(job.id).query.token.decode(), job.id, task), function))
+        self.spawn(self._check_result(self.flow_of(_token_in(job.id), job.id, task), function))
 
     async def send(self, flow, name):
         flow.offered[name].append(value := next(self.numbers))
+        flow.offered_at[value] = self.site.now()
         counts = await self.mq.job(flow.id).send(name, value)
         self.say(f"sending {value} to {name} of {flow.id} returns {counts}")
         if counts and name in flow.sent_at:
@@ -91,6 +93,30 @@ class FlowRun(Run):
         flow.offered[name].remove(value)
         if not (flow.offered[name] or flow.deaths or flow.has_returned or flow.may_be_cancelled):
             raise Mismatch("an unfinished flow refuses a value", flow.id, name)
+
+    async def cancel(self, flow):
+        self.say(f"cancelling {flow.id}")
+        flow.was_cancel_requested = True
+        flow.was_cancelled = await self.mq.job(flow.id).cancel()
+
+    async def dead_children(self, flow):
+        """Return the dead children that a retry of this flow would submit again, or none unless it has ended."""
+        status = await self._status_of(flow)
+        if status is None or not status.ended:
+            return []
+        listed = [child for step in status.steps for child in step.children]
+        return [self.flows[_token_in(child.id)] for child in listed if child.state == "dead"]
+
+    async def revive(self, child):
+        """Retry a child's dead letter, and note whether that has certainly opened its job again."""
+        if not await self._has_ended(child):
+            return
+        deaths = child.deaths
+        await self.letters(child.function).retry()
+        status = await self._status_of(child)
+        if status is not None and (status.state == "succeeded" or not status.ended) and not child.may_be_cancelled:
+            self.say(f"{child.id} is open again")
+            child.revived_after = deaths
 
     def start_workers(self):
         self._loop = asyncio.get_running_loop()
@@ -166,12 +192,16 @@ class FlowRun(Run):
                 raise Mismatch(rule, [flow.id for flow in unfinished])
 
     async def _has_ended(self, flow):
+        status = await self._status_of(flow)
+        return status is not None and status.ended
+
+    async def _status_of(self, flow):
         try:
-            return (await self.mq.job(flow.id).status()).ended
+            return await self.mq.job(flow.id).status()
         except corgi.CorgiError as error:  # a new leader first waits for the workers that may hold the job
             if not (error.retryable and self.disturbances):
                 raise
-            return False
+            return None
 
     async def _is_drained(self):
         """Return whether no job is left that has not started yet, such as one whose submit was in doubt."""
@@ -187,3 +217,7 @@ class FlowRun(Run):
             async for message in self.mq.replay(topic):
                 values[topic, message.partition, message.key] = message.value
         return [place for place, value in values.items() if value is not None and place[-1] != CURSORS_KEY]
+
+
+def _token_in(id_):
+    return parse_id(id_).query.token.decode()

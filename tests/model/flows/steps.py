@@ -4,7 +4,7 @@ import asyncio
 
 from msgspec.structs import replace
 
-from model.flows.plans import FUNCTIONS, draw_plan, named, waits_in
+from model.flows.plans import FUNCTIONS, TIMEOUT_S, draw_failing_plan, draw_plan, named, waits_in
 from model.flows.rules import Task
 from model.steps import During, DuringOutage, Fault, Outage, Step
 
@@ -31,6 +31,15 @@ class Submit(Step):
         await run.submit(self.function, Task(list(self.plan), run.repairs), key=self.key, delay=self.delay)
 
 
+class SubmitFailing(Submit):
+    weights = (0, 1, 3)
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        function = chance.choice(FUNCTIONS)
+        return cls(draw_failing_plan(chance, function), function)
+
+
 class Send(Step):
     """Send a value for one of the waits, which may have one already, or may not have begun."""
 
@@ -49,6 +58,22 @@ class Send(Step):
             await run.send(*waits[self.wait % len(waits)])
 
 
+class SendLate(Step):
+    """Let the timeouts pass while no worker runs, and then send values to the waits that have begun."""
+
+    weights = (0, 1, 2)
+    can_overlap = False
+    publishes = True
+
+    async def perform(self, run, state):
+        await run.end_workers("stop")
+        await asyncio.sleep(TIMEOUT_S + 1)
+        for flow in [flow for flow in run.flows.values() if not flow.has_returned]:
+            for name in sorted(flow.postponed_at.keys() - flow.sent_at.keys()):
+                await run.send(flow, name)
+        run.start_workers()
+
+
 class Cancel(Step):
     """Cancel a flow, and mostly one whose child would not end otherwise."""
 
@@ -64,10 +89,7 @@ class Cancel(Step):
         if flows := [flow for flow in run.flows.values() if not (flow.has_returned or flow.was_cancelled)]:
             callers = [flow for flow in flows if flow.has_waiting_child]
             flows = callers if callers and self.flow % 3 else flows
-            flow = flows[self.flow % len(flows)]
-            run.say(f"cancelling {flow.id}")
-            flow.was_cancel_requested = True
-            flow.was_cancelled = await run.mq.job(flow.id).cancel()
+            await run.cancel(flows[self.flow % len(flows)])
 
 
 class RetryLetters(Step):
@@ -88,6 +110,34 @@ class RetryLetters(Step):
             await run.letters(self.function).retry()
 
 
+class RetryChildrenFirst(Step):
+    """Retry the letters of a dead flow's children, and then its own. Then cancel it, if ``cancels_after_ms`` is set."""
+
+    weights = (0, 2, 3)
+    publishes = True
+
+    flow: int = 0
+    cancels_after_ms: int | None = None
+
+    @classmethod
+    def draw(cls, chance, state, run):
+        return cls(chance.randrange(ANY), chance.choice((None, None, None, 0, 10, 300)))
+
+    async def perform(self, run, state):
+        callers = [flow for flow in run.flows.values() if flow.children and flow.deaths]
+        if not (callers := [flow for flow in callers if not (flow.has_returned or flow.may_be_cancelled)]):
+            return
+        caller = callers[self.flow % len(callers)]
+        run.repairs += 1
+        for child in await run.dead_children(caller):
+            if child.function != caller.function:  # or else one call would retry both
+                await run.revive(child)
+        await run.letters(caller.function).retry()
+        if self.cancels_after_ms is not None:
+            await asyncio.sleep(self.cancels_after_ms / 1000)
+            await run.cancel(caller)
+
+
 class DropLetters(RetryLetters):
     weights = (0, 0, 1)
 
@@ -97,7 +147,7 @@ class DropLetters(RetryLetters):
                 await run.letters(self.function).drop()
             finally:
                 for flow in run.flows.values():
-                    flow.may_be_dropped |= flow.deaths > 0 and f".{self.function}/" in flow.id
+                    flow.may_be_dropped |= flow.deaths > 0 and flow.function == self.function
 
 
 class Pause(Step):
@@ -160,5 +210,17 @@ class DuringFlow(During):
         return drawn and replace(drawn, after_ms=chance.randrange(chance.choice((10, 40, 150))))
 
 
-STEPS = (Submit, Send, Cancel, RetryLetters, DropLetters, Pause, StrikeWorker, WeekWithoutWorkers)
+STEPS = (
+    Submit,
+    SubmitFailing,
+    Send,
+    SendLate,
+    Cancel,
+    RetryLetters,
+    RetryChildrenFirst,
+    DropLetters,
+    Pause,
+    StrikeWorker,
+    WeekWithoutWorkers,
+)
 FAULTS = (Fault, DuringFlow, Outage, DuringOutage)

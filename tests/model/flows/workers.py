@@ -133,6 +133,7 @@ class _Attempt:
     async def _step(self, name, seconds, failures, error=None):
         async def work() -> int:
             self._flow.begin_work(name, self._began, self._now())
+            self._run.idempotency_keys.use(self._flow, name, self._job.idempotency_key(name))
             await asyncio.sleep(seconds)
             if error is not None:
                 raise error
@@ -152,8 +153,13 @@ class _Attempt:
         self._flow.end_delay(name, seconds, self._now())
 
     async def _wait(self, name, seconds, catches):
+        was_waiting = self._job.waiting
         try:
-            return await self._job.wait_for(name, int, timeout=seconds)
+            value = await self._job.wait_for(name, int, timeout=seconds)
+        except asyncio.CancelledError:
+            if self._job.waiting and not was_waiting:
+                self._flow.postponed_at.setdefault(name, self._now())
+            raise
         except corgi.WaitTimeoutError:
             if seconds is None:
                 raise Mismatch("a wait without a limit times out", self._job.id, name) from None
@@ -161,6 +167,9 @@ class _Attempt:
             if not catches:
                 raise
             return TIMED_OUT
+        if seconds is not None:
+            self._flow.receive(name, seconds, value)
+        return value
 
     async def _call(self, name, function, catches, plan):
         try:
