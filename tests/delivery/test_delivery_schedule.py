@@ -160,3 +160,29 @@ def test_jobs_that_only_wake_each_other_spend_the_budget():
     schedule.wake(first)
     schedule.run(0.0)
     assert len(served) == limits.BACKLOG_TURN_BATCHES
+
+
+@pytest.mark.parametrize("is_closed_first", [True, False])
+def test_job_leaves_its_full_connection_behind(is_closed_first: bool) -> None:
+    """A connection that the node has ended seems full, and a queue worker can attach again on another one."""
+    schedule, served = Schedule(), []
+    old = Client()
+    old.backlog = limits.CLIENT_BUFFER_HIGH
+    job = Job(old, "a", served, 1)
+
+    def close() -> None:
+        old.closed = True
+        schedule.remove(old)  # type: ignore[arg-type]
+
+    if is_closed_first:
+        close()
+    schedule.wake(job)  # type: ignore[arg-type]
+    schedule.run(0.0)
+    served.clear()
+    job.client = Client()
+    schedule.wake(job)  # type: ignore[arg-type]
+    if not is_closed_first:
+        close()
+    schedule.run(0.0)
+    assert served == ["a"]
+    assert schedule.clients_parked == 0

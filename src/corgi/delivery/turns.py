@@ -157,11 +157,13 @@ class Schedule:
         return now if self._tail.order or self._backlog.order else self._parked_check
 
     def remove(self, client: ClientSession) -> None:
-        """Drop the jobs of a disconnected client."""
+        """Drop the jobs of a disconnected client. Those that have moved to another connection continue there."""
         for job in (
             *self._tail.remove(client), *self._backlog.remove(client), *self._parked.pop(client, ())
         ):  # fmt: skip
             job.queued = False
+            if job.client is not client:
+                self.wake(job)
 
     @property
     def clients_parked(self) -> int:
@@ -171,7 +173,7 @@ class Schedule:
         while lane.order and turn.batches > 0 and turn.bytes > 0:
             job = lane.take()
             client = job.client
-            if client.buffered() >= CLIENT_BUFFER_HIGH:
+            if client.buffered() >= CLIENT_BUFFER_HIGH and not client.closed:  # a closed client never drains
                 self._park(job)
                 continue
             job.queued = False
