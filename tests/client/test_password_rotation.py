@@ -22,11 +22,13 @@ from corgi.cli.mirror import SourceOptions
 from corgi.client.admin.users import _change
 from corgi.client.corgi import connect_with_memory
 from corgi.contrib.celery.settings import Cluster
+from corgi.contrib.jobs import Connection
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import serve
 from corgi.mirror.opening import open_source
 from corgi.testing.embedded import Broker
 from identity_provider import SECRET, IdentityProvider
+from suites.known_issues import expect
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
@@ -132,6 +134,20 @@ async def test_celery_reads_its_password_file_again(admin, profile, password_fil
     password_file.write_text("new")
     await admin.users.set_password("app", "new")
     await asyncio.to_thread(connect)
+
+
+@pytest.mark.known_issue("late-password-file-fails-running-tasks")
+async def test_running_task_waits_for_its_password_file(admin, profile, password_file):
+    connection = Connection(None, {"profile": str(profile), "connect_timeout": PATIENCE_S})
+    await admin.users.set_password("app", "new", end_sessions=True)
+    sending = asyncio.create_task(connection.persist(lambda mq: mq.publish("news", b"next step"), "send a step"))
+    async with asyncio.timeout(PATIENCE_S):
+        while not sending.done() and await failed_logins(admin) < 2:
+            await asyncio.wait([sending], timeout=0.05)
+        password_file.write_text("new")
+        await asyncio.wait([sending])
+    await connection.close()
+    expect(sending.exception(), None)
 
 
 @pytest.mark.parametrize("sasl", [None, "plain", "scram-sha-512"])
