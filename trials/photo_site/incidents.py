@@ -4,6 +4,7 @@ import argparse
 import collections
 import itertools
 import json
+import secrets
 import signal
 import threading
 import time
@@ -19,7 +20,7 @@ STEPS = {
     "tag": ["detect", "label", "index"],
 }
 parser = argparse.ArgumentParser(description=__doc__)
-parser.add_argument("incidents", nargs="*", help="deploy, rotate, replace, or revoke, crash or stall with :SECONDS")
+parser.add_argument("incidents", nargs="*", help="deploy, rotate, reset, replace; revoke:S, crash:S, stall:S")
 parser.add_argument("--broker", choices=["corgi", "redis"], default="corgi")
 parser.add_argument("--results", choices=["django-db", "broker"], default="django-db")
 parser.add_argument("--acks", choices=["early", "late"], default="early")
@@ -75,6 +76,14 @@ def cause(incident: str, seconds: str = "0") -> None:
         output = rig.admin("user password site --end-sessions")
         time.sleep(float(seconds))
         rig.save_password(output)
+        for name in WORKERS:  # as a supervisor would
+            if rig.processes[name].poll() is not None:
+                rig.start(name)
+    elif incident == "reset":
+        password = secrets.token_hex()
+        rig.admin("user password site --ask-password --keep-old", password)
+        rig.save_password(password)
+        print(rig.admin("user password site --ask-password --end-sessions", password))
     elif incident == "replace":
         for node in list(rig.ports):
             rig.replace_node(node)
@@ -106,7 +115,7 @@ try:
     rig.start("web", f"gunicorn photos --preload -w 2 --threads 3 -b 127.0.0.1:{web}")
     rig.start("beat", "celery -A photos beat -l info")
     rig.start("flower", f"celery -A photos flower --address=127.0.0.1 --port={flower}")
-    time.sleep(12)
+    print(rig.run("celery -A photos inspect ping -t 8"))
     visitors = [threading.Thread(target=visit, args=[kind], daemon=True) for kind in STEPS]
     for visitor in visitors:
         visitor.start()

@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 
@@ -48,14 +47,21 @@ class Rig:
                 self.commands[name].split(), env=self.env, cwd=self.folder, stdout=log, stderr=log, process_group=0
             )
 
-    def run(self, command: str) -> str:
+    def run(self, command: str, typed: str = "") -> str:
         done = subprocess.run(
-            command.split(), env=self.env, cwd=self.folder, capture_output=True, text=True, timeout=120, check=False
+            command.split(),
+            env=self.env,
+            cwd=self.folder,
+            input=typed,
+            capture_output=True,
+            text=True,
+            timeout=120,
+            check=False,
         )
         return done.stdout + done.stderr
 
-    def admin(self, command: str) -> str:
-        return self.run(f"corgi {command} --profile ./admin.toml")
+    def admin(self, command: str, typed: str = "") -> str:
+        return self.run(f"corgi {command} --profile ./admin.toml", typed)
 
     def signal(self, name: str, number: int) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -90,7 +96,8 @@ class Rig:
             shared += f'[[members]]\nnode = {node}\naddress = "127.0.0.1:{port}"\n'
         for node in self.ports:
             self.start_node(node, f"node = {node}\n{shared}", "--bootstrap")
-        time.sleep(6)
+        if not any("is healthy" in self.admin("status") for _ in range(20)):
+            raise TimeoutError(f"the cluster has not started: see {self.folder}")
         patterns = [name + end for name in ("celery", "dramatiq", "django") for end in (".*", "-*")]
         rules = " ".join(f"--publish {pattern} --consume {pattern}" for pattern in patterns)
         output = self.admin(f"user add site {rules} --group workers")
