@@ -16,6 +16,7 @@ from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.assignment import assign
 from corgi.broker.consumers.coordinator import TURN_S
+from corgi.broker.consumers.expiry import CHECK_S
 from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, Transfer
 from corgi.broker.consumers.records import StoredGroup
 from corgi.state.commands import Owner, encode_owner
@@ -447,6 +448,25 @@ def test_a_group_is_listed_described_and_deleted() -> None:
     assert node.client().call(g.DeleteGroup("billing")).error == 0
     assert node.client().call(g.ListGroups()).groups == ()
     assert BY_NUMBER[describe(node).error].code == "unknown-group"
+
+
+def test_dead_member_expires_under_a_new_coordinator_without_requests() -> None:
+    node, _ = world(1)
+    settle(Consumer(node, "one"))
+    node.services.terms.discard()
+    node.wait(CHECK_S)
+    node.wait(20)  # longer than the session
+    assert [group.members for group in node.client().call(g.ListGroups()).groups] == [0]
+
+
+def test_new_leader_does_not_coordinate_empty_groups() -> None:
+    node, _ = world(1)
+    one = Consumer(node, "one")
+    settle(one)
+    one.beat(leave=True)
+    node.services.terms.discard()
+    node.wait(CHECK_S)
+    assert not node.services.terms.all()
 
 
 def test_reset_revokes_units_and_then_reassigns_them() -> None:

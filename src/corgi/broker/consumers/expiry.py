@@ -2,6 +2,8 @@
 
 Only the group's record is deleted, and only if it has not changed between two scans. No offset is ever lost that way.
 ``idle_groups`` has the expiry of offsets.
+
+Only a term removes dead members, so a new leader also begins one for the stored members, even if no client asks.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from corgi.base.errors import CorgiError
+from corgi.base.ids import GroupId
 from corgi.broker.consumers.changes import GroupChanges
 from corgi.broker.consumers.deletions import GroupDeletions
 from corgi.broker.consumers.idle_groups import SCAN_TIMEOUT_S, IdleGroups
@@ -16,7 +19,7 @@ from corgi.broker.consumers.queries import NAMES, Named, NamesOf
 from corgi.broker.consumers.records import StoredClassic, StoredGroup, decode_record
 from corgi.broker.consumers.resets import GroupResets
 from corgi.broker.consumers.terms import Terms
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
@@ -24,7 +27,7 @@ from corgi.broker.service.waits import failure_of, stepwise
 from corgi.state import consumer_groups
 
 SCAN_S = 3_600.0
-CHECK_S = 5.0  # between checks whether a scan for expired offsets is due
+CHECK_S = 5.0  # between checks for members without a coordinator, and whether a scan for expired offsets is due
 
 
 class GroupExpiry(Service):
@@ -50,6 +53,7 @@ class GroupExpiry(Service):
         self._scan_at = self._check_at = 0.0
         self._is_scanning = False
         self._records: dict[str, consumer_groups.StoredGroup] = {}  # at the last scan
+        self._searched: dict[GroupId, tuple[int, int]] = {}  # the ballot and the number of records at the last search
 
     def advance(self, now: float) -> None:
         for group in self._host.groups:
@@ -60,9 +64,33 @@ class GroupExpiry(Service):
         if now >= self._check_at:
             self._check_at = now + CHECK_S
             self._idle.expire(now)
+            self._search_for_members()
         if now >= self._scan_at and not self._is_scanning:
             self._scan_at = now + SCAN_S
             self._host.driver.spawn(self._scan())
+
+    def _search_for_members(self) -> None:
+        """Search the records of each Paxos group that this node leads without a term, once per ballot."""
+        for group in self._host.groups:
+            records = group.machine.consumer_groups.by_name
+            state = (int(group.replica.ballot), len(records))
+            if group.id in self._terms.current or not (records and group.replica.leading):
+                self._searched.pop(group.id, None)
+            elif self._searched.get(group.id) != state:
+                self._searched[group.id] = state
+                self._host.driver.spawn(self._coordinate_members(group))
+
+    async def _coordinate_members(self, group: PaxosGroup) -> None:
+        """Begin a term if a consumer group has stored members."""
+        records = group.machine.consumer_groups.by_name.copy()
+
+        def examine(name: str) -> None:
+            stored = decode_record(records[name].body)
+            if isinstance(stored, StoredGroup | StoredClassic) and stored.members and group.replica.leading:
+                with suppress(CorgiError):
+                    self._terms.of(name)
+
+        await stepwise(self._host, in_steps(records, examine))
 
     async def _scan(self) -> None:
         """Delete the unused groups, one at a time. After an error, the next scan tries again."""
