@@ -46,7 +46,7 @@ async def grown_table(rig: Rig, mq) -> None:
 
 
 async def colocated_state(rig: Rig, mq) -> None:
-    """The state must be found if librdkafka chose the input's partition, and after the input has grown."""
+    """The worker must warn of hidden state if librdkafka chose the input's partition, or the input has grown."""
     await mq.topics.create("input", partitions=2)
     await mq.topics.create("latest", kind="table", partitions=2, colocate_with="input")
 

@@ -77,20 +77,20 @@ async def test_result_for_a_colocated_queue_goes_to_that_queue(mq):
     assert {partition for _, partition in await pay_all(mq, "payments")} == {await partition_of_key(mq, "payments")}
 
 
-async def test_table_stays_current_after_its_input_has_grown(mq, caplog):
+async def test_colocated_table_keeps_its_partitions_after_its_input_has_grown(mq, caplog):
     await mq.topics.create("readings", partitions=2)
     await mq.topics.create("state", kind="table", partitions=2, colocate_with="readings")
-    keys = [f"meter-{n}" for n in range(COUNT)]
+    await mq.topics.alter("readings", partitions=3)
+    for partition in range(2):
+        await mq.publish("readings", b"%d" % partition, partition=partition)
 
     async def store(reading):
-        return Message(topic="state", key=reading.key, value=reading.value)
+        return Message(topic="state", key="total", value=reading.value)  # one for each partition
 
-    for value in (b"before", b"after"):
-        await mq.publish_many("readings", [(key, value) for key in keys])
-        await mq.run(store, "readings", group=GROUP, semantics="exactly_once", start="earliest", until_idle=True)
-        assert {(await mq.get("state", key)).value for key in keys} == {value}
-        await mq.topics.alter("readings", partitions=3)
-    assert not warnings_in(caplog)
+    await mq.run(store, "readings", group=GROUP, semantics="exactly_once", start="earliest", until_idle=True)
+    assert {(one.partition, one.value) async for one in mq.replay("state")} == {(0, b"0"), (1, b"1")}
+    [warning] = warnings_in(caplog)
+    assert "mq.get" in warning
 
 
 async def older_topics(mq, monkeypatch):

@@ -29,12 +29,6 @@ def test_other_results_follow_their_keys(options):
     assert [PLACEMENT.partition(source, 2, target, key) for key in KEYS] == [target.keyed[key] for key in KEYS]
 
 
-def test_table_with_fewer_partitions_than_its_input_follows_the_keys():
-    source = route(1000, anchor=0)
-    target = TopicRoute(TopicInfo("state", 1001, (0, 1, 2), {"cleanup": "compact"}, family=source.info.family))
-    assert [PLACEMENT.partition(source, 2, target, key) for key in KEYS] == [target.keyed[key] for key in KEYS]
-
-
 def test_result_that_get_cannot_find_is_reported_once(caplog):
     source, target = route(1000, anchor=0), route(1002, anchor=0, cleanup="compact")
     placement = Placement(SimpleNamespace())

@@ -3,8 +3,8 @@
 A result goes to the partition of its key, unless its topic was declared to be colocated with the input. Paxos groups
 that two topics merely happen to share change the cost of the commit, and not the partition.
 
-``get`` finds a key of a compacted topic only in that key's partition. If such a topic has fewer partitions than the
-input, as after the input has grown, their numbers no longer correspond, and results follow their keys.
+``get`` finds a key of a compacted topic only in that key's partition. A colocated result that is stored elsewhere, as
+after the input has grown, causes a warning. It is not moved, because programs keep state for each partition that way.
 
 There are two exceptions, in which a result stays in its input's partition if that is in the same Paxos group, as it did
 before release 0.7.0: the cluster cannot tell whether the topics are colocated, or the commit cannot take two phases.
@@ -34,8 +34,7 @@ class Placement:
         group = source.groups[input_partition]
         is_beside = input_partition < target.partitions and target.groups[input_partition] == group
         colocated = source.is_colocated_with(target)
-        is_outgrown = target.settings.compacted and target.partitions < source.partitions
-        if is_beside and colocated and not target.queues and not is_outgrown:
+        if is_beside and colocated and not target.queues:
             if target.settings.compacted and key is not None and target.keyed[key] != input_partition:
                 problem = "stay in the partition of their input, where mq.get does not find their keys"
                 self._warn(source, target, problem, _KEYS_REMEDY)
