@@ -4,6 +4,9 @@ import asyncio
 
 import pytest
 
+from corgi import CorgiError
+from corgi.broker.consumers.commits import Commits
+from corgi.broker.consumers.owners import Owners
 from corgi.client.consume.partitions.start_offsets import StartOffsets
 from suites.known_issues import expect
 
@@ -45,6 +48,50 @@ async def test_second_owner_reads_an_added_partition_whole(mq, name, monkeypatch
         async with mq.subscribe(name, group=name, **options):
             await asyncio.sleep(1)
     assert await handle_all(mq, name, **options) == NEW
+
+
+async def test_joining_a_starting_group_does_not_replay_old_messages(mq, name, monkeypatch):
+    await mq.topics.create(name, partitions=PARTITIONS)
+    await publish_to_each(mq, name, b"old")
+    transfer = Owners.transfer
+
+    async def delay_last_partition(owners, number, wanted, timeout_s):
+        if wanted.partition == PARTITIONS - 1 and not has_joined:
+            raise CorgiError("timeout")
+        await transfer(owners, number, wanted, timeout_s)
+
+    has_joined = False
+    monkeypatch.setattr(Owners, "transfer", delay_last_partition)
+    async with mq.subscribe(name, group=name):
+        await asyncio.sleep(1)
+        async with mq.subscribe(name, group=name):
+            await asyncio.sleep(1)
+        has_joined = True
+        await asyncio.sleep(5)
+    assert await handle_all(mq, name) == []
+
+
+async def test_refused_member_commits_nothing(mq, name):
+    await start_group(mq, name, sharing="key", slices=2)
+    await mq.topics.alter(name, partitions=PARTITIONS)
+    with pytest.raises(CorgiError, match="slices"):
+        await handle_all(mq, name)
+    assert {unit.partition for unit in (await mq.groups.describe(name)).units if unit.checkpoint >= 0} == {0}
+
+
+async def test_member_commits_only_added_partitions_before_it_joins(mq, name, monkeypatch):
+    await start_group(mq, name, PARTITIONS - 1)
+    await mq.topics.alter(name, partitions=PARTITIONS)
+    partitions, batch = [], Commits._batch
+
+    def record(commits, message, entry, group):
+        if not message.member:
+            partitions.append(entry.partition)
+        return batch(commits, message, entry, group)
+
+    monkeypatch.setattr(Commits, "_batch", record)
+    await handle_all(mq, name)
+    assert partitions == [PARTITIONS - 1]
 
 
 @pytest.mark.known_issue("added-partition-loses-its-start")

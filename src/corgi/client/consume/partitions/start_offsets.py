@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from itertools import product
 from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError, error_from_number
@@ -27,7 +28,17 @@ from corgi.client.core.subscriber import Start
 from corgi.client.transport.requests import ask, ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_bounds import ENTRIES_MAX
-from corgi.wire.group_messages import Assigned, Commit, CommitEntry, CursorInfo, Cursors, CursorsReply
+from corgi.wire.group_messages import (
+    Assigned,
+    Commit,
+    CommitEntry,
+    CursorInfo,
+    Cursors,
+    CursorsReply,
+    DescribeGroup,
+    DescribeGroupReply,
+    Unit,
+)
 from corgi.wire.messages import ListOffsets, ListOffsetsReply, WireMessage
 
 FIRST_OWNER = 1  # the owner epoch of a unit's first owner
@@ -96,11 +107,7 @@ class StartOffsets:
 
     async def commit_added(self, slices: int) -> None:
         """Commit offset 0 in partitions that were added while the group had no members. Errors are ignored."""
-        for name, inspecting in self._before.items():
-            with suppress(CorgiError):
-                before = await asyncio.shield(inspecting)
-                if before.was_owned and before.partitions > 1:
-                    await self._commit_unowned(await route_of(self._shell, name), slices)
+        await asyncio.gather(*[self._commit_added_in(name, slices) for name in self._before])
 
     def known(self, unit: AssignedUnit, cursor: Assigned | CursorInfo) -> StartOffset | None:
         """Return the start of a unit with this cursor, if that needs no request."""
@@ -160,18 +167,39 @@ class StartOffsets:
             not_before_ms = start.number if start.kind == "time" and found_ms >= 0 else -1
             return StartOffset(offset, decided=True, not_before_ms=not_before_ms)
 
-    async def _commit_unowned(self, route: TopicRoute, slices: int) -> None:
+    async def _commit_added_in(self, name: str, slices: int) -> None:
+        with suppress(CorgiError):
+            before = await asyncio.shield(self._before[name])
+            if before.was_owned and before.partitions > 1:
+                route = await route_of(self._shell, name)
+                await self._commit_first_offsets(route, await self._added_units(route, slices))
+
+    async def _added_units(self, route: TopicRoute, slices: int) -> list[Unit]:
+        """Return the units that never had an owner, unless the group has members for them or refuses this member.
+
+        Members may have just started the group. A unit without an owner is then only waiting for its first transfer.
+        """
+        query = Cursors(self._group, ((route.topic, route.partitions - 1, 0),))
+        reply = await ask_for(self._shell, query, CursorsReply, group=int(route.groups[-1]))
+        if any(cursor.owner_epoch >= FIRST_OWNER for cursor in reply.cursors):
+            return []
+        home = self._shell.core.routing.home(self._group)
+        group = await ask_for(self._shell, DescribeGroup(self._group), DescribeGroupReply, group=home)
+        if any(route.name in member.topics or group.kind == "classic" for member in group.members):
+            return []
+        cursors = [cursor for cursor in group.cursors if cursor.topic == route.topic]
+        owned = {(cursor.partition, cursor.slice) for cursor in cursors if cursor.owner_epoch >= FIRST_OWNER}
+        if {number for partition, number in owned if partition == 0} != set(range(slices)):
+            return []
+        units = product(range(route.partitions), range(slices))
+        return [(route.topic, *unit) for unit in units if unit not in owned]
+
+    async def _commit_first_offsets(self, route: TopicRoute, units: Iterable[Unit]) -> None:
         """Commit with owner epoch 0 and version 0, which a cursor refuses if it has had an owner or a commit."""
-        last = route.partitions - 1
-        query = Cursors(self._group, ((route.topic, 0, slices - 1), (route.topic, last, 0)))
-        reply = await ask_for(self._shell, query, CursorsReply, group=int(route.groups[last]))
-        owned = {cursor.partition for cursor in reply.cursors if cursor.owner_epoch >= FIRST_OWNER}
-        if owned != {0}:  # no partition is new, or the group has fewer slices than this member
-            return
         by_group: dict[int, list[CommitEntry]] = {}
-        for partition in range(1, route.partitions):
-            entries = [CommitEntry(route.topic, partition, number, 0, 0, Offset(0)) for number in range(slices)]
-            by_group.setdefault(int(route.groups[partition]), []).extend(entries)
+        for topic, partition, number in units:
+            entry = CommitEntry(topic, partition, number, 0, 0, Offset(0))
+            by_group.setdefault(int(route.groups[partition]), []).append(entry)
         timeout_ms = int(JOIN_DELAY_MAX_S * 1000)
         for group, entries in by_group.items():
             for at in range(0, len(entries), ENTRIES_MAX):
