@@ -6,6 +6,7 @@ import pytest
 
 from corgi import CorgiError
 from corgi.broker.consumers.commits import Commits
+from corgi.broker.consumers.lags import lags
 from corgi.broker.consumers.owners import Owners
 from corgi.client.consume.partitions.start_offsets import StartOffsets
 from suites.known_issues import expect
@@ -107,12 +108,23 @@ async def test_partition_added_to_a_running_group_survives_its_first_owner(mq, n
     expect(await handle_all(mq, name), NEW)
 
 
-@pytest.mark.known_issue("lag-omits-added-partitions")
-async def test_lag_of_a_stopped_group_includes_added_partitions(mq, name):
+@pytest.mark.parametrize("options", [{}, {"sharing": "key", "slices": 2}], ids=["whole", "sliced"])
+async def test_lag_of_a_stopped_group_includes_added_partitions(mq, name, options):
+    await start_group(mq, name, **options)
+    await mq.topics.alter(name, partitions=PARTITIONS)
+    await publish_to_each(mq, name, b"new")
+    assert (await mq.groups.describe(name)).lag == PARTITIONS
+
+
+@pytest.mark.known_issue("lag-metric-omits-added-partitions")
+async def test_lag_metric_of_a_stopped_group_includes_added_partitions(mq, name, virtual_cluster):
     await start_group(mq, name)
     await mq.topics.alter(name, partitions=PARTITIONS)
     await publish_to_each(mq, name, b"new")
-    expect((await mq.groups.describe(name)).lag, PARTITIONS)
+    node = virtual_cluster.nodes.process_of(1).node
+    names = {number: topic.name for number, topic in node.meta.topics.by_id.items()}
+    [lag] = lags(node.groups, names, node.wall_ms())
+    expect(lag.messages, PARTITIONS)
 
 
 @pytest.mark.known_issue("grown-table-hides-keys")

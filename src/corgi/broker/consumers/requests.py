@@ -8,12 +8,13 @@ distinguish it from a malformed request.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from itertools import product
 
 from msgspec.structs import replace
 
 from corgi.auth.access import Operation
 from corgi.base.errors import OK, CorgiError
-from corgi.base.ids import GroupId
+from corgi.base.ids import GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import logged_in, on_group
@@ -24,6 +25,7 @@ from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.deletions import Filters, GroupDeletions
 from corgi.broker.consumers.group import KafkaHeartbeat
+from corgi.broker.consumers.owners import cursor_queries
 from corgi.broker.consumers.protocol import topics_wanted
 from corgi.broker.consumers.queries import (
     CURSORS,
@@ -119,7 +121,32 @@ class GroupRequests(Service):
         """Describe a group from the leaders' applied state, without waiting for stalled Paxos groups."""
         places = await self._coordinator.query_progress(client, message.group)
         described, units = self._describe(message.group, places)
-        return replace(described, cursors=await self._infos(client, places.partitions, units))
+        cursors = await self._infos(client, places.partitions, units)
+        if added := self._added_units(described, places):
+            asked = cursor_queries(self._router.topics, message.group, added)
+            results = await self._queries.query(client, CURSORS, asked, timeout_s(message.timeout_ms), current=False)
+            results.check()
+            cursors += await self._infos(client, results, added)
+        return replace(described, cursors=cursors)
+
+    def _added_units(self, described: g.DescribeGroupReply, places: GroupProgress) -> list[g.Unit]:
+        """Return the units of partitions that were added to a topic after the group's last member had left it."""
+        if described.kind != "native" or not described.epoch:
+            return []
+        subscribed = {name for member in described.members for name in member.topics}
+        settled = {row.topic for row in places.sets.all()}
+        counts: dict[TopicId, int] = {}  # the number of partitions up to the last one that is described already
+        consumed: set[TopicId] = set()
+        for row in places.partitions.all():
+            counts[row.topic] = max(row.partition + 1, counts.get(row.topic, 0))
+            if row.partition == 0 and row.cursors.get(0, NEW).owner_epoch:
+                consumed.add(row.topic)
+        units: list[g.Unit] = []
+        for number in sorted(consumed - settled):
+            topic = self._router.topics.by_id.get(number)
+            if topic is not None and topic.name not in subscribed:
+                units += product([number], range(counts[number], topic.partitions), range(described.slices))
+        return units
 
     def _describe(self, name: str, places: GroupProgress) -> tuple[g.DescribeGroupReply, Collection[g.Unit]]:
         """Return the description without cursors, and the units whose cursors must be added."""
