@@ -3,13 +3,14 @@
 import asyncio
 import threading
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import suppress
 from contextvars import ContextVar
 
 import pytest
 
 import corgi
+from corgi.client.app.flow import Flow
 from corgi.testing.plugin import corgi_embedded
 from waiting import PATIENCE_S, eventually_sync
 
@@ -175,3 +176,52 @@ async def test_plain_steps_of_a_coroutine_do_not_share_asyncios_few_threads(corg
     job = await flow.submit()
     await corgi_embedded.run_until_idle(app)
     assert await job.result() == {"ada"}
+
+
+@pytest.fixture
+def be_late(monkeypatch):
+    """Return a function that blocks its thread until the flow has asked the leader to wake it and got the answer."""
+    answers, update = threading.Semaphore(0), Flow._update
+
+    async def update_and_report(self, *entries, awaits=0):
+        await update(self, *entries, awaits=awaits)
+        if awaits:
+            self._loop.call_soon(answers.release)
+
+    monkeypatch.setattr(Flow, "_update", update_and_report)
+    monkeypatch.setattr("corgi.client.app.flow.THREAD_PAUSES", 100 * PATIENCE_S)
+    return lambda: answers.acquire(timeout=PATIENCE_S)
+
+
+def test_late_thread_stores_the_winner_of_a_race(corgi_embedded, be_late):
+    app = corgi.App("shop")
+
+    @app.job(attempts=1)
+    def flow(job: corgi.Context) -> str:
+        pool = ThreadPoolExecutor()
+        waits = {pool.submit(job.sync.wait_for, name, str, timeout="1d"): name for name in ("pay", "cancel")}
+        pool.shutdown(wait=False)
+        [winner] = wait(waits, return_when=FIRST_COMPLETED).done
+        be_late()
+        return job.sync.step("winner", waits.get, winner, returns=str)
+
+    job = flow.sync.submit()
+    job.send("cancel", "ada")
+    corgi_embedded.run_until_idle_sync(app)
+    assert states(job)[0] == "succeeded"
+    assert job.result() == "cancel"
+
+
+def test_late_thread_begins_its_branch_before_the_job_waits(corgi_embedded, be_late):
+    app = corgi.App("shop")
+
+    @app.job(attempts=1)
+    def flow(job: corgi.Context) -> None:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(job.sync.wait_for, "pay", str, timeout="1d")
+            be_late()
+            pool.submit(job.sync.step, "charge", flow.sync.job(job.id).send, "pay", "ada", returns=bool)
+
+    job = flow.sync.submit()
+    corgi_embedded.run_until_idle_sync(app)
+    assert states(job) == ("succeeded", {"pay": "succeeded", "charge": "succeeded"})

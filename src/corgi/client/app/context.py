@@ -6,6 +6,7 @@ import asyncio
 import concurrent.futures
 import inspect
 import sys
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import ContextVar, copy_context
@@ -64,12 +65,15 @@ class Callee(ABC, Generic[*A, R]):
 
 
 class Attempt(Protocol):
-    """The worker's side of a context. Only `loop` may be used outside that event loop."""
+    """The worker's side of a context. Only `loop` and `thread` may be used outside that event loop."""
 
     loop: asyncio.AbstractEventLoop
     step_threads: concurrent.futures.Executor
+    thread: threading.Thread | None  # that of a plain function
 
     def flow(self) -> Flow: ...
+
+    def note_branch_thread(self) -> None: ...
 
     @property
     def is_waiting(self) -> bool: ...
@@ -355,7 +359,8 @@ class BlockingContext:
         return cast("R", self._start(operation).result().unwrapped())
 
     def _start(self, operation: Coroutine[Any, Any, R]) -> concurrent.futures.Future[_Outcome]:
-        loop = cast("Attempt", self._context._attempt).loop
+        attempt = cast("Attempt", self._context._attempt)
+        loop, is_branch = attempt.loop, threading.current_thread() is not attempt.thread
         if asyncio._get_running_loop() is loop:
             operation.close()
             raise StepError("invalid-step", "job.sync would block the worker", hint="in a coroutine, await the step")
@@ -367,6 +372,8 @@ class BlockingContext:
             outcome.set_result(_Outcome(task.result()) if error is None else _Outcome(error=error))
 
         def start() -> None:
+            if is_branch:
+                attempt.note_branch_thread()
             _running.add(task := loop.create_task(operation))
             task.add_done_callback(ended)
 

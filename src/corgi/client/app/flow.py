@@ -37,6 +37,8 @@ T = TypeVar("T")
 RECHECK_S = 86_400.0  # after which a caller checks that its children still exist; no notice reports a deleted topic
 RETRIED_RECHECK_MS = 600_000  # the same for a child that runs again; one that a reset has reopened may send no notice
 FAILURES_MAX = 100  # that one attempt records
+THREAD_PAUSE_S = 0.01
+THREAD_PAUSES = 25  # several short ones, so that a stall of the whole process uses up only one
 
 
 class Skips(NamedTuple):
@@ -55,6 +57,14 @@ class _Wait(NamedTuple):
     has_children: bool = False
 
 
+class _Position(NamedTuple):
+    """How far an attempt has come."""
+
+    waits: list[asyncio.Future[None]]
+    entries: int
+    operations: int
+
+
 def token_of_flow(job: Delivered[bytes]) -> bytes:
     """A scheduled or published job has no token. It gets one that the copy of its dead letter has too."""
     if (token := getattr(job.headers, "token", None)) is not None:
@@ -68,12 +78,14 @@ class Flow:
 
     Attributes:
         postponement_s: For how long to postpone the job, once the function has been interrupted for a wait.
+        has_threads: Whether a thread other than the function's own has taken a step.
     """
 
     def __init__(
         self, updates: JournalUpdates, job: Delivered[bytes], skips: Skips, interrupt: Callable[[], object] | None
     ) -> None:
         self.postponement_s: float | None = None
+        self.has_threads = False
         self._updates = updates
         self._loop = updates.shell.loop
         self._job = job
@@ -347,10 +359,10 @@ class Flow:
         """The request also gives the function's other tasks the time to reach their next steps."""
         try:
             while self._only_waits():
-                waits, count = list(self._waits), self._journal.count
+                position = self._position()
                 missing = [wait.missing() for wait in self._waits.values() if wait.missing is not None]
                 await self._update(awaits=max(min(missing), 1) if missing else 0)
-                if self._only_waits() and (waits, count) == (list(self._waits), self._journal.count):
+                if await self._stays_at(position):
                     self.postponement_s = self._postponement_s()
                     if self._interrupt is not None:
                         self._interrupt()
@@ -360,6 +372,26 @@ class Flow:
                 woken.set_exception(error)
         finally:
             self._suspending = None
+
+    def _position(self) -> _Position:
+        return _Position(list(self._waits), self._journal.count, len(self._names))
+
+    async def _stays_at(self, position: _Position) -> bool:
+        """Return whether the function still only waits, after its threads have had the time to reach their next steps.
+
+        A request is enough time for tasks, but not for threads:
+
+        1. Two threads wait for values. One value arrives, and its thread continues.
+        2. The other wait is now alone, and its request is answered before the first thread gets the CPU again.
+        3. Without the pauses, the job would be postponed until the second value arrives.
+        """
+        pauses = THREAD_PAUSES if self.has_threads else 0
+        while self._only_waits() and position == self._position():
+            if not pauses:
+                return True
+            pauses -= 1
+            await asyncio.sleep(THREAD_PAUSE_S)
+        return False
 
     def _postponement_s(self) -> float:
         waits = self._waits.values()

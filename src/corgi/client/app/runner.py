@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import operator
+import threading
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, closing
@@ -143,6 +144,7 @@ class _Steps:
     ) -> None:
         self.loop = updates.shell.loop
         self.step_threads = step_threads
+        self.thread: threading.Thread | None = None
         interrupt = None if task is None else task.cancel
         self._new_flow: Callable[[], Flow] | None = partial(Flow, updates, job, skips, interrupt)
         self._task = task
@@ -153,6 +155,10 @@ class _Steps:
             raise asyncio.CancelledError
         self._flow = self._flow or self._new_flow()
         return self._flow
+
+    def note_branch_thread(self) -> None:
+        if self._new_flow is not None:
+            self.flow().has_threads = True
 
     @property
     def is_waiting(self) -> bool:
@@ -240,6 +246,8 @@ class _FunctionRunner(ResultRunner):
         return returned
 
     def _call_plain(self, call: Callable[..., object], arguments: tuple[object, ...], context: Context) -> object:
+        if context._attempt is not None:
+            context._attempt.thread = threading.current_thread()
         returned = None
         with ExitStack() as stack:
             self.hooks.enter(stack, context)
