@@ -21,6 +21,7 @@ from queue_transaction_support import (
     run_until_drained,
     take_all,
 )
+from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -91,6 +92,25 @@ async def test_colocated_table_keeps_its_partitions_after_its_input_has_grown(mq
     assert {(one.partition, one.value) async for one in mq.replay("state")} == {(0, b"0"), (1, b"1")}
     [warning] = warnings_in(caplog)
     assert "mq.get" in warning
+
+
+@pytest.mark.known_issue("colocated-table-is-stale-after-its-input-grows")
+async def test_get_finds_the_newest_result_after_the_input_has_grown(mq):
+    await mq.topics.create("readings", partitions=2)
+    await mq.topics.create("state", kind="table", partitions=2, colocate_with="readings")
+    keys = [f"meter-{n}" for n in range(COUNT)]
+
+    async def store(reading):
+        return Message(topic="state", key=reading.key, value=reading.value)
+
+    async def values_after(value):
+        await mq.publish_many("readings", [(key, value) for key in keys])
+        await mq.run(store, "readings", group=GROUP, semantics="exactly_once", start="earliest", until_idle=True)
+        return {(await mq.get("state", key)).value for key in keys}
+
+    assert await values_after(b"before") == {b"before"}
+    await mq.topics.alter("readings", partitions=3)
+    expect(await values_after(b"after"), {b"after"})
 
 
 async def older_topics(mq, monkeypatch):
