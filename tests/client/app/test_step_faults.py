@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 from collections import Counter
 
 import pytest
@@ -197,3 +198,32 @@ def test_first_step_names_its_feature_level(monkeypatch):
     monkeypatch.setattr(levels, "NEWEST", levels.FLOWS - 1)
     with VirtualCluster().running() as cluster:
         cluster.run(main())
+
+
+async def test_stalled_attempt_does_not_compensate_a_job_that_has_succeeded(virtual_cluster):
+    effects = []
+
+    def new_app():
+        app = app_of(virtual_cluster)
+
+        async def record(effect: str) -> None:
+            effects.append(effect)
+            if len(effects) == 1:
+                contextvars.Context().run(virtual_cluster.spawn, new_app().run())  # outside this step
+                virtual_cluster.stall(90)
+
+        @app.job()
+        async def book(job: corgi.Context) -> None:
+            try:
+                await job.step("reserve", record, "reserve")
+            except corgi.CorgiError:
+                await job.step("release", record, "release")
+
+        return app
+
+    app = new_app()
+    job = await app.functions["book"].submit()
+    async with working(app):
+        await asyncio.sleep(120)
+        await job.result()
+    assert set(effects) == {"reserve"}

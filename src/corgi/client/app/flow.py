@@ -320,6 +320,9 @@ class Flow:
                 raise levels.not_active("steps", levels.FLOWS) from error
             if error.code in ("too-many-steps", "record-lost"):
                 raise StepError.of(error) from None
+            if error.code == "job-over":  # the function must not mistake this for a failed step, and compensate it
+                self._close()
+                raise asyncio.CancelledError from None
             raise
         self._changed()
 
@@ -413,7 +416,7 @@ class Flow:
         entries = [self._failure(name) for name in names[:FAILURES_MAX]]
         if entries and self._repeated is not None:
             with suppress(CorgiError):  # the attempt's own error matters more
-                await self._update(*entries)
+                await self._updates.update(self._job, self._journal, entries)
         of_children = {id(one) for one in self._errors.values() if isinstance(one, JobFailed)}
         return all(isinstance(one, FinalError) or id(one) in of_children for one in leaves(error))
 
