@@ -84,6 +84,19 @@ async def test_unsent_job_neither_ends_nor_is_cancelled(virtual_cluster, table):
     assert not await mq.job(job.id).cancel()
 
 
+@pytest.mark.parametrize("is_sent_first", [True, False])
+async def test_timeout_of_a_sent_job_does_not_call_it_missing(virtual_cluster, table, is_sent_first):
+    mq = await connected(virtual_cluster, partitions=2)
+    job = mq.job(table.submit("a"))
+    if is_sent_first:
+        await table.flush()
+    await asyncio.sleep(10.5 - asyncio.get_running_loop().time() % 10)  # a long poll outlasts the timeout
+    waiting = asyncio.create_task(error_of(job.result("5s")))
+    await asyncio.sleep(1)
+    await table.flush()
+    assert "has not ended in time" in (await waiting).message
+
+
 async def test_options_reach_the_job(virtual_cluster, table):
     mq = await connected(virtual_cluster, partitions=1, priorities=2)
     seen = []

@@ -76,6 +76,7 @@ class Inquiry:
         self.in_doubt: set[int] = set()
         self.continued: dict[int, int] = {}
         self.to_locate = {job.token for job in request.jobs if job.offset < 0 and not job.timer}
+        self._unlocated = {index for index, job in self.unfinished.items() if job.offset < 0 and not job.timer}
         self._host = host
         self._holders = holders
         self._readers = readers
@@ -98,7 +99,9 @@ class Inquiry:
 
     @property
     def has_news(self) -> bool:
-        return bool(self._ended or self._progress.keys() - self.in_doubt)
+        if self._ended or self._progress.keys() - self.in_doubt:
+            return True
+        return any(self.unfinished[index].offset >= 0 for index in self._unlocated - self.in_doubt)
 
     @property
     def is_outdated(self) -> bool:
