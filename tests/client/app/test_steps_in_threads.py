@@ -225,3 +225,47 @@ def test_late_thread_begins_its_branch_before_the_job_waits(corgi_embedded, be_l
     job = flow.sync.submit()
     corgi_embedded.run_until_idle_sync(app)
     assert states(job) == ("succeeded", {"pay": "succeeded", "charge": "succeeded"})
+
+
+def test_interrupted_future_that_is_taken_for_a_failure_makes_no_dead_letter(corgi_embedded):
+    app = corgi.App("shop")
+    child = app.job()(double)
+
+    @app.job(attempts=1)
+    def flow(job: corgi.Context) -> int:
+        with ThreadPoolExecutor() as pool:
+            approval = pool.submit(job.sync.wait_for, "approval", int, timeout=None)
+        if approval.exception():
+            raise corgi.FinalError("not approved")
+        return job.sync.call("double", child, approval.result())
+
+    job = flow.sync.submit()
+    corgi_embedded.run_until_idle_sync(app)
+    assert states(job)[0] == "waiting"
+    job.send("approval", 2)
+    corgi_embedded.run_until_idle_sync(app)
+    assert job.result() == 4
+
+
+@pytest.mark.parametrize("source", ["step", "finally"])
+def test_error_beside_a_waiting_thread_fails_the_attempt(corgi_embedded, source):
+    app = corgi.App("shop")
+
+    def fail_in(place: str) -> None:
+        if place == source:
+            raise ConnectionError(place)
+
+    @app.job(attempts=1)
+    def flow(job: corgi.Context) -> None:
+        with ThreadPoolExecutor() as pool:
+            mail = pool.submit(job.sync.step, "mail", fail_in, "step")
+            approval = pool.submit(job.sync.wait_for, "approval", int, timeout=None)
+        mail.result()
+        try:
+            approval.result()
+        finally:
+            fail_in("finally")
+
+    job = flow.sync.submit()
+    corgi_embedded.run_until_idle_sync(app)
+    assert job.status().error == f"ConnectionError: {source}"

@@ -411,14 +411,17 @@ class Flow:
         self._close()
         if self._active:
             await self._drained.wait()
-        causes = list(_causes(error, set()))
-        names = [name for name, raised in self._errors.items() if any(raised is cause for cause in causes)]
-        entries = [self._failure(name) for name in names[:FAILURES_MAX]]
+        entries = [self._failure(name) for name in self.operations_behind(error)[:FAILURES_MAX]]
         if entries and self._repeated is not None:
             with suppress(CorgiError):  # the attempt's own error matters more
                 await self._updates.update(self._job, self._journal, entries)
         of_children = {id(one) for one in self._errors.values() if isinstance(one, JobFailed)}
         return all(isinstance(one, FinalError) or id(one) in of_children for one in leaves(error))
+
+    def operations_behind(self, error: BaseException) -> list[str]:
+        """Return the names of the operations whose errors have caused this one."""
+        causes = list(_causes(error, set()))
+        return [name for name, raised in self._errors.items() if any(raised is cause for cause in causes)]
 
     def _failure(self, name: str) -> Entry:
         """Its ``state`` says whether a later run has to start the call or the wait again."""

@@ -170,7 +170,7 @@ class _Steps:
         try:
             returned = await function
         except BaseException as error:
-            if self.is_waiting and _is_interruption(error):
+            if self.is_waiting and (_is_interruption(error) or self._follows_interrupted_future(error)):
                 if self._task is None and isinstance(error, asyncio.CancelledError):
                     raise
             elif isinstance(error, Exception) and await self._is_final(error) and not isinstance(error, Rejected):
@@ -187,6 +187,17 @@ class _Steps:
         if self._flow is not None and self._flow.postponement_s is not None:
             raise Waiting(self._flow.postponement_s)
         return returned
+
+    def _follows_interrupted_future(self, error: BaseException) -> bool:
+        """Return whether a waiting function may have taken an interrupted thread for a failed one.
+
+        ``Future.exception`` returns the interruption like any error. A real error is raised again after the wait.
+        """
+        flow = self._flow
+        if self._task is not None or flow is None or not flow.has_threads or not isinstance(error, Exception):
+            return False
+        is_from_cleanup = error.__context__ is not None and _is_interruption(error.__context__)
+        return not (is_from_cleanup or flow.operations_behind(error))
 
     async def _is_final(self, error: Exception) -> bool:
         if self._flow is not None:
