@@ -47,6 +47,7 @@ FILE_BYTES_MAX = 256 * MIB
 TOTAL_BYTES_MAX = 1024 * MIB
 LOG_BYTES_PER_S = 256 * MIB  # how fast all copies together may read the log
 CHUNK_BYTES = 256 * KIB
+CHUNKS_MAX = 4_096  # of one file, at about 200 bytes of memory each; a slowly growing queue has one for each message
 CHUNK_SPAN_MAX = 2**30  # a batch stores offsets as 32-bit differences
 CACHE_BYTES = 8 * MIB
 GROUPS_CHECKED = 4  # the backlog is measured for this many of the slowest consumer groups
@@ -134,7 +135,8 @@ class QueueFile:
 
     @property
     def _full(self) -> bool:
-        return self.size >= FILE_BYTES_MAX or self._owner.bytes >= TOTAL_BYTES_MAX
+        is_large = self.size >= FILE_BYTES_MAX or len(self.chunks) >= CHUNKS_MAX
+        return is_large or self._owner.bytes >= TOTAL_BYTES_MAX
 
     def _backlog(self, end: Offset) -> Steps[tuple[int, Offset]]:
         """Return the largest backlog of a slow group before ``end``, counted up to LONG_MESSAGES, and its start."""
@@ -285,9 +287,10 @@ class QueueFiles(Service):
 
     def _choose(self, indexer: Indexer) -> None:
         """Start a copy of each long, thin queue. The copy ends at once if the queue has no backlog."""
-        if indexer.index.priorities > 1:  # only readers use the files, and such a topic has none
+        log = indexer.index.log
+        if not log.settings.queues or indexer.index.priorities > 1:  # only readers of one queue use the files
             return
-        log, floor = indexer.index.log, self.slowest(indexer)[0].floor
+        floor = self.slowest(indexer)[0].floor
         counts: Counter[int] = Counter()
         for run in [run for run in indexer.index.runs if run.end > floor]:
             footer = run.footer
