@@ -58,31 +58,30 @@ class _MallocInfo(ctypes.Structure):
 
 
 def bytes_by_owner(roots: Iterable[object]) -> Counter[str]:
-    """Return the bytes that these objects reach, by the nearest ``Class.attribute`` or module that refers to them."""
+    """Return the bytes that these objects reach, by the nearest ``Class.attribute`` or module, or else by type."""
     sizes: Counter[str] = Counter()
     waiting = deque((root, "") for root in roots)
     seen = {id(root) for root, _ in waiting}
     while waiting:
         current, owner = waiting.popleft()
-        sizes[owner] += sys.getsizeof(current)
-        names = _attribute_names(current)
-        for referent in gc.get_referents(current):
+        sizes[owner or f"({type(current).__qualname__})"] += sys.getsizeof(current)
+        for referent, name in [*_attributes(current), *[(one, owner) for one in gc.get_referents(current)]]:
             if id(referent) not in seen:
                 seen.add(id(referent))
-                waiting.append((referent, names.get(id(referent), owner)))
+                waiting.append((referent, name))
     return sizes
 
 
-def _attribute_names(one: object) -> dict[int, str]:
-    """Return the name of each attribute of one of Corgi's objects, by the identity of its value."""
+def _attributes(one: object) -> list[tuple[object, str]]:
+    """Return the value and the name of each attribute of a module, or of one of Corgi's objects."""
     kind = type(one)
     if isinstance(one, ModuleType):
-        return {id(vars(one)): one.__name__}
+        return [(vars(one), one.__name__)]
     if isinstance(one, (type, FunctionType, tuple)) or not kind.__module__.startswith("corgi"):
-        return {}
+        return []
     slots = [name for base in kind.__mro__ for name in vars(base).get("__slots__", ())]
     names = [*slots, *getattr(one, "__dict__", ())]
-    return {id(getattr(one, name, None)): f"{kind.__name__}.{name}" for name in names}
+    return [(getattr(one, name, None), f"{kind.__name__}.{name}") for name in names]
 
 
 def count() -> dict[str, object]:
