@@ -209,9 +209,9 @@ async def in_this_thread(function, *arguments):
 async def check(cluster, rows, outage):
     observer = await corgi.connect(cluster.servers)
     trials = [Trial(cluster, observer, row, outage) for row in rows]
-    await asyncio.gather(*[trial.prepare() for trial in trials])
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(asyncio, "to_thread", in_this_thread)
+        await asyncio.gather(*[trial.prepare() for trial in trials])
         OUTAGES[outage].of_cluster(cluster, patch)
         await asyncio.gather(*[trial.call() for trial in trials])
         await asyncio.sleep(SENT_S)

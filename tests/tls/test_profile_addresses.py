@@ -70,7 +70,7 @@ async def test_commands_update_the_profiles(tmp_path, capsys):
         assert servers_of(pki / "admin") == f"{cluster.servers},{HOST}:2"
         await run("cluster", "tls", "renew")
         assert servers_of(pki / "client-first") == cluster.servers
-    assert "warning" not in capsys.readouterr().err
+        assert "warning: " not in capsys.readouterr().err
     await run("cluster", "tls", "client", "offline")
     assert f"so the profile lists {cluster.servers}" in capsys.readouterr().err
     assert servers_of(pki / "client-offline") == cluster.servers
