@@ -149,6 +149,7 @@ ATOMIC_ENDINGS = Level(9)  # the command that cancels, purges or expires a job a
 RECORDED_ENDINGS = Level(9)  # settlements record why jobs end; a standby copies that, and which groups have not started
 FLOWS = Level(9)  # leaders keep the journals of jobs with steps, and pass notices between parents and children
 UNIQUE_JOBS = Level(9)  # a deduplication entry can hold a name until its job has ended
+FIRST_PARTITIONS = Level(9)  # a consumer group's record has the partition counts with which it started its topics
 OLD_PASSWORDS = Level(9)  # a user can keep its old password during a rotation
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.

@@ -83,7 +83,10 @@ class GroupHeartbeat(WireRequest, frozen=True, array_like=True, gc=False):
 
 
 class Assigned(WireMessage, frozen=True, array_like=True, gc=False):
-    """An assigned unit with the cursor to resume from. ``offset`` is -1 if there is no checkpoint yet."""
+    """An assigned unit with the cursor to resume from. ``offset`` is -1 if there is no checkpoint yet.
+
+    ``is_added`` says that it has none, and that its partition was added after the consumer group started the topic.
+    """
 
     name: str
     topic: TopicId
@@ -94,6 +97,7 @@ class Assigned(WireMessage, frozen=True, array_like=True, gc=False):
     offset: Offset
     ranges: Ranges = ()
     metadata: str = ""
+    is_added: bool = False
 
 
 class GroupHeartbeatReply(WireMessage, frozen=True, array_like=True, gc=False):

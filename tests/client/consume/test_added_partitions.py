@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from corgi import CorgiError
-from corgi.broker.consumers.commits import Commits
 from corgi.broker.consumers.lags import lags
 from corgi.broker.consumers.owners import Owners
 from corgi.client.consume.partitions.start_offsets import StartOffsets
@@ -80,22 +79,6 @@ async def test_refused_member_commits_nothing(mq, name):
     assert {unit.partition for unit in (await mq.groups.describe(name)).units if unit.checkpoint >= 0} == {0}
 
 
-async def test_member_commits_only_added_partitions_before_it_joins(mq, name, monkeypatch):
-    await start_group(mq, name, PARTITIONS - 1)
-    await mq.topics.alter(name, partitions=PARTITIONS)
-    partitions, batch = [], Commits._batch
-
-    def record(commits, message, entry, group):
-        if not message.member:
-            partitions.append(entry.partition)
-        return batch(commits, message, entry, group)
-
-    monkeypatch.setattr(Commits, "_batch", record)
-    await handle_all(mq, name)
-    assert partitions == [PARTITIONS - 1]
-
-
-@pytest.mark.known_issue("added-partition-loses-its-start")
 async def test_partition_added_to_a_running_group_survives_its_first_owner(mq, name, monkeypatch):
     await start_group(mq, name)
     with monkeypatch.context() as patch:
@@ -105,7 +88,35 @@ async def test_partition_added_to_a_running_group_survives_its_first_owner(mq, n
             await mq.topics.alter(name, partitions=PARTITIONS)
             await publish_to_each(mq, name, b"new")
             await asyncio.sleep(5)
-    expect(await handle_all(mq, name), NEW)
+    assert await handle_all(mq, name) == NEW
+
+
+async def test_added_partition_stays_known_after_a_restart(mq, name, monkeypatch, virtual_cluster):
+    await start_group(mq, name)
+    await mq.topics.alter(name, partitions=PARTITIONS)
+    await publish_to_each(mq, name, b"new")
+    with monkeypatch.context() as patch:
+        stall_start_lookups(patch)
+        async with mq.subscribe(name, group=name):
+            await asyncio.sleep(1)
+    virtual_cluster.outage(1)
+    await asyncio.sleep(10)
+    assert await handle_all(mq, name) == NEW
+
+
+async def test_deleted_group_starts_again_with_all_partitions(mq, name):
+    await start_group(mq, name)
+    await mq.topics.alter(name, partitions=PARTITIONS)
+    await publish_to_each(mq, name, b"new")
+    await mq.groups.delete(name)
+    assert await handle_all(mq, name) == []
+
+
+async def test_start_by_partition_applies_to_added_partitions(mq, name):
+    await start_group(mq, name)
+    await mq.topics.alter(name, partitions=PARTITIONS)
+    await publish_to_each(mq, name, b"new")
+    assert await handle_all(mq, name, start={2: 1}) == NEW[:2]
 
 
 @pytest.mark.parametrize("options", [{}, {"sharing": "key", "slices": 2}], ids=["whole", "sliced"])

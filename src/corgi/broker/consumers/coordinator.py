@@ -38,7 +38,7 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import error_number_of, failure_of
 from corgi.state.commands import Owner
-from corgi.state.consumer_groups import DELETE_IDLE_GROUPS
+from corgi.state.consumer_groups import DELETE_IDLE_GROUPS, group_bytes_max
 from corgi.state.cursors import NEW, Cursor
 from corgi.state.topics import Topics
 from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, GroupHeartbeatReply
@@ -107,7 +107,7 @@ class Coordinator(Service):
         assignment = None
         if epoch != serial:
             with self._host.driver.only_while(term.refusal):
-                assignment = await self._assignment(term, name, dict(member.shown))
+                assignment = await self._assignment(term, group, dict(member.shown))
         return GroupHeartbeatReply(OK, "", serial, interval_ms, assignment, missing)
 
     def find(self, name: str) -> ConsumerGroup | None:
@@ -313,12 +313,21 @@ class Coordinator(Service):
             term.check_all_seen(name)
             group.slices = message.slices
         changed = group.heard(message, client, self._host.clock.now())
+        if changed:
+            self._count_partitions(term, group)
         term.groups[name] = group
         term.classic.pop(name, None)  # an empty group may change its protocol
         self._clients.setdefault(client, {})[name] = None
         if group.busy:
             self._mark(term, name)
         return group, changed
+
+    def _count_partitions(self, term: Term, group: ConsumerGroup) -> None:
+        """Update the group's ``first_partitions``, if the owners of all partitions are known."""
+        if not term.unseen:
+            topics = {topic.topic: topic for name in group.topics() if (topic := self._topics.get(name)) is not None}
+            group.first_partitions.prune(topics)
+            group.first_partitions.note(topics.values())
 
     def _check_shares(self, term: Term, group: ConsumerGroup, message: GroupHeartbeat) -> None:
         """Refuse and remove a member that subscribes to a topic of the group's share members."""
@@ -362,17 +371,19 @@ class Coordinator(Service):
             waiting.setdefault(name, []).append(released)
             return await released
 
-    async def _assignment(self, term: Term, name: str, shown: Mapping[Unit, int]) -> tuple[Assigned, ...]:
+    async def _assignment(self, term: Term, group: ConsumerGroup, shown: Mapping[Unit, int]) -> tuple[Assigned, ...]:
         """Return the member's units with their checkpoints. ``shown`` has the owner epochs."""
+        name = group.name
         cursors = await self._cursors(term, name, shown, current=False)
         if any(cursor.owner_epoch < shown[unit] for unit, cursor in cursors.items()):
             cursors = await self._cursors(term, name, shown, current=True)  # a node had not applied the transfer yet
         assigned = []
         for (topic, partition, slice_), cursor in cursors.items():
+            is_added = cursor.offset < 0 and group.first_partitions.is_added(topic, partition)
             assigned.append(
                 Assigned(
                     self._topics.by_id[topic].name, topic, partition, slice_, cursor.owner_epoch, cursor.version,
-                    cursor.offset, cursor.ranges, cursor.metadata,
+                    cursor.offset, cursor.ranges, cursor.metadata, is_added,
                 )
             )  # fmt: skip
         return tuple(assigned)
@@ -470,6 +481,7 @@ class Coordinator(Service):
                 else:
                     known.append((topic, partition))
         group.units_asked = key
+        self._count_partitions(term, group)
         queries = {number: Partitions(tuple(partitions)) for number, partitions in asked.items()}
         results = await self._queries.query(None, OPEN, queries, QUERY_S, current=False)
         if group.units_asked is not key:
@@ -507,7 +519,11 @@ class Coordinator(Service):
         name = group.name
         roster, members = group.roster()
         epoch = group.epoch + 1
-        body = encode_members(StoredGroup(max(group.slices, 1), epoch, members), self._host.groups[term.group].level)
+        level = self._host.groups[term.group].level
+        stored = StoredGroup(max(group.slices, 1), epoch, members)
+        body = encode_members(replace(stored, first_partitions=group.first_partitions.counts()), level)
+        if len(body) > group_bytes_max(level):  # the members have priority
+            body = encode_members(stored, level)
         covered = len(term.joining.get(name, ()))  # later heartbeats wait for the next write
         term.saving.add(name)
         try:

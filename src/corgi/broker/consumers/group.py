@@ -26,6 +26,7 @@ from corgi.base.ids import TopicId
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import ASSIGNORS, RANGE, STEP, Unit, assigning, assigning_ranges
+from corgi.broker.consumers.first_partitions import FirstPartitions
 from corgi.broker.consumers.member_epochs import MemberEpochs
 from corgi.broker.consumers.record_sizes import REFERENCE_BYTES, MemberSize, RecordSize, record_bytes_max
 from corgi.broker.consumers.records import StoredGroup, StoredMember, Subscription, encode_record
@@ -113,6 +114,7 @@ class ConsumerGroup:
         self.members: dict[str, Member] = {}
         self.stored: tuple[StoredMember, ...] = stored.members if stored else ()
         self._recorded = frozenset([one.member for one in self.stored])
+        self.first_partitions = FirstPartitions(stored.first_partitions if stored else (), cursor_of)
         self.units: tuple[Unit, ...] = ()
         self.units_of: tuple[frozenset[TopicId], int] | None = None  # the topics and slice count behind ``units``
         self.units_asked: tuple[frozenset[TopicId], int] | None = None  # the same for the query in progress

@@ -86,15 +86,17 @@ class StoredMember(msgspec.Struct, frozen=True, array_like=True):
         return Subscription(self.topics, self.pattern, self.named)
 
 
-class StoredGroup(msgspec.Struct, frozen=True, array_like=True, tag=1, tag_field="format"):
+class StoredGroup(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=1, tag_field="format"):
     """A native group.
 
-    It holds only the members, since owners are in the cursors. ``epoch`` counts membership changes.
+    It has no owners, since those are in the cursors. ``epoch`` counts membership changes. From feature level 9 on,
+    ``first_partitions`` has the number of partitions that each topic had when the group started to consume it.
     """
 
     slices: int
     epoch: int
     members: tuple[StoredMember, ...]
+    first_partitions: tuple[tuple[TopicId, int], ...] = ()
 
 
 class StoredClassicMember(msgspec.Struct, frozen=True, array_like=True):
@@ -177,6 +179,7 @@ class _PackedGroup(msgspec.Struct, frozen=True, array_like=True, tag=6, tag_fiel
     epoch: int
     subscriptions: tuple[Subscription, ...]
     members: tuple[_PackedMember, ...]
+    first_partitions: tuple[tuple[TopicId, int], ...] = ()
 
 
 class _PackedClassic(msgspec.Struct, frozen=True, array_like=True, tag=7, tag_field="format"):
@@ -199,6 +202,8 @@ _decode_settings = msgspec.msgpack.Decoder(StoredShare).decode
 
 def encode_members(group: StoredGroup, level: Level) -> bytes:
     """Encode a group's record. Members that use nothing of feature level 3 get the bytes that release 0.2.0 writes."""
+    if level < levels.FIRST_PARTITIONS:
+        group = replace(group, first_partitions=())
     if group.members and level >= levels.SHARED_SUBSCRIPTIONS:
         return encode_record(_packed(group))
     members = [one if one.assignor or one.pattern else astuple(one)[:_LEVEL_2_MEMBER_FIELDS] for one in group.members]
@@ -247,7 +252,7 @@ def _packed(group: StoredGroup) -> _PackedGroup:
         members.append(
             _PackedMember(one.member, one.instance, one.client, index, one.session_ms, one.rebalance_ms, one.assignor)
         )
-    return _PackedGroup(group.slices, group.epoch, tuple(indexes), tuple(members))
+    return _PackedGroup(group.slices, group.epoch, tuple(indexes), tuple(members), group.first_partitions)
 
 
 def _unpacked(group: _PackedGroup) -> StoredGroup:
@@ -260,7 +265,7 @@ def _unpacked(group: _PackedGroup) -> StoredGroup:
                 wanted.pattern, wanted.named,
             )
         )  # fmt: skip
-    return StoredGroup(group.slices, group.epoch, tuple(members))
+    return StoredGroup(group.slices, group.epoch, tuple(members), group.first_partitions)
 
 
 def _unpacked_classic(packed: _PackedClassic) -> StoredClassic:

@@ -327,6 +327,7 @@ class AssignedUnit:
     """A partition, or a slice of one, that is assigned to this consumer.
 
     Attributes:
+        is_added: The coordinator has reported that the partition was added after the consumer group started.
         not_before_ms: Skip older messages in the batch at ``start``, which is all that a lookup by time names on nodes
             before release 0.4.0.
         running: Number of messages that the application has received and not settled.
@@ -337,9 +338,9 @@ class AssignedUnit:
     """
 
     __slots__ = (
-        "batched", "committed", "finished", "full", "handed", "has_copies", "in_flight", "keeper", "lanes", "metadata",
-        "not_before_ms", "owner_epoch", "partition", "progress", "ready", "reset", "retry_at", "running", "sending",
-        "slice", "start", "state", "topic", "topic_id", "version",
+        "batched", "committed", "finished", "full", "handed", "has_copies", "in_flight", "is_added", "keeper", "lanes",
+        "metadata", "not_before_ms", "owner_epoch", "partition", "progress", "ready", "reset", "retry_at", "running",
+        "sending", "slice", "start", "state", "topic", "topic_id", "version",
     )  # fmt: skip
 
     def __init__(
@@ -349,6 +350,7 @@ class AssignedUnit:
         self.keeper = settler or _Unassigned(at_most_once=False)
         self.topic = topic
         self.topic_id, self.partition, self.slice = key
+        self.is_added = False
         self.owner_epoch = owner_epoch
         self.version = version
         self.metadata = metadata

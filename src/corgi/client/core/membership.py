@@ -115,10 +115,6 @@ class Membership:
 
     # Consumer calls
 
-    def delay_join(self, delay_s: float) -> None:
-        """Send the first heartbeat after this time, or when ``changed`` is called."""
-        self._next_at = self._clock.now() + delay_s
-
     def released(self, unit: Unit) -> None:
         """Release a revoked unit, after it was drained and its checkpoint stored or abandoned."""
         if self.ended or unit not in self._leaving:

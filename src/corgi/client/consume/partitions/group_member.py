@@ -28,7 +28,7 @@ from corgi.client.consume.delivered import (
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.committer import Committer
 from corgi.client.consume.partitions.idle_warnings import warn_while_idle
-from corgi.client.consume.partitions.start_offsets import JOIN_DELAY_MAX_S, Origin, StartOffset, StartOffsets
+from corgi.client.consume.partitions.start_offsets import Origin, StartOffset, StartOffsets
 from corgi.client.consume.partitions.streams import Streams
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.membership import Membership
@@ -123,9 +123,6 @@ class GroupMember:
         shell.on_close[self._close_with_client] = None
         if not shell.loop.is_closed():
             self._start(warn_while_idle(shell, self.membership, lambda: not self.units))
-        if self.start_offsets.commits_added:
-            self.membership.delay_join(JOIN_DELAY_MAX_S)
-            self._start(self._join_after_added())
         shell.wake()
 
     def follow(self, topics: Mapping[str, TopicId]) -> None:
@@ -372,10 +369,6 @@ class GroupMember:
 
     # Units
 
-    async def _join_after_added(self) -> None:
-        await self.start_offsets.commit_added(self.options.member.slices)
-        self.membership.changed()
-
     def _filtered(self, unit: AssignedUnit) -> None:
         self.committer.touch(unit)
 
@@ -383,6 +376,7 @@ class GroupMember:
         unit = AssignedUnit(
             self._settler, assigned.name, key, assigned.owner_epoch, assigned.version, assigned.metadata
         )
+        unit.is_added = assigned.is_added
         self.units[key] = unit
         self.handovers += 1
         return unit

@@ -2,47 +2,30 @@
 
 This is the committed offset if there is one, and otherwise the user's ``start``. A partition that was added after the
 group started is an exception: it is read from its first message, because a group that started at "latest" must not miss
-later messages. A member recognizes such a partition from the state of the topic when it joined:
+later messages. The coordinator marks such a partition. It knows nothing of earlier owners below feature level 9, or of
+a topic that did not exist at a join, so a member also judges by the state of the topic when it joined:
 
 1. A partition with a higher number than existed then is new, and so is every partition of a topic created since.
 2. A group that existed before has owned every partition of that time, so a partition that never had an owner is new.
-
-The second fact is lost if members start together, because a partition can pass to its second owner before the first has
-committed. So a member commits the start of such partitions before it joins.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
-from itertools import product
 from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.base.ids import Offset, TopicId
+from corgi.base.ids import TopicId
 from corgi.client.consume.delivered import AssignedUnit
 from corgi.client.core.progress import Range
-from corgi.client.core.routing import TopicRoute
 from corgi.client.core.subscriber import Start
 from corgi.client.transport.requests import ask, ask_for, route_of
 from corgi.client.transport.shell import Shell
-from corgi.wire.group_bounds import ENTRIES_MAX
-from corgi.wire.group_messages import (
-    Assigned,
-    Commit,
-    CommitEntry,
-    CursorInfo,
-    Cursors,
-    CursorsReply,
-    DescribeGroup,
-    DescribeGroupReply,
-    Unit,
-)
+from corgi.wire.group_messages import Assigned, CursorInfo, Cursors, CursorsReply
 from corgi.wire.messages import ListOffsets, ListOffsetsReply, WireMessage
 
 FIRST_OWNER = 1  # the owner epoch of a unit's first owner
-JOIN_DELAY_MAX_S = 2.0  # how long ``commit_added`` may delay a member's join
 Origin = Callable[[AssignedUnit], Awaitable[int]]
 EARLIEST, LATEST = -2, -1  # special timestamps in ListOffsets
 
@@ -100,15 +83,6 @@ class StartOffsets:
         for task in self._before.values():
             task.cancel()
 
-    @property
-    def commits_added(self) -> bool:
-        """Whether the member must run ``commit_added`` before it joins."""
-        return bool(self._before) and self._origin is None and not isinstance(self._start, dict)
-
-    async def commit_added(self, slices: int) -> None:
-        """Commit offset 0 in partitions that were added while the group had no members. Errors are ignored."""
-        await asyncio.gather(*[self._commit_added_in(name, slices) for name in self._before])
-
     def known(self, unit: AssignedUnit, cursor: Assigned | CursorInfo) -> StartOffset | None:
         """Return the start of a unit with this cursor, if that needs no request."""
         if self._origin is not None:
@@ -134,7 +108,7 @@ class StartOffsets:
 
     async def is_new(self, unit: AssignedUnit) -> bool:
         """Return whether the partition was added after the group started."""
-        if unit.topic not in self._before:
+        if unit.is_added or unit.topic not in self._before:
             return True
         before = await asyncio.shield(self._before[unit.topic])
         if unit.topic_id != before.topic or unit.partition >= before.partitions:
@@ -166,45 +140,6 @@ class StartOffsets:
             offset, found_ms = answer.partitions[0][1:]
             not_before_ms = start.number if start.kind == "time" and found_ms >= 0 else -1
             return StartOffset(offset, decided=True, not_before_ms=not_before_ms)
-
-    async def _commit_added_in(self, name: str, slices: int) -> None:
-        with suppress(CorgiError):
-            before = await asyncio.shield(self._before[name])
-            if before.was_owned and before.partitions > 1:
-                route = await route_of(self._shell, name)
-                await self._commit_first_offsets(route, await self._added_units(route, slices))
-
-    async def _added_units(self, route: TopicRoute, slices: int) -> list[Unit]:
-        """Return the units that never had an owner, unless the group has members for them or refuses this member.
-
-        Members may have just started the group. A unit without an owner is then only waiting for its first transfer.
-        """
-        query = Cursors(self._group, ((route.topic, route.partitions - 1, 0),))
-        reply = await ask_for(self._shell, query, CursorsReply, group=int(route.groups[-1]))
-        if any(cursor.owner_epoch >= FIRST_OWNER for cursor in reply.cursors):
-            return []
-        home = self._shell.core.routing.home(self._group)
-        group = await ask_for(self._shell, DescribeGroup(self._group), DescribeGroupReply, group=home)
-        if any(route.name in member.topics or group.kind == "classic" for member in group.members):
-            return []
-        cursors = [cursor for cursor in group.cursors if cursor.topic == route.topic]
-        owned = {(cursor.partition, cursor.slice) for cursor in cursors if cursor.owner_epoch >= FIRST_OWNER}
-        if {number for partition, number in owned if partition == 0} != set(range(slices)):
-            return []
-        units = product(range(route.partitions), range(slices))
-        return [(route.topic, *unit) for unit in units if unit not in owned]
-
-    async def _commit_first_offsets(self, route: TopicRoute, units: Iterable[Unit]) -> None:
-        """Commit with owner epoch 0 and version 0, which a cursor refuses if it has had an owner or a commit."""
-        by_group: dict[int, list[CommitEntry]] = {}
-        for topic, partition, number in units:
-            entry = CommitEntry(topic, partition, number, 0, 0, Offset(0))
-            by_group.setdefault(int(route.groups[partition]), []).append(entry)
-        timeout_ms = int(JOIN_DELAY_MAX_S * 1000)
-        for group, entries in by_group.items():
-            for at in range(0, len(entries), ENTRIES_MAX):
-                commit = Commit(self._group, "", timeout_ms, tuple(entries[at : at + ENTRIES_MAX]))
-                await ask(self._shell, commit, group=group)
 
     async def _cursor(self, unit: AssignedUnit) -> CursorInfo:
         while True:
