@@ -1,6 +1,7 @@
 """`make release-checks`, with small commands in place of the checks, and a stand-in for git."""
 
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -96,10 +97,47 @@ def test_commit_repeats_only_the_checks_that_read_its_changes(checkout, changed,
 
 
 def test_check_of_the_product_outlives_a_changed_test(checkout):
-    checkout.reads["one"] = {"code": release_checks.PRODUCT}
+    checkout.reads["one"] = {"code": release_checks.PRODUCT, "tests": ()}
     checkout.run()
     checkout.commit(SECOND, {"tests/test_node.py": "b"})
     assert checkout.run() == (0, ["two"])
+
+
+@pytest.mark.parametrize(
+    ("changed", "repeated"),
+    [
+        ("tests/sim/test_seeds.py", ["one", "two"]),
+        ("tests/client/support.py", ["one", "two"]),
+        ("tests/client/consume/test_groups.py", ["two"]),
+    ],
+)
+def test_check_reads_its_own_test_modules_and_all_helpers(checkout, changed, repeated):
+    checkout.reads["one"] = {"tests": ("tests/sim/*",)}
+    checkout.run()
+    checkout.commit(SECOND, {changed: "b"})
+    assert checkout.run() == (0, repeated)
+
+
+def test_saved_results_hold_in_another_checkout(checkout):
+    (checkout.root / "tools").mkdir()
+    checkout.commands["two"] = ["test -e repaired"]
+    checkout.run()
+    assert checkout.run("--save") == (1, [])
+    checkout.commit(SECOND, {release_checks.SAVED: "a"})
+    shutil.rmtree(checkout.root / release_checks.FOLDER)
+    checkout.write("repaired", "")
+    assert checkout.run() == (0, ["two"])
+    assert "it has also failed on the same inputs" in checkout.output
+
+
+def test_saving_drops_the_results_of_earlier_inputs(checkout):
+    (checkout.root / "tools").mkdir()
+    checkout.run()
+    checkout.commit(SECOND, {"docs/guide.md": "b"})
+    for _ in range(2):
+        checkout.run("--save")
+    [line] = (checkout.root / release_checks.SAVED).read_text().splitlines()
+    assert '"one"' in line
 
 
 def test_changed_command_runs_again(checkout):

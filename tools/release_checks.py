@@ -3,6 +3,8 @@
 A result belongs to a hash of the check's commands and of the files that it reads, so it holds for every commit with the
 same inputs. Results are recorded in build/release-checks, with a log of each check. The same command continues after an
 interruption or a failure. The exit code is 0 only if every selected check has passed on its current inputs.
+
+`--save` copies the current results to a tracked file, so that they also hold in other checkouts.
 """
 
 import argparse
@@ -20,11 +22,13 @@ from typing import NamedTuple
 from tools.lock import ROOT
 
 FOLDER = "build/release-checks"
+SAVED = "tools/release-checks.jsonl"  # no check reads it
 INTERRUPTED = 130
 LOG_TAIL_LINES = 20
 
 # Patterns of tracked files. A star also matches slashes.
 MANUAL = ("docs/*", "*.md", "benchmarks/*.json")  # with the figures
+TEST_MODULES = ("tests/test_*.py", "tests/*/test_*.py")  # nothing imports them
 EVERYTHING = ("*",)
 PRODUCT = ("src/*", "pyproject.toml", "requirements*.txt")
 GUIDES = ("docs/guides/*", "docs/getting-started/*")
@@ -37,18 +41,24 @@ class Check(NamedTuple):
 
     Attributes:
         minutes: The duration on two cores.
-        code: The files outside ``MANUAL`` that the commands read.
-        pages: The files in ``MANUAL`` that they read.
+        pages: The files in ``MANUAL`` that the commands read.
+        tests: The ``TEST_MODULES`` that they run.
+        code: The other files that they read.
     """
 
     name: str
     minutes: int
     commands: tuple[str, ...]
-    code: tuple[str, ...] = EVERYTHING
     pages: tuple[str, ...] = ()
+    tests: tuple[str, ...] = EVERYTHING
+    code: tuple[str, ...] = EVERYTHING
 
     def reads(self, path: str) -> bool:
-        return _matches(path, self.pages if _matches(path, MANUAL) else self.code)
+        if _matches(path, MANUAL):
+            return _matches(path, self.pages)
+        if _matches(path, TEST_MODULES):
+            return _matches(path, self.tests)
+        return path != SAVED and _matches(path, self.code)
 
 
 class Result(NamedTuple):
@@ -78,19 +88,20 @@ CAMPAIGN = f'{CAMPAIGN_PROGRAMS} && make campaign ARGS="-m campaign {JOURNAL}"'
 CONTRACT = f'make contract ARGS="{JOURNAL}"'
 CONTAINERS = "apt-get install --yes --no-install-recommends systemd-container && make containers"
 KUBERNETES = "sh tools/install-kubernetes.sh .programs/kubernetes && make kubernetes"
+KUBERNETES_PAGE = "docs/guides/operations/kubernetes.md"
 LOWEST_PAGES = (*GUIDES, "docs/internals/protocol.md", "docs/reference/compatibility.md", "docs/reference/status.md")
 # The checks "ci" and "kubernetes" install programs that later ones use.
 CHECKS = (
     Check("ci", 30, (".ci/run",), pages=EVERYTHING),
-    Check("past-failures", 15, (PAST_FAILURES,)),
-    Check("model", 20, (_model_seeds(1), _model_seeds(1 + MODEL_SEEDS))),
-    Check("simulator", 60, (SIMULATOR,), code=PRODUCT),
-    Check("faults", 15, (FAULT_PROGRAMS,), code=(*PRODUCT, "tools/fault_programs.py")),
+    Check("past-failures", 15, (PAST_FAILURES,), tests=("tests/sim/*", "tests/model/*")),
+    Check("model", 20, (_model_seeds(1), _model_seeds(1 + MODEL_SEEDS)), tests=()),
+    Check("simulator", 60, (SIMULATOR,), tests=(), code=PRODUCT),
+    Check("faults", 15, (FAULT_PROGRAMS,), tests=(), code=(*PRODUCT, "tools/fault_programs.py")),
     Check("campaign", 30, (CAMPAIGN,), pages=(*GUIDES, "README.md")),
-    Check("contract", 15, (CONTRACT,), pages=("docs/guides/steering-jobs.md",)),
+    Check("contract", 15, (CONTRACT,), pages=("docs/guides/steering-jobs.md",), tests=("tests/contract/*",)),
     Check("lowest", 5, ("make lowest",), pages=LOWEST_PAGES),
     *map(_other_python, ("3.12", "3.13", "3.14", "3.15")),
-    Check("kubernetes", 25, (KUBERNETES,), pages=("docs/guides/operations/kubernetes.md",)),
+    Check("kubernetes", 25, (KUBERNETES,), pages=(KUBERNETES_PAGE,), tests=("tests/real_kubernetes/*",)),
     Check("containers", 10, (CONTAINERS,), pages=GUIDES),
 )
 
@@ -103,8 +114,8 @@ class Record:
         self.commit = _git(root, "rev-parse", "--short=8", "HEAD")
         self._tree = _git(root, "ls-tree", "-r", "-z", "HEAD").rstrip("\0").split("\0")  # "MODE TYPE HASH\tPATH"
         self._file = root / FOLDER / "outcomes.jsonl"
-        lines = self._file.read_text(encoding="utf-8").splitlines() if self._file.exists() else []
-        self._results = [Result(**json.loads(line)) for line in lines]
+        saved, own = _read_results(root / SAVED), _read_results(self._file)
+        self._results = [result for result in saved if result not in own] + own
 
     def inputs(self, check: Check) -> str:
         """Return the hash of a check's commands, and of the names, modes and contents of the files that it reads."""
@@ -117,7 +128,12 @@ class Record:
     def add(self, check: Check, *, passed: bool, seconds: int) -> None:
         self._results.append(Result(check.name, self.inputs(check), self.commit, passed, seconds))
         with self._file.open("a", encoding="utf-8") as file:
-            print(json.dumps(self._results[-1]._asdict()), file=file)
+            file.write(_line(self._results[-1]))
+
+    def save(self, checks: Sequence[Check]) -> None:
+        """Replace the tracked results with those of the current inputs, including failures."""
+        lines = [_line(result) for check in checks for result in self._current_results(check)]
+        (self.root / SAVED).write_text("".join(lines), encoding="utf-8")
 
     def has_passed(self, check: Check) -> bool:
         results = self._current_results(check)
@@ -150,9 +166,11 @@ def main(arguments: Sequence[str], root: Path = ROOT, checks: Sequence[Check] = 
     options = _parse(arguments, [check.name for check in checks])
     record = Record(root)
     selected = [check for check in checks if check.name in options.checks or not options.checks]
+    if options.save:
+        record.save(checks)
     try:
         for check in selected:
-            if not options.status and not record.has_passed(check):
+            if not (options.status or options.save) and not record.has_passed(check):
                 run(check, record)
     except CheckoutError as error:
         print(f"error: {error}\nhint: commit or remove the changes, and run this command again", file=sys.stderr)
@@ -208,6 +226,15 @@ def _check_unchanged(record: Record) -> None:
         raise CheckoutError(f"the checkout has moved on from {record.commit}")
 
 
+def _read_results(file: Path) -> list[Result]:
+    lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
+    return [Result(**json.loads(line)) for line in lines]
+
+
+def _line(result: Result) -> str:
+    return json.dumps(result._asdict()) + "\n"
+
+
 def _matches(path: str, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(path, pattern) for pattern in patterns)
 
@@ -220,6 +247,7 @@ def _parse(arguments: Sequence[str], names: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make release-checks ARGS=", description=__doc__)
     parser.add_argument("checks", nargs="*", metavar="CHECK", help=f"only these of {', '.join(names)}")
     parser.add_argument("--status", action="store_true", help="run nothing")
+    parser.add_argument("--save", action="store_true", help=f"run nothing, and write the current results to {SAVED}")
     options = parser.parse_args(arguments)
     for name in options.checks:
         if name not in names:
