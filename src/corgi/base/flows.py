@@ -39,7 +39,8 @@ class EntryKind(IntEnum):
     WAIT = 4  # name, generation; number: its timeout in ms, or -1; a call has one while retried children run
     ELAPSED = 5  # name, generation: the sleep or the timeout is over
     CALL = 6  # name, generation; text: the children's topic; number: their count; value: their places
-    SUBMITTED = 7  # name, generation; value: the children's offsets, in the order of the CALL
+    # The first CALL has its places in the order of the sorted arguments, and a digest of those in ``state``.
+    SUBMITTED = 7  # name, generation; value: the children's offsets, by position
     SENT = 8  # name, value
     OUTCOME = 9  # name: the child's token; state, text, value; number: its offset
 
@@ -100,12 +101,17 @@ def encode_places(places: Iterable[tuple[int, int]]) -> bytes:
     return msgspec.msgpack.encode(list(places))
 
 
-def children_of(parent: bytes, call: Entry) -> list[tuple[int, int, bytes]]:
-    """Return the position, the partition and the token of each child of a CALL. A malformed one has none."""
+def places_of(call: Entry) -> list[tuple[int, int]]:
+    """Return what ``encode_places`` was given. A malformed CALL has no places."""
     try:
-        places = _PLACES.decode(call.value or b"")
+        return _PLACES.decode(call.value or b"")
     except msgspec.DecodeError:
         return []
+
+
+def children_of(parent: bytes, call: Entry) -> list[tuple[int, int, bytes]]:
+    """Return the position, the partition and the token of each child of a CALL, by position."""
+    places = sorted(places_of(call))
     return [(at, partition, child_token(parent, call.name, call.generation, at)) for at, partition in places]
 
 

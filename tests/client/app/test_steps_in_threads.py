@@ -12,7 +12,7 @@ import pytest
 import corgi
 from corgi.client.app.flow import Flow
 from corgi.testing.plugin import corgi_embedded
-from waiting import PATIENCE_S, eventually_sync
+from waiting import PATIENCE_S, eventually, eventually_sync
 
 __all__ = ["corgi_embedded"]
 pytestmark = pytest.mark.long
@@ -159,6 +159,30 @@ def test_cancelled_plain_function_starts_no_further_step(corgi_embedded):
     corgi_embedded.run_until_idle_sync(app)
     assert states(job) == ("cancelled", {"first": "succeeded"})
     assert not charged
+
+
+@pytest.mark.parametrize("has_branch", [False, True])
+async def test_cancelled_coroutine_keeps_its_key_until_its_plain_step_returns(corgi_embedded, has_branch):
+    app, events, may_return = corgi.App("shop"), [], threading.Event()
+
+    def pay(name: str) -> None:
+        events.append(f"{name} begins")
+        may_return.wait(PATIENCE_S)
+        events.append(f"{name} ends")
+
+    @app.job()
+    async def flow(name: str, job: corgi.Context) -> None:
+        step = job.step("pay", pay, name)
+        await (asyncio.gather(step, asyncio.sleep(PATIENCE_S)) if has_branch and name == "first" else step)
+
+    first, _ = [await flow.submit(name, key="ada") for name in ("first", "second")]
+    worker = asyncio.create_task(corgi_embedded.run_until_idle(app))
+    await eventually(lambda: events)
+    assert await first.cancel()
+    await asyncio.sleep(0.5)
+    may_return.set()
+    await worker
+    assert events == ["first begins", "first ends", "second begins", "second ends"]
 
 
 async def test_plain_steps_of_a_coroutine_do_not_share_asyncios_few_threads(corgi_embedded):

@@ -48,6 +48,19 @@ class Call(NamedTuple):
     decode: Callable[[bytes], Any]
     create: Callable[[Corgi], Awaitable[object]]
 
+    def sorted_arguments(self) -> tuple[list[int], str]:
+        """Return the positions of the jobs by key and value, and a digest that does not depend on their order."""
+        arguments = [(job.key or b"", job.value or b"") for job in self.jobs]
+        positions = sorted(range(len(arguments)), key=arguments.__getitem__)
+        return positions, flows.derived_token(*[arguments[position] for position in positions]).decode()
+
+    def stored_positions(self, first: Entry) -> list[int]:
+        """Return each job's position in the first CALL, which may have had the same arguments in another order."""
+        positions, digest = self.sorted_arguments()
+        if digest != first.state:
+            return list(range(len(positions)))
+        return [stored for _, (stored, _) in sorted(zip(positions, flows.places_of(first), strict=True))]
+
 
 def first_token(job: Delivered[bytes], token: bytes) -> bytes:
     """Return the token that this job would have if no dead letter of a caller had been retried."""
@@ -90,9 +103,16 @@ class Children:
         await self._call.create(self._updates.mq)
         return await route_with_results(self._shell, self._call.topic)
 
-    def entry(self, route: TopicRoute, generation: int, positions: Sequence[int]) -> Entry:
-        """Return the CALL for the children at these positions. Raises CorgiError if one could never run."""
+    def reorder(self, first: Entry | None) -> None:
+        """Give the arguments the positions that they have in the first CALL, if that is stored."""
+        if first is not None:
+            jobs = dict(zip(self._call.stored_positions(first), self._call.jobs, strict=True))
+            self._call = self._call._replace(jobs=[jobs[position] for position in sorted(jobs)])
+
+    def entry(self, route: TopicRoute, generation: int, repeated: Sequence[int] | None) -> Entry:
+        """Return the CALL for the repeated positions, or for all. Raises CorgiError if a child could never run."""
         call = self._call
+        positions, digest = call.sorted_arguments() if repeated is None else (repeated, "")
         check_job_options(call.topic, route.settings, call.priority, expires=False)
         first = int(self._parent.token, 16)
         places = []
@@ -108,7 +128,8 @@ class Children:
                 raise StepError("record-too-large", text)
             keyless = (first + position if job.partition < 0 else job.partition) % route.partitions
             places.append((position, keyless if job.key is None else route.keyed[job.key]))
-        return Entry(EntryKind.CALL, self._name, flows.encode_places(places), len(call.jobs), call.topic, generation)
+        value = flows.encode_places(places)
+        return Entry(EntryKind.CALL, self._name, value, len(call.jobs), call.topic, generation, digest)
 
     async def submit(
         self, route: TopicRoute, children: Sequence[Child], marks: dict[tuple[int, int], int], *, stores: bool

@@ -68,10 +68,11 @@ class Attempt(Protocol):
     """The worker's side of a context. Only `loop` and `thread` may be used outside that event loop."""
 
     loop: asyncio.AbstractEventLoop
-    step_threads: concurrent.futures.Executor
     thread: threading.Thread | None  # that of a plain function
 
     def flow(self) -> Flow: ...
+
+    def run_in_thread(self, work: Callable[[], R]) -> Awaitable[R]: ...
 
     def note_branch_thread(self) -> None: ...
 
@@ -168,9 +169,9 @@ class Context:
             try:
                 if inspect.iscoroutinefunction(work):
                     return await work(*arguments)
-                threads = None if self._attempt is None else self._attempt.step_threads
+                in_thread = asyncio.to_thread if self._attempt is None else self._attempt.run_in_thread
                 in_context = partial(copy_context().run, partial(future_safe(work), *arguments))
-                returned = await asyncio.get_running_loop().run_in_executor(threads, in_context)
+                returned = await in_thread(in_context)
                 return await returned if inspect.isawaitable(returned) else returned
             finally:
                 _in_step.reset(marked)
@@ -220,6 +221,8 @@ class Context:
         return_failures: bool = False,
     ) -> list[Any]:
         """Submit a child for each item, and return their results in that order once all have ended.
+
+        A later attempt may have the same items in another order. Other items get the results of their positions.
 
         Args:
             name: The step's name.

@@ -175,7 +175,8 @@ class Flow:
                 return len(tokens)
 
             await self._wait(_Wait(missing, inf, has_children=True))
-            results = [_result_of(name, call, id_, cast("Entry", outcome)) for id_, outcome in journal.children(name)]
+            ended = [_result_of(name, call, id_, cast("Entry", outcome)) for id_, outcome in journal.children(name)]
+            results = [ended[at] for at in call.stored_positions(cast("Entry", journal.get(EntryKind.CALL, name)))]
             if raises and (failure := next((one for one in results if isinstance(one, JobFailed)), None)):
                 raise failure
             return results
@@ -229,9 +230,11 @@ class Flow:
             route, marks = await children.route(creates=not is_submitted), dict(self._updates.marks)
             if stored is None and route is not None:
                 self._check_limit(name, len(call.jobs))
-                await self._update(children.entry(route, generation, self._positions(name, generation, call)))
+                children.reorder(journal.get(EntryKind.CALL, name))
+                await self._update(children.entry(route, generation, self._repeated_positions(name, generation)))
             else:
                 await self._update()  # after ``marks``
+            children.reorder(journal.get(EntryKind.CALL, name))  # an overlapping attempt may have stored it
             everyone = flows.children_of(journal.token, cast("Entry", journal.get(EntryKind.CALL, name, generation)))
             waiting = [child for child in everyone if journal.outcome(child[2]) is None]
             offsets = {} if route is None else await children.submit(route, waiting, marks, stores=not is_submitted)
@@ -245,11 +248,11 @@ class Flow:
             await self._update(Entry(EntryKind.SUBMITTED, name, msgspec.msgpack.encode(known), generation=generation))
         return [token for _, _, token in waiting]
 
-    def _positions(self, name: str, generation: int, call: Call) -> list[int]:
-        """Return the children that a generation submits: at first all, and then those that have not succeeded."""
+    def _repeated_positions(self, name: str, generation: int) -> list[int] | None:
+        """Return the children that a generation submits again, because they have not succeeded. None in the first."""
         earlier = self._journal.get(EntryKind.CALL, name, generation - 1)
         if earlier is None:
-            return list(range(len(call.jobs)))
+            return None
         children = flows.children_of(self._journal.token, earlier)
         outcomes = {position: self._journal.outcome(token, latest=True) for position, _, token in children}
         return [position for position, outcome in outcomes.items() if outcome is None or outcome.state != "succeeded"]

@@ -7,11 +7,11 @@ import inspect
 import operator
 import threading
 from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from corgi.base.errors import CorgiError
 from corgi.client.app.context import Context
@@ -38,6 +38,7 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi
 from corgi.client.results.watch import is_outage
 
+T = TypeVar("T")
 Functions = Mapping[str, Function[*tuple[Any, ...], Any]]  # by topic
 NO_SKIPS = Skips()
 RETRY_S = 1.0  # between attempts to prepare the topics during an outage
@@ -143,7 +144,8 @@ class _Steps:
         step_threads: Executor,
     ) -> None:
         self.loop = updates.shell.loop
-        self.step_threads = step_threads
+        self._step_threads = step_threads
+        self._in_threads: set[Future[Any]] = set()
         self.thread: threading.Thread | None = None
         interrupt = None if task is None else task.cancel
         self._new_flow: Callable[[], Flow] | None = partial(Flow, updates, job, skips, interrupt)
@@ -155,6 +157,16 @@ class _Steps:
             raise asyncio.CancelledError
         self._flow = self._flow or self._new_flow()
         return self._flow
+
+    def run_in_thread(self, work: Callable[[], T]) -> Awaitable[T]:
+        self._in_threads.add(call := self._step_threads.submit(work))
+        call.add_done_callback(self._in_threads.discard)
+        return asyncio.wrap_future(call)
+
+    async def wait_for_threads(self) -> None:
+        """Keep a cancelled job's key until its plain steps have returned, unless a timeout or a stop comes too."""
+        if self._task is not None and self._task.cancelling() <= 1:
+            await asyncio.gather(*map(asyncio.wrap_future, self._in_threads.copy()), return_exceptions=True)
 
     def note_branch_thread(self) -> None:
         if self._new_flow is not None:
@@ -232,7 +244,11 @@ class _FunctionRunner(ResultRunner):
             return await self._run_function(attempt, function, Context(copy))
         task = None if function._execution.in_thread else attempt.task
         steps = _Steps(self.updates, copy, self.skips, task, self.step_threads)
-        return await steps.around(self._run_function(attempt, function, Context(copy, steps)))
+        try:
+            return await steps.around(self._run_function(attempt, function, Context(copy, steps)))
+        finally:
+            if copy.cancelled:
+                await steps.wait_for_threads()
 
     async def _run_function(
         self, attempt: Attempt, function: Function[*tuple[Any, ...], Any], context: Context

@@ -38,7 +38,7 @@ from corgi.wire import flow_messages as f
 
 START_S = 3.0  # for which a request waits while the partition's flows are being loaded
 _FEATURE = Feature(levels.FLOWS, "steps", at_leader=True)
-_WITH_PUBLIC_VALUES = (EntryKind.CALL, EntryKind.SUBMITTED)
+_WITH_PUBLIC_VALUES = (EntryKind.CALL, EntryKind.SUBMITTED)  # but the digest of a call's arguments is private
 Key = tuple[TopicId, int]
 
 
@@ -190,7 +190,10 @@ class Flows(Service):
             if head is None:
                 return f.ReadFlowReply(OK, is_busy=is_busy)
             entries = await journals.entries(message.token, message.first, head.count)
-            shown = [one if one.kind in _WITH_PUBLIC_VALUES else replace(one, value=None) for one in entries]
+            shown = [
+                replace(one, state="") if one.kind in _WITH_PUBLIC_VALUES else replace(one, value=None)
+                for one in entries
+            ]
             state = f.FlowState(OK, "", message.first, tuple(shown), head.count, head.born_ms, head.run)
             tries = self._tools.led.settled(part, part.log.settings.results_group).tries
             return f.ReadFlowReply(OK, "", state, head.offset in tries and tries[head.offset].postponed, is_busy)
