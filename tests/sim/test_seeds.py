@@ -12,8 +12,9 @@ import pytest
 from corgi.sim.checks.catalog import OF_CLIENTS, OF_STEPS
 from corgi.sim.clients.queue_features import JOBS, ONCE, POLLS, TIMERS, draw_features
 from corgi.sim.faults import KINDS
+from corgi.sim.focus import FOCUSES
 from corgi.sim.report import explain
-from corgi.sim.run import OPERATIONS_PER_S, Options, run_suite
+from corgi.sim.run import OPERATIONS_PER_S, Options, run_seed, run_suite
 from corgi.sim.world import World
 from effort import CAMPAIGN
 
@@ -199,7 +200,10 @@ CURRENT = {"default": Options(), "short": Options(short=True)}
 @pytest.mark.smoke("simulator")
 def test_formerly_failing_seed_passes(seed: str) -> None:
     number, _, how = seed.partition("+")
-    run(int(number), 1, recorded_options(int(number), how))
+    if how in FOCUSES:
+        assert run_seed(int(number), Options(focus=how)).violations == []
+    else:
+        run(int(number), 1, recorded_options(int(number), how))
 
 
 def recorded_options(seed: int, how: str) -> Options:

@@ -205,6 +205,16 @@ async def test_hung_disks_everywhere_cause_no_takeover(virtual_cluster, latency_
     assert node_of(virtual_cluster, 2).groups[0].replica.acceptor.promised == ballot
 
 
+async def test_leader_stays_when_other_disks_were_almost_as_slow(virtual_cluster) -> None:
+    mq = await connect(virtual_cluster)
+    ballot = node_of(virtual_cluster, 1).groups[0].replica.ballot
+    for node, seconds in ((1, 1.6), (2, 1.0), (3, 1.0)):
+        limp(virtual_cluster, "hung-disk", node, seconds)
+    await mq.publish("orders", LARGE)
+    await publish_for(mq, 2)
+    assert node_of(virtual_cluster, 2).groups[0].replica.acceptor.promised == ballot
+
+
 async def test_leader_is_replaced_when_its_proposals_vanish(virtual_cluster) -> None:
     mq = await connect(virtual_cluster)
     for peer in (2, 3):

@@ -53,6 +53,7 @@ class PeerView:
         "connected_at",
         "dead",
         "disk_age_ms",
+        "disk_slow_at",
         "echo_sent_at",
         "echoed",
         "echoed_at",
@@ -105,6 +106,7 @@ class PeerView:
         self.slack_s = 0.0  # the slack that it has announced, which ``patience_s`` does not include
         self.trip_s = 0.0  # the usual round-trip time of a heartbeat's echo
         self.disk_age_ms = 0
+        self.disk_slow_at = float("-inf")
         self.interval_s = 0.0  # the longest recent pause between its heartbeats, decaying
         self.leads: dict[GroupId, Lead] = {}
         self.version = 0  # of ``leads``, or 0 if they cannot be amended

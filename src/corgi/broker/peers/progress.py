@@ -105,11 +105,18 @@ class Progress:
         return 2 * len(lost) > len(neighbours)
 
     def is_fit(self, peer: NodeId) -> bool:
-        """Return whether a peer is not impaired, resting or lagging, and its disk is not about to count as hung."""
+        """Return whether a peer is not impaired, resting or lagging, and its disk has not lately come near to hanging.
+
+        The age of an overloaded disk's oldest write drops at each sync, so the latest report does not suffice.
+        """
         view = self._detector.peers[peer]
         vitals = view.vitals or _NO_VITALS
         is_ready = not vitals.resting and 0 <= vitals.lag_ms <= 1000 * LAG_S_MAX
-        return is_ready and view.disk_age_ms < 1000 * self._patience_s / 2
+        was_slow = self._ctx.clock.now() < view.disk_slow_at + self._patience_s
+        return is_ready and not was_slow and not self._has_slow_disk(view)
+
+    def _has_slow_disk(self, view: PeerView) -> bool:
+        return view.disk_age_ms >= 1000 * self._patience_s / 2
 
     def impairments(self) -> list[Impairment]:
         """Return the impairments of this node, and those that its neighbours report."""
@@ -142,6 +149,8 @@ class Progress:
         self._test_links(reports if stalls else {})
         cut_off = False
         for peer, view in detector.peers.items():
+            if self._has_slow_disk(view):
+                view.disk_slow_at = now
             view.avoided = self._reason_to_avoid(peer, view, reports, stalls) if peer in reports else None
             cut_off |= view.avoided is Cause.LINK_STALLED and self._is_to_blame(peer, stalls)
         resting = self._rests(now, unwell=cut_off or self.is_impaired) or now < self.warm_at
