@@ -136,3 +136,29 @@ async def night(job: corgi.Context) -> None:
     if not rows("nightly", "repaired"):
         raise ConnectionError("the ledger is closed")
     await job.step("done", note, "nightly", "done")
+
+
+@app.job()
+async def payout(name: str, job: corgi.Context) -> None:
+    note(name, "bank", job.idempotency_key("pay"))
+
+
+@app.job()
+async def refactored(name: str, job: corgi.Context) -> None:
+    """Version 2 moves the payout between a step and a child, under the same name."""
+    if (VERSION == 1) == (name == "step-to-call"):
+        await job.step("pay", note, name, "bank", job.idempotency_key("pay"))
+    else:
+        await job.call("pay", payout, name)
+    await job.wait_for("go", str, timeout="7d")
+
+
+@app.job(key_concurrency=4, concurrency=8)
+async def scan(number: int) -> int:
+    await asyncio.sleep(0.02)
+    return number
+
+
+@app.job()
+async def scans(count: int, job: corgi.Context) -> bool:
+    return await job.call_all("scan", scan, [(job.message.key, n) for n in range(count)]) == list(range(count))

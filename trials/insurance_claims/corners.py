@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+import time
 
 from rig import Rig, running
 
@@ -131,6 +132,16 @@ async def main(rig: Rig) -> None:
         await until("nightly", "done")
         return done
 
+    async def fleet_customer(name):
+        big = file(jobs.scans, 5000, key=name)
+        await asyncio.sleep(2)
+        start = time.monotonic()
+        small = [await outcome(file(jobs.scans, 3, key=f"small-{n}")) for n in range(3)]
+        seconds = time.monotonic() - start
+        await big.cancel()
+        await asyncio.sleep(3)
+        return small, f"{seconds:.1f} s", await mq.queues.stats("corners.scan", group="workers")
+
     async def report(scenario) -> None:
         name = scenario.__name__
         try:
@@ -142,13 +153,15 @@ async def main(rig: Rig) -> None:
     scenarios = [
         *(withdraw_while_paying, withdraw_while_paying_plain, payout_times_out, mistyped_decision, two_adjusters),
         *(forwarded_headers, forwarded_headers_of_child, operator_retries, operator_replays, withdraw_after_retry),
-        *(typed_values, withdraw_while_waiting, reminded, expiring_claim, nightly),
+        *(typed_values, withdraw_while_waiting, reminded, expiring_claim, nightly, fleet_customer),
     ]
     await asyncio.gather(*(report(one) for one in scenarios if one.__name__ in (sys.argv[1:] or [one.__name__])))
     if sys.argv[1:]:
         return
 
     changed = [file(jobs.documents, name) for name in ("same:ab", "more:abc", "fewer:b", "reordered:ba")]
+    moved = {name: file(jobs.refactored, name) for name in ("step-to-call", "call-to-step")}
+    await asyncio.sleep(2)
     late, timely = file(jobs.decide, "late"), file(jobs.decide, "not-late")
     await until("not-late", "run")
     await asyncio.sleep(0.5)
@@ -162,6 +175,9 @@ async def main(rig: Rig) -> None:
     for job in changed:
         await job.send("go", "")
         print("changed documents:", await outcome(job))
+    for name, job in moved.items():
+        await job.send("go", "")
+        print(f"{name}:", await outcome(job), [row.detail for row in rows(name, "bank")])
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import IntEnum
 from hashlib import blake2b
-from typing import Annotated
+from typing import Annotated, cast
 
 import msgspec
 from msgspec import Meta
@@ -104,7 +104,7 @@ def encode_places(places: Iterable[tuple[int, int]]) -> bytes:
 def places_of(call: Entry) -> list[tuple[int, int]]:
     """Return what ``encode_places`` was given. A malformed CALL has no places."""
     try:
-        return _PLACES.decode(call.value or b"")
+        return cast("list[tuple[int, int]]", _PLACES.decode(call.value or b""))
     except msgspec.DecodeError:
         return []
 

@@ -1,4 +1,4 @@
-"""Calls whose arguments differ between attempts, and sent values that do not fit their waits."""
+"""Calls and steps that differ between attempts, and sent values that do not fit their waits."""
 
 import asyncio
 from collections import Counter
@@ -61,6 +61,31 @@ async def test_changed_arguments_keep_the_results_of_their_positions(virtual_clu
     async with working(app):
         assert await job.result() == ["ada", "bob"]
     assert len(attempts) > 1
+
+
+@pytest.mark.parametrize("kinds", [["step", "call"], ["call", "step"]])
+async def test_deploy_that_swaps_a_stored_step_and_a_call_does_not_repeat_it(virtual_cluster, kinds):
+    app, paid, deployed = app_of(virtual_cluster), [], kinds[0]
+
+    @app.job()
+    async def pay() -> None:
+        paid.append(deployed)
+
+    @app.job()
+    async def flow(job: corgi.Context) -> None:
+        await (job.step("pay", pay, returns=None) if deployed == "step" else job.call("pay", pay))
+        await job.wait_for("receipt", str, timeout="7d")
+
+    job = await flow.submit()
+    async with working(app):
+        await asyncio.sleep(10)
+        deployed = kinds[1]
+        await job.send("receipt", "")
+        assert f"'pay' was stored as a {kinds[0]}" in (await failure_of(job)).error
+        deployed = kinds[0]
+        await (await app.client()).dead_letters(flow.topic, group="workers").retry()
+        await job.result()
+    assert paid == kinds[:1]
 
 
 @pytest.mark.known_issue("mistyped-value-cannot-be-replaced")

@@ -112,6 +112,7 @@ class Flow:
             if name in self._unconfirmed:
                 await self._update()
             if (stored := self._journal.get(EntryKind.STEP, name)) is None:
+                self._refuse_if_stored(EntryKind.CALL, name)
                 self._check_limit(name, 1)
                 began = self._loop.time()
                 try:
@@ -161,7 +162,9 @@ class Flow:
         with self._operation(name):
             journal, generation = self._journal, await self._generation_of(name)
             first = journal.get(EntryKind.CALL, name)
-            if first is not None and (first.text, first.number) != (call.topic, len(call.jobs)):
+            if first is None:
+                self._refuse_if_stored(EntryKind.STEP, name)
+            elif (first.text, first.number) != (call.topic, len(call.jobs)):
                 text = f"the call {name!r} was stored with {first.number} jobs of {first.text}"
                 raise StepError("invalid-step", f"{text}, but now has {len(call.jobs)} of {call.topic}")
             if raises and self._has_failed_unheeded(name, generation):
@@ -306,6 +309,12 @@ class Flow:
             self._check_limit(entry.name, 1)
             await self._update(entry)
         return cast("Entry", self._journal.get(*key))
+
+    def _refuse_if_stored(self, kind: EntryKind, name: str) -> None:
+        """A deploy that turns a step into a call, or the reverse, would repeat its work."""
+        if self._journal.get(kind, name) is not None:
+            hint = "a step cannot become a call, nor the reverse; restore it, and retry the dead letter"
+            raise StepError("invalid-step", f"{name!r} was stored as a {kind.name.lower()}", hint=hint)
 
     def _check_limit(self, name: str, count: int) -> None:
         if (

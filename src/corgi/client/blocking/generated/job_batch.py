@@ -98,6 +98,7 @@ class JobBatch(Generic[R]):
 
         Returns:
             Whether the job has this value. False means that it has ended, or was sent another one first.
+            A value that comes after the wait's timeout is stored too, but the wait still times out.
 
         Raises:
             CorgiError: `codec`, `record-too-large`, `too-many-steps`, `unsupported-version`, or `unknown-job` as for
