@@ -424,7 +424,7 @@ def _settings(pairs: tuple[str, ...]) -> dict[str, Any]:
         key, equals, value = pair.partition("=")
         if not equals or not key:
             raise CorgiError("invalid-argument", f"--config {pair!r} is not KEY=VALUE", hint="see: corgi topic --help")
-        if key in ("timeout", "partitions", "name", "colocate_with"):
+        if key in ("timeout", "partitions", "name", "colocate_with", "kind", "exist_ok", "results"):
             raise CorgiError("invalid-argument", f"a topic has no setting {key!r}", hint="see: corgi topic --help")
         settings[key] = value or None
     return settings
