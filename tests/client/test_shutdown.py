@@ -251,6 +251,26 @@ async def test_consumers_wait_through_an_outage_and_log_it(virtual_cluster, mq, 
     await eventually(lambda: caplog.messages == [warning, "a node is reachable again"])
 
 
+@pytest.mark.parametrize("code", ["tls-failed", "tls-required", "wrong-cluster"])
+async def test_outage_that_ends_in_a_refusal_names_it(virtual_cluster, mq, name, caplog, monkeypatch, code) -> None:
+    """After a restore, the nodes run again, but with another CA and cluster id."""
+    await mq.topics.create(name)
+    await mq.publish(name, b"before")
+    virtual_cluster.nodes.kill(1)
+    await asyncio.sleep(shell.UNREACHABLE_WARNING_S + 2)
+    core, refusal = mq._shell.core, CorgiError(code, "the cause")
+    if code == "wrong-cluster":
+        monkeypatch.setattr(core._peers, "_refusal", lambda hello, address: refusal)
+        virtual_cluster.nodes.start(1)
+    else:
+        monkeypatch.setattr(mq._shell, "_dial_failed", lambda address, _: core.dial_failed(address, refusal))
+    for call in (mq.publish(name, b"after"), mq.topics.list()):
+        with pytest.raises(CorgiError, match="the cause") as caught:
+            await call
+        assert (caught.value.code, caught.value.hint) == ("unreachable", refusal.hint)
+    assert caplog.messages[1:] == ["the cause; consumers are waiting to reconnect"]
+
+
 @pytest.mark.parametrize("item", [b"x" * 1_000, (b"k", b"x" * 1_000), corgi.Message(value=b"x" * 1_000)])
 async def test_bulk_load_times_out_in_an_outage(virtual_cluster, name: str, item: Any) -> None:
     mq = await corgi.connect(virtual_cluster.servers, publish_timeout="30s", buffer_bytes=300_000)

@@ -16,7 +16,7 @@ import contextlib
 from collections.abc import Callable, Sequence
 
 from corgi.base.command import Buffer
-from corgi.base.errors import BY_NUMBER, CorgiError, error_from_number
+from corgi.base.errors import BY_NUMBER, CorgiError, error_from_number, reworded
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, NodeId
 from corgi.client.core.batch import Identity
 from corgi.client.core.consumer import Consumer
@@ -200,10 +200,11 @@ class Client:
     def link_up(self, link: Link, hello: HelloReply, address: Address) -> None:
         """Handle a completed handshake."""
         first = not self.routing.links
-        self.routing.login_failure = ""
+        self.routing.link_failure = None
         if first and hello.cluster == self.routing.cluster and self.routing.is_foreign(hello.incarnation):
             self._start_over(replaced_error(hello.incarnation))
         if not self._peers.link_up(link, hello, address):
+            self.routing.link_failure = self._peers.worst_error()
             self._notify_ready()
             return
         self._notify_ready()
@@ -235,7 +236,9 @@ class Client:
     def _check_login(self, error: CorgiError) -> None:
         """Give up once most nodes refuse the login. A single node may only lag behind the user directory."""
         if error.message.startswith(LOGIN_FAILED):
-            self.routing.login_failure = error.message
+            self.routing.link_failure = reworded(error, hint="see: corgi user denials")
+        else:
+            self.routing.link_failure = self._peers.worst_error() or self.routing.link_failure
         if error.code == "authentication-failed" and self._peers.login_refused():
             self.fail(error)
 

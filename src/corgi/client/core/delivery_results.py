@@ -261,7 +261,7 @@ class DeliveryResults:
                 continue
             if self.expects_refusal(batch) and now < batch.deadline + LAST_ANSWER_S:
                 break
-            error = self._routing.with_login_failure(self._timeout_error(queue, batch))
+            error = self._routing.with_link_failure(self._timeout_error(queue, batch))
             error = write_error(error, in_doubt=batch.in_doubt)
             if not batch.in_doubt:
                 self._drop(batch, error)

@@ -371,7 +371,7 @@ class Producer:
             else:
                 text = f"{last_error.message} (the publish timed out: it was never sent)"
                 error = CorgiError(last_error.code, text, hint=last_error.hint)
-            record.fail(write_error(self._routing.with_login_failure(error), in_doubt=False))
+            record.fail(write_error(self._routing.with_link_failure(error), in_doubt=False))
         if self._space_waiters:
             self._notify_space()
 

@@ -238,7 +238,7 @@ class RequestTracker:
 
     def _time_out(self, ask: PendingRequest) -> None:
         ask.in_doubt |= ask in self._out
-        self._finish(ask, self._routing.with_login_failure(self._timeout_error(ask)), memoryview(b""))
+        self._finish(ask, self._routing.with_link_failure(self._timeout_error(ask)), memoryview(b""))
 
     def _is_on_its_way(self, ask: PendingRequest, now: float) -> bool:
         """Return whether a request is probably only slow. ``peers`` closes the link if its node is dead.

@@ -111,7 +111,7 @@ class Routing:
         self.replicas: list[tuple[NodeId, ...]] = []
         self.topics: dict[str, TopicRoute] = {}
         self.links: dict[NodeId, Link] = {}  # open links
-        self.login_failure = ""  # why a login has failed since the last link was opened
+        self.link_failure: CorgiError | None = None  # why a login or handshake has failed since the last link
         self.unreachable: set[NodeId] = set()  # nodes whose link broke or could not be opened
         self.suspected: dict[NodeId, float] = {}  # connected but unusually silent nodes, and since when
         self.answered_s: dict[NodeId, float] = {}  # the first response time on each link
@@ -281,11 +281,11 @@ class Routing:
 
         return min(usable, key=cost)
 
-    def with_login_failure(self, error: CorgiError) -> CorgiError:
-        """Add the cause to an error if the client has no link because its logins fail. The code stays the same."""
-        if self.links or not self.login_failure or self.login_failure in error.message:
+    def with_link_failure(self, error: CorgiError) -> CorgiError:
+        """Add the cause to an error if the client has no link because it is refused. The code stays the same."""
+        if self.links or self.link_failure is None or self.link_failure.message in error.message:
             return error
-        return reworded(error, f"{self.login_failure}; {error.message}", hint="see: corgi user denials")
+        return reworded(error, f"{self.link_failure.message}; {error.message}", hint=self.link_failure.hint)
 
     def no_majority(self, group: int, fate: str) -> CorgiError | None:
         """Return a "no-quorum" error to explain a failure, if this client reaches only a minority of the replicas."""

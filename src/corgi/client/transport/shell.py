@@ -99,7 +99,8 @@ class Shell:
         self._unobserved = UnobservedFailures(self.loop)
         self._life: AsyncGenerator[None, None] | None = None
         self._unreachable_since: float | None = None  # since when no node has been reachable
-        self._unreachable_logged = self._refusal_logged = False
+        self._causes_logged: set[str] = set()  # the error codes of this outage
+        self._refusal_logged = False
         self.core = Client(
             options,
             seeds,
@@ -346,14 +347,17 @@ class Shell:
             if (refusals := self.core.refusals()) and not self._refusal_logged:
                 logger.warning("a node refuses this client, which cannot consume its partitions: %s", refusals[0])
             self._refusal_logged = bool(refusals)
-            if self._unreachable_logged:
+            if self._causes_logged:
                 logger.warning("a node is reachable again")
-            self._unreachable_since, self._unreachable_logged = None, False
+            self._unreachable_since = None
+            self._causes_logged.clear()
         elif self._unreachable_since is None:
             self._unreachable_since = now
-        elif not self._unreachable_logged and now - self._unreachable_since >= UNREACHABLE_WARNING_S:
-            self._unreachable_logged = True
-            logger.warning("%s; consumers are waiting to reconnect", self.core.unreachable().message)
+        elif not self.core.closed and now - self._unreachable_since >= UNREACHABLE_WARNING_S:
+            cause = self.core.unreachable()
+            if cause.code not in self._causes_logged:
+                self._causes_logged.add(cause.code)
+                logger.warning("%s; consumers are waiting to reconnect", cause.message)
 
 
 def check_process(loop: asyncio.AbstractEventLoop) -> None:

@@ -183,7 +183,8 @@ class _Poll:
 def no_leader(routing: Routing, topic: str, *, knows_all_nodes: bool = True) -> CorgiError:
     """Return the error for a receive that no partition's leader has answered."""
     no_quorum = routing.no_majority(routing.group_of(topic, 0), "no message was received") if knows_all_nodes else None
-    return no_quorum or CorgiError("timeout", f"no leader of {topic!r} has answered", hint="try again")
+    timeout = CorgiError("timeout", f"no leader of {topic!r} has answered", hint="try again")
+    return no_quorum or routing.with_link_failure(timeout)
 
 
 class _Call:
