@@ -495,7 +495,6 @@ async def test_kafka_consumer_does_not_receive_the_copy_for_another_group():
     expect([one.value for one in records], [b"x", b"last"])
 
 
-@pytest.mark.known_issue("cleaned-job-is-ready-after-a-reset")
 async def test_cleaned_job_is_not_ready_after_a_reset(virtual_cluster):
     mq = await connected(virtual_cluster, partitions=1, **SETTLED)
     await mq.publish(TOPIC, b"holds the start of the log")
@@ -505,4 +504,4 @@ async def test_cleaned_job_is_not_ready_after_a_reset(virtual_cluster):
     await asyncio.sleep(CLEANUP_S)
     assert 2 not in [one.offset for one in await stored(mq, TOPIC)]
     await mq.groups.reset(GROUP, TOPIC, 0)
-    expect(await state_of(jobs[1]), "cancelled")
+    assert await state_of(jobs[1]) == "cancelled"

@@ -16,8 +16,11 @@ A settled job has its result, or else the state that its settlement has recorded
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.incarnation import history_id
 from corgi.base.job_headers import expiry_of
@@ -91,6 +94,7 @@ class Inquiry:
         self._progress_read_to = -1
         self._messages: dict[int, list[int]] = {}  # the recorded offsets of the jobs that have copies
         self._seen_open: set[int] = set()  # these jobs have ended during this request, if at all
+        self._removed: set[int] = set()  # reopened offsets whose messages were not found
         self._history = history_id(host.options.cluster.hex(), host.options.cluster_incarnation or "")
         self._scope = scope_of(self._history, part.log.topic)
         self._foreign = {index for index, job in self.unfinished.items() if job.scope not in ("", self._scope)}
@@ -124,6 +128,7 @@ class Inquiry:
         if self.to_locate:
             await self._follow_tokens()
         await self._read_messages()
+        await self._find_removed()
         settled = self._settled_jobs()
         self._seen_open |= self.unfinished.keys() - settled
         if self._progress_read_to != self._results.end:
@@ -163,7 +168,8 @@ class Inquiry:
         """Return whether cleanup has removed the message. A reset reopens its offset, but it cannot run again."""
         source = self._part.source
         at = Offset(offset)
-        return at < source.log.cleaned.to and source.covered_to(at) > at and not source.hash_at(at)
+        is_forgotten = at < source.log.cleaned.to and source.covered_to(at) > at and not source.hash_at(at)
+        return is_forgotten or offset in self._removed
 
     def _state_of(self, job: JobQuery) -> str:
         if job.offset < 0:
@@ -310,6 +316,17 @@ class Inquiry:
                 self._end(index, "deleted")
             elif message is not None:
                 self.unfinished[index] = replace(job, expires_ms=expiry_of(message.headers) or 0, scope=self._scope)
+
+    async def _find_removed(self) -> None:
+        """Look for the messages of jobs that a reset may have reopened. The index can outlast a removed message."""
+        log, settled = self._part.log, self._settled()
+        if not settled.resets:
+            return
+        cleaned = {Offset(job.offset) for job in self.unfinished.values() if job.offset < log.cleaned.to}
+        offsets = {offset for offset in cleaned if self._is_open(offset, settled)}
+        with suppress(CorgiError):  # an unreadable message is still stored
+            found = await self._readers.messages.find(self._group.id, log, offsets, strict=True)
+            self._removed |= offsets - found.keys()
 
     # Their outcomes
 
