@@ -7,12 +7,6 @@ from collections.abc import Callable
 from types import UnionType
 from typing import NamedTuple
 
-from model.jobs.administration import Configure
-from model.jobs.consuming import Finish, StartWorker
-from model.jobs.publishing import Publish, PublishAtomically, SubmitBatch
-from model.jobs.records import HOURLY
-from model.jobs.timing import DeleteSchedule, PutSchedule
-
 
 class KnownFailure(NamedTuple):
     """A step of this ``kind`` can trigger the fault if ``condition(step, state)`` holds. The rest is an example."""
@@ -25,34 +19,7 @@ class KnownFailure(NamedTuple):
     partitions: int = 1
 
 
-def _retries_with_unused_rate(step, state):
-    """A retry that overtakes an attachment can make the worker drop the redelivery, which is not refunded."""
-    group = state.groups[step.group]
-    is_unused = group.key_rate == HOURLY and state.job(step.job).key not in group.spent
-    return is_unused and step.verdict in ("retry", "postpone", "raise")
-
-
-KNOWN = {
-    "dropped-redelivery-uses-the-rate": KnownFailure(
-        Finish,
-        _retries_with_unused_rate,
-        "a job does not start",
-        [
-            Publish(2, key="b"),
-            Publish(3, plan="ack"),
-            PutSchedule(5),
-            PublishAtomically(7, keys="aa"),
-            SubmitBatch(9),
-            Publish(18, key="c", plan="keep postponing"),
-            StartWorker(19, slots=2),
-            Finish(7),
-            Configure("key_rate", HOURLY),
-            DeleteSchedule(),
-            Finish(8, "postpone"),
-        ],
-        ("results", "two_groups"),
-    ),
-}
+KNOWN: dict[str, KnownFailure] = {}
 
 
 def is_triggered(step, state, allowed=()):

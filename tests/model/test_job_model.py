@@ -32,12 +32,6 @@ def test_program_follows_the_manual(seed):
     explore(seed, STEPS)
 
 
-@pytest.mark.long
-@pytest.mark.known_issue("dropped-redelivery-uses-the-rate")
-def test_dropped_redelivery_does_not_use_the_rate():
-    check_known_failure(KNOWN["dropped-redelivery-uses-the-rate"])
-
-
 def test_each_avoided_failure_is_a_known_issue():
     source = Path(__file__).read_text(encoding="utf-8")
     assert set(re.findall(r'known_issue\("([\w-]+)"\)', source)) == set(KNOWN)

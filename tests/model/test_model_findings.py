@@ -24,6 +24,7 @@ from model.jobs.publishing import (
     KillSubmitter,
     Prepare,
     Publish,
+    PublishAtomically,
     PublishMany,
     PublishNowait,
     PublishToLimitedTopic,
@@ -44,7 +45,7 @@ from model.jobs.steering import (
     RetryLetter,
     RunAllNow,
 )
-from model.jobs.timing import CancelTimer, FireSchedule, FireTimer, PutSchedule
+from model.jobs.timing import CancelTimer, DeleteSchedule, FireSchedule, FireTimer, PutSchedule
 from model.steps import LONG_S, SHORT_S, During, Fault, Outage, Together, Wait
 
 pytestmark = pytest.mark.long
@@ -765,3 +766,23 @@ def test_waiting_caller_does_not_keep_the_backoff_of_an_earlier_failover():
             "small_batches", "small_limits", "three_nodes", "two_groups",
         ],
     )  # fmt: skip
+
+
+@pytest.mark.parametrize("seed", range(1, 21))  # the race occurs only with some
+def test_dropped_redelivery_does_not_use_the_rate(seed):
+    JobRun.check(
+        Publish(2, key="b"),
+        Publish(3, plan="ack"),
+        PutSchedule(5),
+        PublishAtomically(7, keys="aa"),
+        SubmitBatch(9),
+        Publish(18, key="c", plan="keep postponing"),
+        StartWorker(19, slots=2),
+        Finish(7),
+        Configure("key_rate", HOURLY),
+        DeleteSchedule(),
+        Finish(8, "postpone"),
+        seed=seed,
+        features=["results", "two_groups"],
+        partitions=1,
+    )

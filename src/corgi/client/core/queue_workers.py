@@ -151,6 +151,7 @@ class Attachment:
         confirmed_at: The time of the last heartbeat that a leader confirmed.
         held_s: How long after that it keeps its in-flight messages.
         known_as: The node and number of its latest attachment.
+        known_on: The link of that attachment.
         unnamed: In-flight messages that were deleted, and whose keys the leader has asked for.
         revoked: The leader has asked for the messages that have not started, and has not received the answer yet.
         spent: The started messages that it has given up, until the leader knows that.
@@ -167,8 +168,8 @@ class Attachment:
 
     __slots__ = (
         "backoff", "confirmed_at", "continuations", "early", "has_started", "held_s", "history", "kept", "known_as",
-        "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec", "spent",
-        "started_at", "state", "term", "unanswered", "unnamed", "worker_set",
+        "known_on", "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec",
+        "spent", "started_at", "state", "term", "unanswered", "unnamed", "worker_set",
     )  # fmt: skip
 
     def __init__(
@@ -183,6 +184,7 @@ class Attachment:
         self.number = NO_NUMBER
         self.node = NO_NODE
         self.known_as = NO_NODE, NO_NUMBER
+        self.known_on: object = None
         self.confirmed_at = now
         self.held_s = spec.session_ms / 1000 * HELD_SHARE - LEASE_CHECK_S
         self.retry_at = now  # time of the next attach attempt
@@ -525,6 +527,7 @@ class QueueWorkers:
             work.node = ask.node
             work.term = answer.term
             work.known_as = (ask.node, number)
+            work.known_on = self._routing.links.get(ask.node)
             work.may_sleep = answer.sleeps
             self._spoke_at[ask.node] = ask.sent_at
             self._learn_term(work, work.term)

@@ -478,7 +478,7 @@ class QueuePartition(HeldMessages):
         request = batch.request(spec, self._worker_name(), self.work.resets, patient=not (self.watchers or self.open))
         request = legacy_settlements.encode_request(request, self._shell.core.routing.level, NAME_CHARS_MAX)
 
-        def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:
+        def answered(ask: PendingRequest, answer: Answer, _: memoryview) -> None:
             offsets = pending.answered()
             self.work.spent.update(offsets)
             error = answer if isinstance(answer, CorgiError) else _error_in(answer)
@@ -500,8 +500,11 @@ class QueuePartition(HeldMessages):
                     self._report(partial, CorgiError("offset-out-of-range", "the message is no longer stored"))
                     self._report(offsets, error)
                 overtook_attach = self.work.number != number or self.work.node == NO_NODE  # which lists it as held
-                unsure = error is not None or partial or (retries and overtook_attach)
-                self.work.spent.difference_update(() if unsure else offsets)
+                is_stored = error is None and not partial
+                unsure = not is_stored or (retries and overtook_attach)
+                # A retry on the attachment's own link has ended the lease. A later one is for a dropped redelivery.
+                is_own_link = self.work.known_on is self._shell.core.routing.links.get(ask.node)
+                self.work.spent.difference_update(offsets if not unsure or (is_stored and is_own_link) else ())
                 if unsure or not self._inherited.isdisjoint(retries):
                     self._shell.core.queue_workers.renew(self.work)
                 else:
