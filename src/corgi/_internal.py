@@ -37,7 +37,7 @@ from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.core.routing import TopicRoute
-from corgi.client.corgi import connect_with_memory, options_of
+from corgi.client.corgi import connect_with_memory, has_password_file, options_of, outlast_refused_password
 from corgi.client.decoding import DECODER_LOCK
 from corgi.client.lazy_client import LazyClient
 from corgi.client.publish.direct import Handover, continuing
@@ -116,6 +116,7 @@ __all__ = [
     "group_warnings_to",
     "handler_pool",
     "has_login",
+    "has_password_file",
     "history_of",
     "is_function_of",
     "is_job_id",
@@ -131,6 +132,7 @@ __all__ = [
     "oauth",
     "open_lender",
     "options_of",
+    "outlast_refused_password",
     "pause_check",
     "prepared_messages_of",
     "provider_timeout_s",

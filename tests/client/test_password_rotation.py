@@ -28,7 +28,6 @@ from corgi.gateway.serving import serve
 from corgi.mirror.opening import open_source
 from corgi.testing.embedded import Broker
 from identity_provider import SECRET, IdentityProvider
-from suites.known_issues import expect
 from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
@@ -136,18 +135,27 @@ async def test_celery_reads_its_password_file_again(admin, profile, password_fil
     await asyncio.to_thread(connect)
 
 
-@pytest.mark.known_issue("late-password-file-fails-running-tasks")
-async def test_running_task_waits_for_its_password_file(admin, profile, password_file):
+@pytest.mark.parametrize("has_logged_in", [False, True])
+async def test_running_task_waits_for_its_password_file(admin, profile, password_file, has_logged_in):
     connection = Connection(None, {"profile": str(profile), "connect_timeout": PATIENCE_S})
+    before = await connection.client() if has_logged_in else None
     await admin.users.set_password("app", "new", end_sessions=True)
-    sending = asyncio.create_task(connection.persist(lambda mq: mq.publish("news", b"next step"), "send a step"))
+    step = connection.persist(lambda mq: mq.publish("news", b"next step"), "send a step", for_task=True)
+    sending = asyncio.create_task(step)
     async with asyncio.timeout(PATIENCE_S):
         while not sending.done() and await failed_logins(admin) < 2:
             await asyncio.wait([sending], timeout=0.05)
         password_file.write_text("new")
-        await asyncio.wait([sending])
+        await sending
+    assert before in (None, connection.current), "the worker's receivers must survive"
     await connection.close()
-    expect(sending.exception(), None)
+
+
+async def test_worker_with_a_wrong_password_file_does_not_start(admin, profile):
+    connection = Connection(None, {"profile": str(profile), "connect_timeout": PATIENCE_S})
+    await admin.users.set_password("app", "new")
+    with pytest.raises(corgi.CorgiError, match="authentication-failed"):
+        await connection.persist(lambda mq: mq.topics.list(), "read the queues")
 
 
 @pytest.mark.parametrize("sasl", [None, "plain", "scram-sha-512"])

@@ -466,6 +466,15 @@ def options_of(client: Corgi | Connecting) -> ClientOptions:
     return client._shell.options if isinstance(client, Corgi) else client._options
 
 
+def has_password_file(connecting: Connecting) -> bool:
+    return connecting._endpoint.password_file is not None
+
+
+def outlast_refused_password(mq: Corgi) -> None:
+    """Make a client treat a refusal of the password in its file as an outage."""
+    mq._shell.core.credentials.awaits_password = True
+
+
 async def connect_with_memory(connecting: Connecting) -> Corgi:
     """Connect, with a fallback to the nodes that this process has last seen behind the same addresses."""
     options, endpoint = connecting._options, connecting._endpoint

@@ -10,14 +10,14 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from corgi import Corgi, CorgiError, connect
-from corgi._internal import LazyClient, may_connect_again, options_of
+from corgi._internal import LazyClient, has_password_file, may_connect_again, options_of, outlast_refused_password
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
 RETRY_S = 1.0
 SLOW_RETRY_MAX_S = 16.0  # the pause doubles up to this while the cluster is slow, as opposed to unavailable
 UNLIMITED_S = 365 * 86_400
-_SLOW = frozenset(("overloaded", "timeout"))
+_SLOW = frozenset(("overloaded", "timeout", "authentication-failed"))
 _INTERRUPTED = frozenset(("closed", "cluster-replaced", "outcome-unknown"))
 _persisting: ContextVar[bool] = ContextVar("corgi_persisting", default=False)
 
@@ -74,15 +74,24 @@ class Connection(LazyClient):
         self._sole_client = mq
         return self
 
-    async def persist(self, action: Callable[[Corgi], Awaitable[T]], what: str) -> T:
-        """Repeat an action until the cluster is available. `what` describes it in the log, as in "store a result"."""
+    def awaits_password(self, error: BaseException) -> bool:
+        """Return whether an error is a refused login that a new password in the file would cure."""
+        is_refusal = isinstance(error, CorgiError) and error.code == "authentication-failed"
+        return is_refusal and has_password_file(self._connect)
+
+    async def persist(self, action: Callable[[Corgi], Awaitable[T]], what: str, *, for_task: bool = False) -> T:
+        """Repeat an action until the cluster is available. `what` describes it in the log, as in "store a result".
+
+        A refused first login ends a worker's start. With `for_task`, it waits for the password's file instead,
+        because the child process of a running worker may log in only now.
+        """
         reported = ""
         slow_pause_s = RETRY_S
         while True:
             try:
                 return await _run_persisting(action, await self.client())
             except CorgiError as error:
-                if not is_transient(error):
+                if not (is_transient(error) or (for_task and self.awaits_password(error))):
                     raise
                 if error.code != reported:
                     reported = error.code
@@ -98,6 +107,11 @@ class Connection(LazyClient):
         await super().close()
         if self._for_retries is not None:
             await self._for_retries.close()
+
+    async def _dial(self) -> Corgi:
+        mq = await super()._dial()
+        outlast_refused_password(mq)
+        return mq
 
 
 async def _run_persisting(action: Callable[[Corgi], Awaitable[T]], mq: Corgi) -> T:
