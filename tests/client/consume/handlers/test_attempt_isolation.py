@@ -113,6 +113,29 @@ async def test_late_cancellation_hits_no_other_attempt(mq, way, when, keep):
     assert (totals.handled, totals.failed) == (JOBS, 0)
 
 
+@pytest.mark.parametrize("attempts", [1, 5])
+@pytest.mark.parametrize("output", ["colocated", "elsewhere"])
+@pytest.mark.parametrize("kind", ["jobs", "events"])
+async def test_late_cancellation_does_not_interrupt_a_commit(mq, kind, output, attempts):
+    runs = []
+
+    async def handle(message, tx):
+        loop = asyncio.get_running_loop()
+        loop.call_later(message.offset * 0.0005, asyncio.current_task().cancel)
+        runs.append(message.offset)
+        for partition in range(2 if output == "elsewhere" else 1):
+            tx.publish("out", b"", partition=partition)
+
+    await mq.topics.create("in", partitions=1, **({"kind": "jobs"} if kind == "jobs" else {}))
+    placement = {"partitions": 2} if output == "elsewhere" else {"partitions": 1, "colocate_with": "in"}
+    await mq.topics.create("out", **placement)
+    await mq.publish_many("in", [(f"customer-{number}", b"") for number in range(JOBS)])
+    options = {"semantics": "exactly_once", "attempts": attempts, "concurrency": 1}
+    totals = await mq.run(handle, "in", group="g", start="earliest", until_idle=True, **options)
+    assert (sorted(runs), totals.failed, totals.dead) == (list(range(JOBS)), 0, 0)
+    assert len([one async for one in mq.replay("out")]) == JOBS * (2 if output == "elsewhere" else 1)
+
+
 async def test_failed_attempt_leaves_no_task_to_cancel(mq):
     tasks = []
 

@@ -26,6 +26,7 @@ from corgi.base.part_names import batches_name
 from corgi.base.setting_values import UNLIMITED
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.handlers.attempt import Attempt
 from corgi.client.consume.handlers.legacy_batch_polls import BatchPolls
 from corgi.client.consume.handlers.result_runner import ResultRunner
 from corgi.client.consume.handlers.results import Results, placed
@@ -175,7 +176,7 @@ class BatchCallbacks(ResultRunner):
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    async def _commit(self, message: Delivered[Any], results: Results, returned: object) -> None:
+    async def _commit(self, attempt: Attempt, message: Delivered[Any], results: Results, returned: object) -> None:
         job, states = cast("_Ended", returned)
         token = job_results.token_of(message.headers) or b""
         try:

@@ -69,7 +69,7 @@ class ResultRunner(HandlerRunner):
     def _hide_token(self, copy: Delivered[Any]) -> None:
         copy.headers = hiding_token(copy.headers)
 
-    async def _commit(self, message: Delivered[Any], results: Results, returned: object) -> None:
+    async def _commit(self, attempt: Attempt, message: Delivered[Any], results: Results, returned: object) -> None:
         token = job_results.token_of(message.headers)
         if token is None:
             self._source.ack(message)

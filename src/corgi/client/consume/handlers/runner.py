@@ -346,7 +346,7 @@ class HandlerRunner:
         if attempt.task.cancelling():
             await self._absorb_cancellation(attempt.task)
         if succeeded and results is not None:
-            await self._commit(message, results, returned)
+            await self._commit(attempt, message, results, returned)
 
     def _finish(
         self,
@@ -380,13 +380,25 @@ class HandlerRunner:
     def _abandon(self, copy: Delivered[Any]) -> None:
         abandon(copy, sets_cancelled=self._options.stop_sets_cancelled and self._is_cancelled())
 
-    async def _commit(self, message: Delivered[Any], results: Results, returned: object) -> None:
+    async def _commit(self, attempt: Attempt, message: Delivered[Any], results: Results, returned: object) -> None:
         """Acknowledge a message atomically with what its handler has published and returned."""
         try:
             results.add(returned)  # a generator runs the application's code
         except BaseException as error:  # noqa: BLE001 - whatever the application raises
             self._refuse(message, self._handler_error(error))
             return
+        while True:
+            try:
+                await self._store(message, results)
+            except asyncio.CancelledError:  # the application may cancel a task that its handler has kept
+                await self._absorb_cancellation(attempt.task)
+                if attempt.revoked:
+                    return
+            else:
+                return
+
+    async def _store(self, message: Delivered[Any], results: Results) -> None:
+        """Commit the results. A repetition is safe, because a message is acknowledged with results only once."""
         try:
             records = await placed(self._shell, self._placement, results, message)
         except Exception as error:
