@@ -64,6 +64,7 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[sa.Engine
     with made.begin() as connection:
         connection.execute(sa.text("DROP TABLE IF EXISTS corgi_checkpoints"))
         connection.execute(sa.text("DROP TABLE IF EXISTS corgi_checkpoints_history"))
+        connection.execute(sa.text("DROP TABLE IF EXISTS corgi_checkpoints_letters"))
     metadata.create_all(made)
     yield made
     made.dispose()

@@ -160,6 +160,7 @@ def test_metrics_in_the_manual_exist() -> None:
         "embedded",
         "checkpoints",
         "checkpoints_history",
+        "checkpoints_letters",
         "outbox",
         "stored_outbox",
         "worker",

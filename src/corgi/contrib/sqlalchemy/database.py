@@ -34,7 +34,7 @@ from corgi._internal import between, handler_pool, retrieve_exception
 from corgi.contrib.sqlalchemy.handler_transaction import lent, own_transaction, transaction, watch
 from corgi.contrib.sqlalchemy.idle_timeout import idle_seconds
 from corgi.contrib.sqlalchemy.lock_waits import LockWaits, ProbeSchedule, observe
-from corgi.contrib.sqlalchemy.offset_histories import OffsetHistories
+from corgi.contrib.sqlalchemy.offset_histories import LetterHistories, OffsetHistories
 from corgi.contrib.sqlalchemy.sql_errors import blames_message, exceeds_packet_limit, is_statement_timeout, is_transient
 from corgi.integration import (
     NAME_MAX,
@@ -127,15 +127,17 @@ class Database:
             mariadb_engine="InnoDB",
         )
         self._histories = OffsetHistories(engine, self.table, self._idle_timeout_s)
+        self._letters = LetterHistories(engine, self.table, self._idle_timeout_s)
 
     def create_table(self) -> None:
-        """Create the checkpoint table and its history table if they do not exist. `run` calls this."""
+        """Create the checkpoint table and its two history tables if they do not exist. `run` calls this."""
         try:
             self.table.metadata.create_all(self.engine)
         except DBAPIError:
             if not sa.inspect(self.engine).has_table(self.table.name):
                 raise  # otherwise another consumer has just created it
         self._histories.create_table()
+        self._letters.create_table()
 
     def checkpoints(self, group: str) -> list[StoredCheckpoint]:
         """Return the offsets that this database stores for a consumer group.
@@ -184,6 +186,7 @@ class Database:
         with self.engine.begin() as connection:
             deleted = connection.execute(sa.delete(self.table).where(self.table.c.consumer_group == group)).rowcount
         self._histories.forget(consumer_group=group)
+        self._letters.forget(consumer_group=group)
         return deleted
 
     async def run(
@@ -290,6 +293,7 @@ class _Store:
         self._idle_timeout_s = database._idle_timeout_s
         self._table = database.table
         self._histories = database._histories
+        self._letters = database._letters
         self._handler = future_safe(handler)
         self._topic = topic
         self._counts_statement_timeouts = count_statement_timeouts
@@ -325,6 +329,12 @@ class _Store:
 
     async def earlier_offsets(self, unit: LocalUnit) -> list[tuple[int, str, LocalUnit]]:
         return await self._bookkeeping(partial(self._earlier_offsets, unit))
+
+    async def record_letter(self, unit: LocalUnit, offset: int, digest: str, history: str) -> None:
+        await self._bookkeeping(partial(self._letters.write, unit, offset, digest, history))
+
+    async def earlier_letters(self, unit: LocalUnit, first: int, end: int, history: str) -> list[tuple[int, str]]:
+        return await self._bookkeeping(partial(self._letters.of_other_histories, unit, first, end, history))
 
     async def check_unmarked(self, unit: LocalUnit) -> None:
         await self._bookkeeping(partial(self._check_unmarked, unit))

@@ -43,6 +43,7 @@ from corgi.client.consume.delivered import (
 )
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.database_history import DatabaseHistory
+from corgi.client.consume.handlers.database_letters import DatabaseLetters
 from corgi.client.consume.handlers.runner import HandlerRunner
 from corgi.client.consume.handlers.threads import ends_run
 from corgi.client.consume.options import ConsumeOptions
@@ -226,6 +227,7 @@ class DatabaseSource:
             stored = await self._claim(unit)
             if stored != backlog.stored_offset:
                 return stored
+            await self._letters_of(unit).record(message)
             await self._act(unit, (), stored, end)
             return end
 
@@ -442,7 +444,8 @@ class DatabaseSource:
     async def _find_offset(self, unit: AssignedUnit) -> int:
         """Claim a newly assigned partition and return its start offset."""
         try:
-            return await self._until_answered(unit, lambda: self._claim(unit))
+            offset = await self._until_answered(unit, lambda: self._claim(unit))
+            await self._until_answered(unit, lambda: self._letters_of(unit).write_lost(offset))
         except CorgiError as error:
             if error.code == "consumer-fenced":
                 await self._confirm_fenced(unit, error)
@@ -450,6 +453,10 @@ class DatabaseSource:
         except Exception as fault:
             self._runner.abort(fault)
             raise CorgiError("closed", f"the database raised {error_text(fault)}") from fault
+        return offset
+
+    def _letters_of(self, unit: AssignedUnit) -> DatabaseLetters:
+        return DatabaseLetters(self._shell, self._store, unit, self._identity(unit))
 
     async def _claim(self, unit: AssignedUnit) -> int:
         """Call the store's ``claim``, and give the partition an offset that is valid in the cluster's history."""
