@@ -5,13 +5,14 @@ import sys
 from asyncio.subprocess import PIPE
 
 
-async def restore(cluster, backup):
-    config = cluster.node(1).config
-    cluster.down(1)
-    cluster.wipe(1)
-    config.write_text(config.read_text().replace(cluster.cluster_id, "ab" * 16))
-    await command("backup", "restore", backup, "--config", config)
-    await cluster.up(1)
+async def restore(cluster, backup, nodes=(1,)):
+    for node in nodes:
+        config = cluster.node(node).config
+        cluster.down(node)
+        cluster.wipe(node)
+        config.write_text(config.read_text().replace(cluster.cluster_id, "ab" * 16))
+        await command("backup", "restore", backup, "--config", config)
+    await asyncio.gather(*map(cluster.up, nodes))
 
 
 async def command(*words):

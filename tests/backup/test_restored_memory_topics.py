@@ -1,12 +1,15 @@
-"""Topics with durability="memory" in a backup, which has only their settings."""
+"""Topics with durability="memory" in a backup, which has their settings, schedules and controls."""
+
+import asyncio
 
 import pytest
 from tests.backup.restore_commands import command, restore
 from tests.server.founding_support import FixedCommandCluster
 
 import corgi
-from suites.known_issues import expect
-from waiting import PATIENCE_S
+from corgi.broker.backup.barriers import CutBarriers
+from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -30,31 +33,48 @@ async def test_backup_warns_and_a_lost_job_gets_no_other_ending(tmp_path):
             assert (await mq.job(lost.id).status()).state == "result_expired"
 
 
-@pytest.mark.known_issue("backup-omits-schedules-of-memory-topics")
-async def test_backup_has_the_schedules_and_pauses(tmp_path):
-    backup, topics = tmp_path / "backup", {"durable": {}, "fast": {"durability": "memory"}}
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_backup_has_the_schedules_and_pauses(tmp_path, nodes):
+    backup = tmp_path / "backup"
 
-    async def steer(topic):
-        await mq.schedules.put("yearly", topic, b"tick", cron="0 0 1 1 *")
-        await mq.queues.pause(topic, group="workers")
+    async def values():
+        return [message.value async for message in mq.replay("fast")]
 
-    async def steering(topic):
-        return len(await mq.schedules.list(topic)), (await mq.queues.controls(topic, group="workers")).paused
-
-    async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
+    async with FixedCommandCluster(tmp_path / "cluster", nodes=nodes) as cluster:
         async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
-            for topic, settings in topics.items():
-                await mq.topics.create(topic, kind="jobs", partitions=1, **settings)
-                await steer(topic)
-        await command("backup", backup, "--cluster", cluster.native)
-        await restore(cluster, backup)
+            await mq.topics.create("fast", kind="jobs", partitions=2, durability="memory")
+            await mq.publish("fast", b"lost")
+            await mq.schedules.put("often", "fast", b"tick", cron="* * * * * *")
+            await mq.queues.pause("fast", group="workers")
+        assert "schedules" not in await command("backup", backup, "--cluster", cluster.native)
+        await command("backup", "verify", backup)
+        await restore(cluster, backup, range(1, nodes + 1))
         async with corgi.connect(cluster.native, request_timeout=PATIENCE_S) as mq:
-            assert await steering("durable") == (1, True)
-            restored = await steering("fast")
-            for topic in topics:  # the remedy
-                await steer(topic)
-            assert [await steering(topic) for topic in topics] == [(1, True), (1, True)]
-    expect(restored, (1, True))
+            assert [one.name for one in await mq.schedules.list("fast")] == ["often"]
+            assert (await mq.queues.controls("fast", group="workers")).paused
+            await asyncio.sleep(1.5)
+            assert await values() == []
+            await command("backup", "resume", "--cluster", cluster.native)
+            await eventually(values)
+            await mq.queues.resume("fast", group="workers")
+            stop = asyncio.Event()
+
+            async def handle(_message):
+                stop.set()
+
+            async with asyncio.timeout(PATIENCE_S):
+                await mq.run(handle, "fast", group="workers", stop=stop)
+
+
+async def test_backup_omits_a_memory_group_that_fails_the_cut(tmp_path, monkeypatch):
+    def begin(barriers, sender, message, group):
+        return not barriers._ctx.options.is_memory(group.id) and real_begin(barriers, sender, message, group)
+
+    real_begin = CutBarriers._begin
+    monkeypatch.setattr(CutBarriers, "_begin", begin)
+    async with Broker(groups=1) as broker, corgi.connect(broker.servers, request_timeout=PATIENCE_S) as mq:
+        await mq.topics.create("fast", durability="memory")
+        assert "lacks the schedules" in await command("backup", tmp_path / "backup", "--cluster", broker.servers)
 
 
 async def ignore(_message):

@@ -104,6 +104,12 @@ class Manifest(msgspec.Struct, frozen=True):
         return sum(len(set(filter(is_object, part.lost)).difference(part.declared)) for part in self.parts)
 
     @property
+    def omitted_memory_groups(self) -> list[int]:
+        """The memory groups that had no topics, were unavailable, or were below feature level 9."""
+        included = {part.group for part in self.parts}
+        return [number for number in range(self.groups, self.groups + self.memory_groups) if number not in included]
+
+    @property
     def complete(self) -> bool:
         """Whether the backup has everything that the cluster had not lost."""
         return not self.omitted_objects

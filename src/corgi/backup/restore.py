@@ -223,18 +223,20 @@ def _move_aside(path: Path) -> Path | None:
 def _groups_of(
     archive: Archive, manifest: Manifest, founders: list[NodeId], objects: _ObjectWriter
 ) -> Iterator[GroupData]:
-    """Yield the backup's groups as the new cluster starts with them. Memory groups are empty."""
+    """Yield the backup's groups as the new cluster starts with them. Memory groups have no messages."""
     first_groups = manifest.groups + manifest.memory_groups
     added: dict[int, int] = {}
     for part in manifest.parts:
         machine = archive.state(manifest, part)
         added |= {first_groups + n: len(place.nodes) for n, place in enumerate(machine.nodes.view.further)}
         prepare_state(machine, founders, added.get(part.group, 0))
+        if manifest.groups <= part.group < first_groups:  # only its schedules have to wait
+            machine.backups = machine.backups._replace(paused=bool(machine.schedules.by_key))
         _declare_absent_objects(machine, part)
         live = live_slots(machine)
         objects.adopt(machine, live)
         yield machine, objects.without_objects(part.group, archive.values(part, live))
-    for number in range(manifest.groups, first_groups):
+    for number in manifest.omitted_memory_groups:
         machine = Machine(GroupId(number), first_groups)
         fence_old_clients(machine)
         yield machine, ()

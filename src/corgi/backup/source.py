@@ -47,7 +47,7 @@ class Cut:
     @classmethod
     async def take(cls, shell: Shell, pause_ms: int) -> Cut:
         """Take a cut. Raises CorgiError "backup-cut-failed", "no-quorum" or "unsupported-version"."""
-        request = TakeCut(round(CUT_S * 1000), pause_ms)
+        request = TakeCut(round(CUT_S * 1000), pause_ms, memory=True)
         return cls(shell, await ask_for(shell, request, TakeCutReply, timeout_s=CUT_S + 5))
 
     async def snapshot(self, part: CutPart) -> bytes:

@@ -15,7 +15,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from corgi.backup import layout
+from corgi.backup import layout, memory_groups
 from corgi.backup.archive import Archive
 from corgi.backup.layout import GroupBackup, Manifest, PackIndex, Stored
 from corgi.backup.source import Cut
@@ -133,6 +133,9 @@ class Upload:
     async def _plan(self, cut: Cut, part: CutPart, earlier: list[Manifest], sizes: dict[str, int]) -> _Plan:
         def plan(content: bytes) -> _Plan:
             machine = layout.decode_state(content, part.group, part.slot, cut.taken.groups + cut.taken.memory_groups)
+            if cut.taken.groups <= part.group < machine.groups:
+                machine = memory_groups.without_messages(machine)
+                content = memory_groups.encode_state(machine)
             name = layout.object_name(part.group, cut.taken.cut, ".snapshot")
             made = _Plan(part, machine.level, self._put(name, content), [])
             missing = layout.live_slots(machine)

@@ -150,6 +150,7 @@ RECORDED_ENDINGS = Level(9)  # settlements record why jobs end; a standby copies
 FLOWS = Level(9)  # leaders keep the journals of jobs with steps, and pass notices between parents and children
 UNIQUE_JOBS = Level(9)  # a deduplication entry can hold a name until its job has ended
 FIRST_PARTITIONS = Level(9)  # a consumer group's record has the partition counts with which it started its topics
+MEMORY_CUTS = Level(9)  # a cut can include memory groups, and a restore can pause them
 OLD_PASSWORDS = Level(9)  # a user can keep its old password during a rotation
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.

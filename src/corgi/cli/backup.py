@@ -86,9 +86,8 @@ def take(
 
     async def work() -> tuple[Manifest, Progress]:
         async with connected(cluster) as mq:
-            if in_memory := [one.name for one in await mq.topics.list() if one.config.get("durability") == "memory"]:
-                topics = f"{plural(len(in_memory), 'memory topic')}, such as {in_memory[0]}"
-                say(f"warning: the backup will lack the messages, schedules and consumer group controls of {topics}")
+            in_memory = [one for one in await mq.topics.list() if one.config.get("durability") == "memory"]
+            _warn_of_memory_topics("messages", [one.name for one in in_memory])
             with progress_bar("backing up") as show:
 
                 def report(now: Progress) -> None:
@@ -103,7 +102,11 @@ def take(
                     pause_ms=max_pause,
                     report=report,
                 )
-                return await upload.run(), upload.progress
+                manifest = await upload.run()
+            omitted = set(manifest.omitted_memory_groups)
+            names = [one.name for one in in_memory if any(part.group in omitted for part in one.partitions)]
+            _warn_of_memory_topics("schedules and consumer group controls", names)
+            return manifest, upload.progress
 
     manifest, progress = run(work(), until_terminated=True)
     _warn_of_lost(manifest)
@@ -366,6 +369,11 @@ def _row(manifest: Manifest) -> tuple[str, ...]:
 
 def _time(manifest: Manifest) -> str:
     return datetime.fromtimestamp(manifest.time_ms // 1000, UTC).astimezone().isoformat(" ")
+
+
+def _warn_of_memory_topics(lacking: str, names: list[str]) -> None:
+    if names:
+        say(f"warning: the backup lacks the {lacking} of {plural(len(names), 'memory topic')}, such as {names[0]}")
 
 
 def _warn_of_lost(manifest: Manifest) -> None:

@@ -16,11 +16,15 @@ READ_SLOTS_MAX = 1024
 
 
 class TakeCut(WireRequest, frozen=True, array_like=True, gc=False):
-    """Takes a consistent cut of all durable Paxos groups. Each attempt pauses writes for at most ``pause_ms``."""
+    """Takes a consistent cut of all durable Paxos groups. Each attempt pauses writes for at most ``pause_ms``.
+
+    With ``memory``, the cut also has the memory groups that have topics and are available (level 9).
+    """
 
     TYPE: ClassVar[int] = 48
     timeout_ms: int = 30_000
     pause_ms: int = PAUSE_MS
+    memory: bool = False
 
     def check(self) -> None:
         check_range("pause_ms", self.pause_ms, 1, PAUSE_MS_MAX)

@@ -28,6 +28,7 @@ SEAL_S = 2.0  # time allowed for the second barriers; writes are not paused mean
 BEGIN_S = 0.5  # time allowed for the first barriers after the pause has ended; idle groups are still undisturbed then
 RETRY_S = 0.1  # doubles with each failed attempt
 RETRY_MAX_S = 1.6
+MEMORY_ATTEMPTS = 5  # later ones omit the memory groups, so that a stalled one cannot prevent a backup
 RANDOM_BITS = 20  # the low bits of a cut's id; the others are its time in ms
 
 Done = Callable[[TakeCutReply | CorgiError], None]
@@ -37,14 +38,15 @@ class _Request:
     """One client's request. ``cut`` is 0 between attempts, and ``due`` is the end of the attempt or of that wait."""
 
     __slots__ = (
-        "attempts", "awaited", "client", "cut", "deadline", "done", "due", "failure", "leaders", "parts", "pause_ms",
-        "paused_us", "step",
+        "attempts", "awaited", "client", "cut", "deadline", "done", "due", "failure", "leaders", "memory", "parts",
+        "pause_ms", "paused_us", "step",
     )  # fmt: skip
 
     def __init__(self, client: ClientSession, message: TakeCut, now: float, done: Done) -> None:
         self.client = client
         self.done = done
         self.pause_ms = message.pause_ms
+        self.memory = message.memory
         self.deadline = now + message.timeout_ms / 1000
         self.due = now
         self.attempts = 0
@@ -90,16 +92,28 @@ class CutCoordinator:
         ctx = self._ctx
         request.leaders = {number: ctx.groups[number].replica.leader for number in ctx.options.durable}
         for number, leader in request.leaders.items():
-            reachable = leader == ctx.options.node or (leader != 0 and self._linked(leader))
-            if not reachable or ctx.groups[number].level < levels.BACKUPS:
+            if not self._is_reachable(leader) or ctx.groups[number].level < levels.BACKUPS:
                 request.failure = CorgiError("no-quorum", f"Paxos group {number} has no leader that can take a backup")
                 request.due = now + RETRY_S
                 return
+        if request.memory and request.attempts < MEMORY_ATTEMPTS:
+            request.leaders |= self._memory_leaders()
         ctx.count("backup_cut_attempts")
         request.attempts += 1
         request.cut = (ctx.wall_ms() << RANDOM_BITS | ctx.random.getrandbits(RANDOM_BITS)) % 2**63 or 1
         request.parts = []
         self._ask(request, CutStep.BEGIN, now + request.pause_ms / 1000 + BEGIN_S)
+
+    def _is_reachable(self, leader: NodeId) -> bool:
+        return leader == self._ctx.options.node or (leader != 0 and self._linked(leader))
+
+    def _memory_leaders(self) -> dict[GroupId, NodeId]:
+        """Return the reachable leaders of the memory groups that have topics."""
+        ctx = self._ctx
+        topics = [topic for topic in ctx.meta.topics.by_id.values() if topic.settings.in_memory]
+        used = [ctx.groups[number] for number in ctx.options.memory if any(one.partitions_in(number) for one in topics)]
+        leaders = {group.id: group.replica.leader for group in used if group.level >= levels.MEMORY_CUTS}
+        return {number: leader for number, leader in leaders.items() if self._is_reachable(leader)}
 
     def _ask(self, request: _Request, step: CutStep, due: float) -> None:
         request.step, request.due, request.awaited = step, due, set(request.leaders)
@@ -115,7 +129,7 @@ class CutCoordinator:
         request.paused_us = max(request.paused_us, message.paused_us)
         if not message.slot:
             self._retry(request, _too_slow(request, message.group))
-        elif message.group == META_GROUP and self._ctx.options.groups + message.added_groups != len(request.leaders):
+        elif message.group == META_GROUP and message.added_groups != self._added_groups(request):
             self._retry(request, CorgiError("unsettled", "Paxos groups were added during the cut for the backup"))
         elif message.step == request.step and message.group in request.awaited:
             request.awaited.remove(message.group)
@@ -123,6 +137,9 @@ class CutCoordinator:
                 request.parts.append(CutPart(message.group, message.slot, sender))
             if not request.awaited:
                 self._step_done(request)
+
+    def _added_groups(self, request: _Request) -> int:
+        return sum(number >= self._ctx.options.first_groups for number in request.leaders)
 
     def _step_done(self, request: _Request) -> None:
         ctx, options = self._ctx, self._ctx.options

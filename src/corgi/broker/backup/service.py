@@ -175,7 +175,13 @@ class Backups(Service):
     async def _resume(self, client: ClientSession, message: ResumeRestored) -> ResumeRestoredReply:
         patience_s = timeout_s(message.timeout_ms)
         commands = []
-        for group in self._ctx.options.durable:
+        memory = [self._ctx.groups[number] for number in self._ctx.options.memory]
+        paused = [
+            one.id
+            for one in memory
+            if one.level >= levels.MEMORY_CUTS and (one.machine.backups.paused or not one.is_serving)
+        ]
+        for group in (*self._ctx.options.durable, *paused):
             command: Future[None] = Future()
             commands.append(command)
             self._submitter.submit(
