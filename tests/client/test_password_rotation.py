@@ -140,7 +140,8 @@ async def test_running_task_waits_for_its_password_file(admin, profile, password
     connection = Connection(None, {"profile": str(profile), "connect_timeout": PATIENCE_S})
     before = await connection.client() if has_logged_in else None
     await admin.users.set_password("app", "new", end_sessions=True)
-    step = connection.persist(lambda mq: mq.publish("news", b"next step"), "send a step", for_task=True)
+    connection.serves_tasks = True
+    step = connection.persist(lambda mq: mq.publish("news", b"next step"), "send a step")
     sending = asyncio.create_task(step)
     async with asyncio.timeout(PATIENCE_S):
         while not sending.done() and await failed_logins(admin) < 2:

@@ -379,6 +379,7 @@ class CorgiBackend(private.Backend):
         limit: limits.Limit,
     ) -> T:
         client = self._cluster.client
+        client.connection.serves_tasks |= self._serves_worker()
         wait_s = max(patience_s(self._cluster.publish_timeout_s), UNAVAILABLE_S)
 
         async def call() -> T:
@@ -407,9 +408,8 @@ class CorgiBackend(private.Backend):
                     return function()
             except BackendError as error:
                 repeats = not retried if self.always_retry else self._serves_worker()
-                may_pass = is_transient(error) or (self._serves_worker() and self._awaits_password(error))
                 # A cold shutdown stores the state of the tasks that it cancels, in its signal handler.
-                if not (repeats and may_pass) or retries >= self.max_retries or private.in_signal_handler():
+                if not (repeats and is_transient(error)) or retries >= self.max_retries or private.in_signal_handler():
                     raise
                 if not retries:
                     logger.warning("waiting for the result backend: %s", error)
@@ -417,9 +417,6 @@ class CorgiBackend(private.Backend):
             first_ms, limit_ms = self.base_sleep_between_retries_ms, self.max_sleep_between_retries_ms
             with suppress(*ignored):
                 time.sleep(get_exponential_backoff_interval(first_ms, retries, limit_ms, full_jitter=True) / 1000)
-
-    def _awaits_password(self, error: BaseException) -> bool:
-        return self._cluster.client.connection.awaits_password(error.__cause__ or error)
 
     def _serves_worker(self) -> bool:
         """Return whether a worker is calling. It may have loaded this backend only for its first task."""

@@ -71,6 +71,7 @@ class Transport(base.Transport):  # type: ignore[misc]
                 self._broker = broker_of(self._cluster)
             except CorgiError as error:
                 raise translated(error) from None
+        self._broker.client.connection.serves_tasks |= is_in_task()
         return self._broker
 
     def discover(self) -> None:

@@ -17,7 +17,7 @@ T = TypeVar("T")
 RETRY_S = 1.0
 SLOW_RETRY_MAX_S = 16.0  # the pause doubles up to this while the cluster is slow, as opposed to unavailable
 UNLIMITED_S = 365 * 86_400
-_SLOW = frozenset(("overloaded", "timeout", "authentication-failed"))
+_SLOW = frozenset(("overloaded", "timeout"))
 _INTERRUPTED = frozenset(("closed", "cluster-replaced", "outcome-unknown"))
 _persisting: ContextVar[bool] = ContextVar("corgi_persisting", default=False)
 
@@ -38,6 +38,10 @@ class Connection(LazyClient):
     Args:
         url: The `servers` of `corgi.connect`, or None for the cluster that the environment names.
         options: The other arguments of `corgi.connect`.
+
+    Attributes:
+        serves_tasks: Whether a running task has used it. Even its first login then waits for a late password file,
+            because a worker's child process may log in only now. Otherwise a refused first login is an error.
     """
 
     def __init__(self, url: str | None, options: dict[str, Any]) -> None:
@@ -45,6 +49,7 @@ class Connection(LazyClient):
         super().__init__(connecting)
         self.options = options
         self.client_options = options_of(connecting)
+        self.serves_tasks = False
         self._url = url
         self._for_retries: Connection | None = None
         self._sole_client: Corgi | None = None  # a client that must also send the retries
@@ -74,24 +79,15 @@ class Connection(LazyClient):
         self._sole_client = mq
         return self
 
-    def awaits_password(self, error: BaseException) -> bool:
-        """Return whether an error is a refused login that a new password in the file would cure."""
-        is_refusal = isinstance(error, CorgiError) and error.code == "authentication-failed"
-        return is_refusal and has_password_file(self._connect)
-
-    async def persist(self, action: Callable[[Corgi], Awaitable[T]], what: str, *, for_task: bool = False) -> T:
-        """Repeat an action until the cluster is available. `what` describes it in the log, as in "store a result".
-
-        A refused first login ends a worker's start. With `for_task`, it waits for the password's file instead,
-        because the child process of a running worker may log in only now.
-        """
+    async def persist(self, action: Callable[[Corgi], Awaitable[T]], what: str) -> T:
+        """Repeat an action until the cluster is available. `what` describes it in the log, as in "store a result"."""
         reported = ""
         slow_pause_s = RETRY_S
         while True:
             try:
                 return await _run_persisting(action, await self.client())
             except CorgiError as error:
-                if not (is_transient(error) or (for_task and self.awaits_password(error))):
+                if not is_transient(error):
                     raise
                 if error.code != reported:
                     reported = error.code
@@ -109,7 +105,13 @@ class Connection(LazyClient):
             await self._for_retries.close()
 
     async def _dial(self) -> Corgi:
-        mq = await super()._dial()
+        try:
+            mq = await super()._dial()
+        except CorgiError as error:
+            if not (error.code == "authentication-failed" and self.serves_tasks and has_password_file(self._connect)):
+                raise
+            await asyncio.sleep(RETRY_S)  # callers may try again at once
+            raise CorgiError("unreachable", f"the login failed: {error.message}") from error
         outlast_refused_password(mq)
         return mq
 

@@ -69,7 +69,8 @@ async def request(connection: Connection, action: Callable[[Corgi], Awaitable[T]
     """Run an action that is safe to repeat. On behalf of a running task, repeat it until the cluster is available."""
     if current_task.get() is None:
         return await action(await connection.client())
-    return await connection.persist(action, "serve a running task", for_task=True)
+    connection.serves_tasks = True
+    return await connection.persist(action, "serve a running task")
 
 
 async def publish_task(connection: Connection, topic: str, body: bytes, **options: Any) -> None:
