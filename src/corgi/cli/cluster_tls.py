@@ -258,7 +258,7 @@ def add_ca(*, ca: CaOption = FOLDER, output: OutputOption = "table") -> int:
     JSON: {"added"}
     """
     open_cluster_folder(ca).add_ca()
-    first_step = "copy ca.crt to every node and client, and check with: corgi cluster tls --ca FOLDER"
+    first_step = "copy ca.crt to every node and client, restart Kafka clients, and run: corgi cluster tls --ca FOLDER"
     report_done(output, {"added": 1}, f"{first_step}\nonce that succeeds, run: corgi cluster tls renew")
     return Exit.OK
 
