@@ -152,6 +152,16 @@ async def test_running_task_waits_for_its_password_file(admin, profile, password
     await connection.close()
 
 
+async def test_sender_is_told_that_its_password_is_refused(admin, profile):
+    connection = Connection(None, {"profile": str(profile), "connect_timeout": PATIENCE_S})
+    await connection.client()
+    await admin.users.set_password("app", "new", end_sessions=True)
+    with pytest.raises(corgi.CorgiError, match="authentication-failed"):
+        async with asyncio.timeout(PATIENCE_S):
+            await connection.persist(lambda mq: mq.publish("news", b"task"), "send a task")
+    await connection.close()
+
+
 async def test_worker_with_a_wrong_password_file_does_not_start(admin, profile):
     connection = Connection(None, {"profile": str(profile), "connect_timeout": PATIENCE_S})
     await admin.users.set_password("app", "new")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Generator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Generator, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -470,9 +470,9 @@ def has_password_file(connecting: Connecting) -> bool:
     return connecting._endpoint.password_file is not None
 
 
-def outlast_refused_password(mq: Corgi) -> None:
-    """Make a client treat a refusal of the password in its file as an outage."""
-    mq._shell.core.credentials.awaits_password = True
+def outlast_refused_password(mq: Corgi, when: Callable[[], bool]) -> None:
+    """Make a client treat a refusal of the password in its file as an outage, while ``when`` returns True."""
+    mq._shell.core.credentials.awaits_password = when
 
 
 async def connect_with_memory(connecting: Connecting) -> Corgi:

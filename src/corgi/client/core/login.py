@@ -21,7 +21,7 @@ class Credentials:
         user: The user that the last login established, or an empty string.
         certificate: The client has a TLS certificate, which it uses if it has no password or token.
         reload_password: Returns the current content of the password's file, if it has one.
-        awaits_password: Whether a refusal of the file's password is retried, because the file may be replaced late.
+        awaits_password: Returns whether to retry a refusal of the file's password, as the file may be replaced late.
     """
 
     def __init__(self, options: ClientOptions) -> None:
@@ -29,7 +29,7 @@ class Credentials:
         self.user = ""
         self.certificate = False
         self.reload_password: Callable[[], str] | None = None
-        self.awaits_password = False
+        self.awaits_password: Callable[[], bool] = lambda: False
         self._derived: tuple[Derivation, bytes] | None = None
 
     @property
@@ -52,7 +52,7 @@ class Credentials:
             return error
         current = self.reload_password()
         if current == password:
-            return CorgiError("unreachable", f"{LOGIN_FAILED}{error.message}") if self.awaits_password else error
+            return CorgiError("unreachable", f"{LOGIN_FAILED}{error.message}") if self.awaits_password() else error
         self.options = replace(self.options, password=current)
         return CorgiError("unsettled", "the password was refused, and its file has a new one")
 

@@ -189,6 +189,7 @@ class Queues(Source):
 
     def _open(self, mq: Corgi, prefetch: int) -> Receiver[bytes]:
         options = self.broker.cluster.options
+        self.broker.client.connection.serves_tasks = True
         return mq.receiver(
             [], group=jobs.GROUP, prefetch=0 if self._draining else _limited(prefetch), attempts=options.attempts,
             session_timeout=options.session_timeout, deliver_exhausted=True, reserve=True, on_revoked=self.note_revoked,

@@ -40,8 +40,8 @@ class Connection(LazyClient):
         options: The other arguments of `corgi.connect`.
 
     Attributes:
-        serves_tasks: Whether a running task has used it. Even its first login then waits for a late password file,
-            because a worker's child process may log in only now. Otherwise a refused first login is an error.
+        serves_tasks: Whether a started worker or a running task has used it. A refused login then waits for a late
+            password file, even the first one, as in a worker's child process. Otherwise it is an error.
     """
 
     def __init__(self, url: str | None, options: dict[str, Any]) -> None:
@@ -112,7 +112,7 @@ class Connection(LazyClient):
                 raise
             await asyncio.sleep(RETRY_S)  # callers may try again at once
             raise CorgiError("unreachable", f"the login failed: {error.message}") from error
-        outlast_refused_password(mq)
+        outlast_refused_password(mq, lambda: self.serves_tasks)
         return mq
 
 

@@ -264,6 +264,7 @@ class TaskSource:
         return opening.result()
 
     async def _open(self, mq: Corgi) -> Receiver[bytes]:
+        self._connection.serves_tasks = True
         topics = await self._prepare(mq, self._topics)
         self._receiver = mq.receiver(
             topics, group=GROUP, prefetch=0 if self._draining else self._prefetch, attempts=self._options.attempts,
