@@ -69,6 +69,7 @@ class Progress:
         self._detector = detector
         self._hosted = hosted
         self._patience_s = PATIENCE * detector.suspicion_s
+        self._slow_disk_ms = 1000 * self._patience_s / 2
         self._checked_at = ctx.clock.now()
         self._speedometer = Speedometer(detector.suspicion_s, self._checked_at)
         self._stuck = StuckProposals()
@@ -112,11 +113,8 @@ class Progress:
         view = self._detector.peers[peer]
         vitals = view.vitals or _NO_VITALS
         is_ready = not vitals.resting and 0 <= vitals.lag_ms <= 1000 * LAG_S_MAX
-        was_slow = self._ctx.clock.now() < view.disk_slow_at + self._patience_s
-        return is_ready and not was_slow and not self._has_slow_disk(view)
-
-    def _has_slow_disk(self, view: PeerView) -> bool:
-        return view.disk_age_ms >= 1000 * self._patience_s / 2
+        was_slow = self._checked_at < view.disk_slow_at + self._patience_s
+        return is_ready and not was_slow and view.disk_age_ms < self._slow_disk_ms
 
     def impairments(self) -> list[Impairment]:
         """Return the impairments of this node, and those that its neighbours report."""
@@ -149,7 +147,7 @@ class Progress:
         self._test_links(reports if stalls else {})
         cut_off = False
         for peer, view in detector.peers.items():
-            if self._has_slow_disk(view):
+            if view.disk_age_ms >= self._slow_disk_ms:
                 view.disk_slow_at = now
             view.avoided = self._reason_to_avoid(peer, view, reports, stalls) if peer in reports else None
             cut_off |= view.avoided is Cause.LINK_STALLED and self._is_to_blame(peer, stalls)
