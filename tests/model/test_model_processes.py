@@ -1,6 +1,6 @@
 """The job model on real processes, through the synchronous client, HTTP, SQS and share groups."""
 
-import secrets
+import zlib
 
 import pytest
 
@@ -91,8 +91,8 @@ def test_fixed_seed(site):
 @each_site
 @pytest.mark.parametrize("without", [(), ("StartWorker",)], ids=["workers", "polls"])  # workers rule out the moves
 @pytest.mark.parametrize("repetition", range(CAMPAIGN_PROGRAMS))
-def test_fresh_seed(site, without, repetition):
-    explore(site, secrets.randbelow(10**9), forced=["Poll"], without=without)
+def test_long_program(site, without, repetition):
+    explore(site, zlib.crc32(f"{site}/{without}/{repetition}".encode()), forced=["Poll"], without=without)
 
 
 def explore(site, seed, **choices):

@@ -48,19 +48,18 @@ class _Client(Overlay):
         if options.keys() - {"key", "headers", "priority", "delay"} or not isinstance(options.get("headers"), dict):
             return await self.sdk.publish(topic, value, **options)
         [result] = await self._publish(topic, [options | {"value": value, "delay": _duration(options.get("delay"))}])
+        if isinstance(result, corgi.CorgiError):
+            raise result
         return SimpleNamespace(duplicate=result.get("duplicate", False))
 
     async def publish_many(self, topic, messages):
-        await self._publish(topic, [_document(message) for message in messages])
-        return SimpleNamespace(raise_first=lambda: None)
+        return await self._publish(topic, [_document(message) for message in messages])
 
     async def _publish(self, topic, messages):
+        """Return the receipt or the error of each message."""
         results = (await self.site.request("POST", f"topics/{topic}/batch", {"messages": messages}))["results"]
-        for result in results:
-            if "error" in result:
-                raise _error(result["error"])
-        self.site.traffic["published"] += len(results)
-        return results
+        self.site.traffic["published"] += sum("error" not in result for result in results)
+        return [_error(result["error"]) if "error" in result else result for result in results]
 
 
 class _Leases(LeaseOverlay):
@@ -138,7 +137,7 @@ class _Groups(Overlay):
 
 
 def _error(problem):
-    return corgi.CorgiError(problem["code"], problem["detail"])
+    return corgi.CorgiError(problem["code"], problem["detail"], in_doubt=problem.get("in_doubt"))
 
 
 def _duration(seconds):
