@@ -350,8 +350,34 @@ def test_kinds_do_not_mix_but_an_empty_group_may_change_its_kind(world: Consumer
     assert late.error == "inconsistent-protocol"
 
 
-def _join(world: ConsumerFixture, node: NodeId, done: Any) -> None:
-    request = Join("", "", "client", "host", 6_000, 6_000, "consumer", (("range", b""),), takes_ids=False)
+def test_static_member_waits_for_static_classic_members(world: ConsumerFixture) -> None:
+    """They do not leave when they stop, and "inconsistent-protocol" would end their successors."""
+    new, dynamic = KafkaMember(world, "new", "i"), KafkaMember(world, "dynamic")
+    assert not new._at_coordinator(lambda node, done: _join(world, node, done, "i")).error
+    new.beat()
+    dynamic.beat()
+    assert (new.error, dynamic.error) == ("unsettled", "inconsistent-protocol")
+    world.cluster.run(7.0)
+    rounds(3, new)
+    assert len(new.held) == PARTITIONS
+
+
+def test_classic_member_waits_for_stopped_static_members(world: ConsumerFixture) -> None:
+    old = KafkaMember(world, "old", "i")
+    rounds(2, old)
+
+    def join() -> str:
+        return code(old._at_coordinator(lambda node, done: _join(world, node, done, "i")).error)
+
+    assert join() == "inconsistent-protocol"
+    old.beat(PAUSES)
+    assert join() == "unsettled"
+    world.cluster.run(SESSION_MS / 1000 + 1)
+    assert join() == ""
+
+
+def _join(world: ConsumerFixture, node: NodeId, done: Any, instance: str = "") -> None:
+    request = Join("", instance, "client", "host", 6_000, 6_000, "consumer", (("range", b""),), takes_ids=False)
     coordinator = world.cluster.nodes[node]
     joining = coordinator.services.classic.join(Asking(world, node), GROUP, request)
     start(coordinator, joining, done, lambda error: Joined(error, ""))

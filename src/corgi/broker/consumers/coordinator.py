@@ -18,7 +18,7 @@ from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.group import INTERVAL_MS_MAX, PATROL_S, ConsumerGroup, Transfer
+from corgi.broker.consumers.group import INTERVAL_MS_MAX, PATROL_S, ConsumerGroup, KafkaHeartbeat, Transfer
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, cursor_queries
 from corgi.broker.consumers.queries import (
     CURSORS,
@@ -295,6 +295,8 @@ class Coordinator(Service):
             raise CorgiError("unknown-member", f"{message.member!r} is no longer a member of {name!r}")
         coordinated = term.classic.get(name)
         if not known and coordinated is not None:
+            if isinstance(message, KafkaHeartbeat) and message.instance and coordinated.group.all_static:
+                raise CorgiError("unsettled", f"the static classic members of {name!r} have not timed out yet")
             if coordinated.occupied:
                 raise CorgiError("inconsistent-protocol", f"the consumer group {name!r} has classic Kafka members")
             if coordinated.busy:

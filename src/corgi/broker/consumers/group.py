@@ -224,6 +224,12 @@ class ConsumerGroup:
         self._disconnect(name, member)
         member.session, member.closed_at = None, now
 
+    @property
+    def all_paused(self) -> bool:
+        """Whether the group has only static members that are not connected."""
+        members = self.members.values()
+        return bool(members) and all(member.stored.instance and member.session is None for member in members)
+
     def check_instance(self, name: str, instance: str) -> None:
         """Raise "instance-fenced" if another member with this instance id is connected."""
         for other, member in self.members.items():

@@ -120,6 +120,11 @@ class ClassicGroup:
         """Whether the group has members, or clients that are about to join."""
         return bool(self.members or self._named)
 
+    @property
+    def all_static(self) -> bool:
+        """Whether the group has only static members. They do not leave when they stop, so none may be running."""
+        return bool(self.members) and all(member.instance for member in self.members.values())
+
     # -- joining --------------------------------------------------------------------------------------------------
 
     def join(self, request: Join, name: str, done: OnJoined, now: float) -> None:

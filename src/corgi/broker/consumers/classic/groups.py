@@ -181,6 +181,8 @@ class ClassicGroups(Service):
         native = term.groups.get(name)
         owned = term.owners.of(name)
         if native is not None:
+            if native.all_paused:
+                raise CorgiError("unsettled", f"the static members of {name!r} have not timed out yet")
             if native.members:
                 raise CorgiError("inconsistent-protocol", f"{name!r} has native or KIP-848 members")
             if native.unsaved or name in term.saving or name in term.joining:
