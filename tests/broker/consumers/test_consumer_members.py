@@ -270,6 +270,40 @@ def test_coordinator_failover_moves_nothing(world: ConsumerFixture) -> None:
     assert (world.owners(), (set(one.held), set(two.held))) == (before, held)
 
 
+@pytest.mark.parametrize("event", ["join", "failover"])
+def test_earlier_epoch_commits_for_a_kept_partition(world: ConsumerFixture, event: str) -> None:
+    """A transaction names the epoch in which its consumer polled, and cannot retry with a later one."""
+    one = KafkaMember(world, "one")
+    rounds(3, one)
+    polled = one.epoch
+    if event == "join":
+        rounds(5, KafkaMember(world, "two"), one)
+    else:
+        world.cluster.kill(world.cluster.leader(world.home))
+        world.cluster.run(0.5)
+        rounds(4, one)
+    assert one.epoch > polled
+    assert {one.commit(partition, polled) for partition in one.held} == {""}
+
+
+@pytest.mark.parametrize("rejoins", [False, True])
+def test_earlier_epoch_cannot_commit_for_a_regained_partition(world: ConsumerFixture, rejoins: bool) -> None:
+    """Clients keep their member id when they join again."""
+    one, two = KafkaMember(world, "one"), KafkaMember(world, "two")
+    rounds(3, one)
+    polled = one.epoch
+    if rejoins:
+        one.beat(LEAVES)
+        rounds(3, two)
+        one = KafkaMember(world, "one")
+    else:
+        rounds(5, two, one)
+    two.beat(LEAVES)
+    rounds(4, one)
+    assert len(one.held) == PARTITIONS
+    assert {one.commit(partition, polled) for partition in two.held} == {"member-epoch-over"}
+
+
 def test_reset_reaches_active_members(world: ConsumerFixture) -> None:
     one = KafkaMember(world, "one")
     rounds(3, one)

@@ -238,6 +238,8 @@ class ConsumerMembers:
         member = None if group is None else group.members.get(message.member)
         if group is None or member is None:
             raise CorgiError("unknown-member")
+        if message.epoch == JOINS:
+            epochs.joined(group.epoch)
         member.epochs = epochs
         epochs.known = changes
         units = None

@@ -336,7 +336,7 @@ class ConsumerGroup:
             return
         epochs = self.members[name].epochs
         if epochs is not None:
-            epochs.check(epoch)
+            epochs.check(epoch, unit)
         held = unit not in self._given if epochs is None else epochs.holds(unit, cursor.owner_epoch)
         if cursor.member != name or not held:
             raise CorgiError("unknown-member", f"{name!r} no longer holds the partition")

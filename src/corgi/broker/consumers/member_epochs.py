@@ -19,6 +19,8 @@ from corgi.broker.consumers.assignment import Unit
 
 UNKNOWN = 1  # a serial that is neither an assignment's nor a new member's
 NO_OWNER_EPOCH = -1  # an owner epoch that no cursor has
+EPOCHS_PER_GROUP_EPOCH = 1_024  # a change of members causes only a few assignments
+FIRST_EPOCH_LIMIT = 2**30  # epochs are signed 32-bit numbers
 
 
 class _Held(NamedTuple):
@@ -66,6 +68,10 @@ class MemberEpochs:
         """The units that the member may hold."""
         return self._held.keys()
 
+    def joined(self, group_epoch: int) -> None:
+        """Skip the epochs of earlier memberships: a client keeps its id, and its transactions may still name them."""
+        self.epoch = max(self.epoch, group_epoch * EPOCHS_PER_GROUP_EPOCH % FIRST_EPOCH_LIMIT)
+
     def heard(self, epoch: int, owned: Collection[Unit] | None, now: float, patience_s: float) -> int:
         """Process a heartbeat. Return the serial of the assignment that the member knows, or UNKNOWN.
 
@@ -109,9 +115,13 @@ class MemberEpochs:
             self.changes += 1
         return None if self._acknowledged else tuple(sorted(sent))
 
-    def check(self, epoch: int) -> None:
-        """Raise "member-epoch-over" unless this is the current epoch, or an earlier one that is still valid."""
-        if not self._confirmed <= epoch <= self.epoch:
+    def check(self, epoch: int, unit: Unit | None = None) -> None:
+        """Raise "member-epoch-over" unless this is the current epoch, or an earlier one that is still valid.
+
+        A commit for a held ``unit`` may name any epoch since the member got it (KIP-1251).
+        """
+        oldest = self._held[unit].since if unit in self._held else self._confirmed
+        if not oldest <= epoch <= self.epoch:
             raise CorgiError("member-epoch-over", f"the member's epoch is {self.epoch}, not {epoch}")
 
     def holds(self, unit: Unit, owner_epoch: int) -> bool:
