@@ -202,11 +202,11 @@ _decode_settings = msgspec.msgpack.Decoder(StoredShare).decode
 
 def encode_members(group: StoredGroup, level: Level) -> bytes:
     """Encode a group's record. Members that use nothing of feature level 3 get the bytes that release 0.2.0 writes."""
-    if level < levels.FIRST_PARTITIONS:
-        group = replace(group, first_partitions=())
     if group.members and level >= levels.SHARED_SUBSCRIPTIONS:
         return encode_record(_packed(group))
     members = [one if one.assignor or one.pattern else astuple(one)[:_LEVEL_2_MEMBER_FIELDS] for one in group.members]
+    if level < levels.FIRST_PARTITIONS:  # an array-like struct would also write its empty last field
+        return encode_record([group.__struct_config__.tag, group.slices, group.epoch, members])
     return encode_record(replace(group, members=members))
 
 
