@@ -168,6 +168,23 @@ def covering(values):
 # Engines
 
 
+@pytest.mark.parametrize(("driver", "table"), each([MYSQL], ["history", "letters"]))
+async def test_user_needs_no_rights_on_a_history_table(shop, table, caplog):
+    """MySQL does not even tell a user with grants on single tables whether another table exists."""
+    engine = shop.engine()
+
+    @sa.event.listens_for(engine, "before_cursor_execute", retval=True)
+    def deny(_connection, _cursor, statement, parameters, *_):
+        if f"corgi_checkpoints_{table}" in statement:
+            return "SIGNAL SQLSTATE '42000' SET MYSQL_ERRNO = 1142", ()
+        return statement, parameters
+
+    await shop.consume(book_and(fail), engine, dead=[BAD])
+    assert f"corgi_checkpoints_{table} cannot be used" in caplog.text
+    assert Database(engine).forget(shop.name) == PARTITIONS
+    engine.dispose()
+
+
 def configured(shop: Shop, level: str, way: str) -> sa.Engine:
     if way == "engine":
         return shop.engine(isolation_level=level)

@@ -63,7 +63,12 @@ class _OptionalTable:
             self._give_up(error)
 
     def _exists(self) -> bool:
-        return sa.inspect(self._engine).has_table(self._table.name)
+        try:
+            return sa.inspect(self._engine).has_table(self._table.name)
+        except DBAPIError as error:
+            if not is_table_unusable(error):  # MySQL refuses this query to a user without rights on the table
+                raise
+            return False
 
     def _give_up(self, error: Exception) -> None:
         self._is_usable = False
