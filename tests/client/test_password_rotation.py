@@ -152,6 +152,22 @@ async def test_running_task_waits_for_its_password_file(admin, profile, password
     await connection.close()
 
 
+async def test_retry_on_a_second_client_waits_for_its_password_file(admin, profile, password_file):
+    connection = Connection(None, {"profile": str(profile), "connect_timeout": PATIENCE_S})
+    connection.serves_tasks = True
+    first = await connection.client()
+    second = await (await connection.for_retries()).client()
+    assert second is not first
+    await admin.users.set_password("app", "new", end_sessions=True)
+    sending = asyncio.ensure_future(second.publish("news", b"retry", timeout=PATIENCE_S))
+    async with asyncio.timeout(PATIENCE_S):
+        while not sending.done() and await failed_logins(admin) < 4:
+            await asyncio.wait([sending], timeout=0.05)
+        password_file.write_text("new")
+        await sending
+    await connection.close()
+
+
 async def test_sender_is_told_that_its_password_is_refused(admin, profile):
     connection = Connection(None, {"profile": str(profile), "connect_timeout": PATIENCE_S})
     await connection.client()

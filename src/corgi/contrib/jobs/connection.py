@@ -71,6 +71,7 @@ class Connection(LazyClient):
             if await may_connect_again(mq.users):
                 self._for_retries = self._for_retries or Connection(self._url, self.options)
                 await self._for_retries.client()
+                self._for_retries.serves_tasks = True  # only now, so that a refused first login is not awaited
                 return self._for_retries
         except CorgiError as error:
             logger.debug("a retry is sent without a second client: %s", error)
