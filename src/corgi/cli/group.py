@@ -157,8 +157,9 @@ def reset(
 ) -> int:
     """Move a consumer group's committed offsets in a topic, backward or forward.
 
-    Corgi consumers can keep running: their partitions are revoked briefly and
-    reassigned at the new position. Stop Kafka consumers first.
+    Corgi and KIP-848 consumers can keep running: their partitions are revoked
+    briefly and reassigned at the new position. Stop classic Kafka consumers
+    first, and wait until static ones have timed out.
 
     Examples:
 

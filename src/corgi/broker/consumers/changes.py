@@ -152,7 +152,7 @@ class GroupChanges:
         group = self._coordinator.group(name, places)
         coordinated = self._classic.find(self._terms.of(name), name)
         if coordinated is not None and coordinated.occupied:
-            text = f"the consumer group {name!r} has Kafka clients as members, which would not notice a reset"
+            text = f"the consumer group {name!r} has classic Kafka members, running or not yet timed out"
             raise CorgiError("group-not-empty", text, hint="stop them first; they will resume from the new offsets")
         settling = {one.topic for one in places.sets.all() if not one.unstarted}
         subscribing = {key.topic for _, key, _ in places.cursors()}
