@@ -203,7 +203,7 @@ def static_changes_protocol(c: Case):
     c.close(old)
     new = c.reader("one", options={"group.protocol": "classic" if c.protocol == "consumer" else "consumer"})
     c.send(4)
-    c.poll(10)
+    c.poll(55)
     yield new
 
 
@@ -305,6 +305,37 @@ def transaction_across_rebalance(c: Case):
     c.send(4)
     c.poll()
     yield one, two, c.offsets()
+
+
+@corner
+def transaction_keeps_partition(c: Case):
+    """Another partition moves between a poll and its commit."""
+    one = c.reader()
+    c.send()
+    c.poll()
+    producer, group = c.transactional(), one.consumer.consumer_group_metadata()
+    c.reader()
+    c.poll()
+    yield attempt(producer.send_offsets_to_transaction, one.consumer.position(one.consumer.assignment()), group, 10)
+
+
+@corner
+def zombie_transaction(c: Case):
+    """A member leaves, another handles its messages, and it returns before its first transaction commits."""
+    one = c.reader()
+    c.send()
+    c.poll()
+    producer, group = c.transactional(), one.consumer.consumer_group_metadata()
+    positions = one.consumer.position(one.consumer.assignment())
+    one.consumer.unsubscribe()
+    two = c.reader()
+    c.poll()
+    yield two, two.commit()
+    c.close(two)
+    one.subscribe([c.name])
+    c.poll()
+    yield one, attempt(producer.send_offsets_to_transaction, positions, group, 10)
+    yield attempt(producer.commit_transaction, 10)
 
 
 @corner

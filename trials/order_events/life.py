@@ -8,8 +8,9 @@ from pathlib import Path
 
 import confluent_kafka as ck
 from confluent_kafka.admin import NewPartitions
-from rig import Rig, running
+from rig import JAVA, Rig, running
 
+TOPICS = ("orders", "invoices", "parcels", "refunds")
 SERVICES = {
     "web": "web",
     "app": "app",
@@ -18,9 +19,12 @@ SERVICES = {
     "invoices-2": "transform invoices classic i2 two",
     "parcels-1": "transform parcels consumer p1 one",
     "parcels-2": "transform parcels consumer p2",
+    "refunds-1": "r1 one",
+    "refunds-2": "r2",
     "mail-1": "mail one",
     "mail-2": "sdk mail",
     "search-1": "search",
+    "audit-1": "audit",
 }
 
 
@@ -36,6 +40,8 @@ class Shop:
 
     def start(self, name: str) -> None:
         command = (sys.executable, str(Path(__file__).with_name("services.py")), *SERVICES[name].split())
+        if name.startswith("refunds"):
+            command = (*JAVA, str(Path(__file__).with_name("Transform.java")), *SERVICES[name].split())
         with self.lock:
             self.processes[name] = self.rig.spawn(name.split("-", maxsplit=1)[0], *command)
 
@@ -76,9 +82,16 @@ class Shop:
         return [value for _, value in values]
 
 
+def stall(processes: list, seconds: float) -> None:
+    for how, pause_s in ((signal.SIGSTOP, seconds), (signal.SIGCONT, 3)):
+        for process in processes:
+            process.send_signal(how)
+        time.sleep(pause_s)
+
+
 def live(shop: Shop) -> None:
     rig = shop.rig
-    for topic in ("orders", "invoices", "parcels"):
+    for topic in TOPICS:
         rig.create(topic, 4 if topic == "orders" else 8)
     for name in SERVICES:
         shop.start(name)
@@ -96,18 +109,26 @@ def live(shop: Shop) -> None:
     for name in ("invoices-1", "parcels-1", "parcels-2"):
         shop.stop(name, signal.SIGKILL)
         shop.start(name)
+    if "--stalls" in sys.argv:
+        for node in rig.nodes.values():
+            shop.note("stall a node")
+            stall([node], 7)
+        shop.note("stall consumers beyond their sessions")
+        stall([shop.processes[name] for name in ("invoices-2", "parcels-2", "refunds-2", "mail-1")], 50)
+        shop.note("stall a majority")
+        stall([rig.nodes[1], rig.nodes[2]], 12)
     shop.note("add partitions")
     rig.admin.create_partitions([NewPartitions("orders", 8)])["orders"].result()
     time.sleep(8)
-    for name in ("invoices-2", "parcels-2", "mail-2"):
+    for name in ("invoices-2", "parcels-2", "refunds-2", "mail-2"):
         shop.stop(name)
     time.sleep(5)
     for name in ("web", "app", "till"):
         shop.stop(name)
     time.sleep(20)
     sent = {value for name in ("web", "app", "till") for value in shop.printed(name)}
-    ledgers = {topic: shop.stored(topic, 8) for topic in ("orders", "invoices", "parcels")}
-    for name, seen in (ledgers | {name: shop.printed(name) for name in ("mail", "search")}).items():
+    ledgers = {topic: shop.stored(topic, 8) for topic in TOPICS}
+    for name, seen in (ledgers | {name: shop.printed(name) for name in ("mail", "search", "audit")}).items():
         shop.note(name, "sent", len(sent), "lost", len(sent - set(seen)), "repeated", len(seen) - len(set(seen)))
     shop.note(rig.corgi("status"), rig.corgi("group", "list"))
     with shop.lock:

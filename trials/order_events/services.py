@@ -9,6 +9,7 @@ import time
 
 import aiokafka
 import confluent_kafka as ck
+import kafka
 
 import corgi
 
@@ -91,6 +92,17 @@ def mail(instance: str = "") -> None:
     while not STOP.is_set():
         if (message := consumer.poll(0.2)) is not None:
             print(message.error() or message.value().decode(), file=sys.stderr if message.error() else sys.stdout)
+    consumer.close()
+
+
+def audit() -> None:
+    consumer = kafka.KafkaConsumer(
+        "orders", bootstrap_servers=SERVERS, group_id="audit", auto_offset_reset="earliest", metadata_max_age_ms=5000
+    )
+    while not STOP.is_set():
+        for messages in consumer.poll(200).values():
+            for message in messages:
+                print(message.value.decode())
     consumer.close()
 
 
