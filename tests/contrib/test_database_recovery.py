@@ -259,6 +259,40 @@ async def promote(source, standby, topic):
             await world.promote()
 
 
+@pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("copied", ["t", "t.*"])
+async def test_promoted_standby_has_each_dead_letter_once(engine, copied):
+    """A mirror copies committed offsets later than messages."""
+    database, stop = Database(engine), asyncio.Event()
+    database.create_table()
+
+    def fail(_connection, _messages):
+        raise ValueError("bad")
+
+    async with Broker(groups=1) as source, Broker(groups=1) as standby:
+        await publish(source.servers, "first")  # so that the copy has another topic ID
+        await publish(source.servers, "t", b"bad")
+        async with corgi.connect(source.servers) as first, corgi.connect(standby.servers) as second:
+            run = asyncio.create_task(
+                database.run(first, fail, "t", group="t", start="earliest", attempts=1, stop=stop)
+            )
+            await eventually(lambda: [one.next_offset for one in database.checkpoints("t")] == [1])
+            stop.set()
+            await run
+            await first.groups.reset("t", "t", "earliest")
+            world = MirrorFixture([source, standby], [first, second], native=True)
+            async with world.mirror(copied):
+                await world.caught_up("t")
+                await world.caught_up("t" if copied == "t" else "t.dead.t")
+                await world.promote()
+            await publish(standby.servers, "t", b"new")
+            with pytest.raises(CorgiError, match="set_offset"):
+                await handle(standby.servers, database, "t", last=b"new")
+            database.set_offset("t", "t", 0, 1)
+            assert await handle(standby.servers, database, "t", last=b"new") == [b"new"]
+            assert [letter.value async for letter in second.replay("t.dead.t")] == [b"bad"]
+
+
 async def test_promoted_topic_refuses_an_offset_that_was_set_for_an_unrelated_cluster(engine):
     database = Database(engine)
     async with Broker(groups=1) as unrelated, Broker(groups=1) as source, Broker(groups=1) as standby:

@@ -13,14 +13,18 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Any, Protocol, runtime_checkable
 
+from corgi.base.dead_letters import OFFSET, PARTITION
 from corgi.base.errors import CorgiError
+from corgi.base.offset_ranges import contains
+from corgi.base.part_names import dead_topic
 from corgi.client.admin.topics import Topics
-from corgi.client.consume.dead_letters import DeadLetterWriter
+from corgi.client.consume.dead_letters import DeadLetterWriter, number_in
 from corgi.client.consume.delivered import AssignedUnit, Delivered, message_fields
 from corgi.client.consume.replay import replay
 from corgi.client.consume.store import LocalUnit, Store
 from corgi.client.messages import Message
-from corgi.client.transport.requests import ask_for
+from corgi.client.transport.letter_cursors import letter_cursors
+from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import Cursors, CursorsReply
 
@@ -59,13 +63,37 @@ class DatabaseLetters:
         cursors = await ask_for(self._shell, Cursors(self._identity.group, (self._unit.key,)), CursorsReply)
         writer = DeadLetterWriter(self._shell, self._identity.group)
         lost = await self._store.earlier_letters(self._identity, cursors.cursors[0].offset, end, self._history)
+        listed = await self._listed() if lost else set()
         for offset, digest in lost:
             found = await self._read(offset)
             if found is not None and _digest(found) == digest:  # otherwise the message was lost too
                 message: Delivered[bytes] = Delivered(*message_fields(found), _stored_value=found.value)
                 topic, fields = writer.dead_letter(message, REASON, queues=False)
-                await writer.publish(message, topic, await writer.place(message, topic, fields))
+                if (offset, found.timestamp) not in listed:
+                    await writer.publish(message, topic, await writer.place(message, topic, fields))
                 await self.record(message)
+
+    async def _listed(self) -> set[tuple[int, int]]:
+        """Return the offset and time of each message with an unresolved letter.
+
+        Deduplication IDs do not suffice: they contain the ID of the topic, which differs in a standby.
+        """
+        shell, group = self._shell, self._identity.group
+        try:
+            route = await route_of(shell, dead_topic(self._unit.topic, group))
+            cursors = await letter_cursors(shell, group, route.topic, range(route.partitions))
+            unresolved = {one.first.partition: ranges for one in cursors if (ranges := one.unresolved)}
+            start = {partition: ranges[0][0] for partition, ranges in unresolved.items()}
+            return {
+                (number_in(letter, OFFSET), letter.timestamp)
+                async for letter in replay(shell, Topics(shell), route.name, start, "latest", None, True)
+                if number_in(letter, PARTITION) == self._unit.partition
+                and contains(unresolved[letter.partition], letter.offset)
+            }
+        except CorgiError as error:
+            if error.code not in ("unknown-topic", "permission-denied", "offset-out-of-range"):
+                raise
+            return set()
 
     async def _read(self, offset: int) -> Message[bytes] | None:
         shell, topic, partition = self._shell, self._unit.topic, self._unit.partition
