@@ -200,3 +200,12 @@ async def test_empty_object_from_a_node_of_release_050_is_not_a_declared_loss(tm
     with pytest.raises(CorgiError) as raised:
         await backup._copy_values(OldCut(), upload._Plan(part, 5, None, [FIRST_OBJECT]))
     assert raised.value.code == "backup-incomplete"
+
+
+def test_prune_does_not_advise_removing_the_backup_of_a_newer_release(tmp_path):
+    _, newest = write_backups(tmp_path, "cc")
+    path = tmp_path / layout.manifest_name(newest)
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"format": layout.FORMAT + 1}))
+    code, _, messages = command("prune", tmp_path, "--keep", 1)
+    assert code != 0
+    assert "nothing was deleted; prune with that release" in messages

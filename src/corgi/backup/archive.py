@@ -111,7 +111,9 @@ class Archive:
         """
         backups, unreadable = self.listing()
         for name, error in unreadable.items():
-            raise CorgiError(error.code, error.message, hint=f"nothing was deleted; remove {name} if it is not needed")
+            is_newer = error.code == "unsupported-version"
+            remedy = "prune with that release" if is_newer else f"remove {name} if it is not needed"
+            raise CorgiError(error.code, error.message, hint=f"nothing was deleted; {remedy}")
         if not backups:
             raise CorgiError("unknown-backup", f"{self.store.location} has no complete backup")
         sizes = self.store.sizes(layout.GROUPS)
