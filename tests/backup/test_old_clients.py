@@ -7,9 +7,12 @@ import pytest
 from corgi.backup.old_clients import LOST_EPOCHS_MAX, fence_old_clients
 from corgi.backup.restore import prepare_state
 from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
 from corgi.broker.consumers import records as r
 from corgi.state.consumer_groups import StoredGroup
 from corgi.state.cursors import Cursor, CursorKey
+from corgi.state.settled import Settled
+from corgi.state.settlement_records import SettledKey
 from state.state_values import TOPIC, Driver
 
 
@@ -38,3 +41,10 @@ def test_groups_lose_only_their_members() -> None:
         "native": r.StoredGroup(4, 8, ()),
         "classic": r.StoredClassic(8, True, "consumer", "", "", ()),
     }
+
+
+def test_restored_queue_waits_for_no_old_worker() -> None:
+    machine, key = Driver(0).machine, SettledKey("workers", TOPIC, 0)
+    machine.settled.put(key, Settled(Offset(5), workers={"old": 30_000}, cancelled={6: 1}))
+    prepare_state(machine, [1])
+    assert machine.settled.find(key) == Settled(Offset(5))

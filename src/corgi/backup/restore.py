@@ -46,6 +46,7 @@ from corgi.runtime.snapshots import SUFFIX
 from corgi.state.cluster_settings import STORE_LOCATION, STORE_TARGET
 from corgi.state.machine import Machine
 from corgi.state.nodes import GroupPlacement, Nodes
+from corgi.state.settled import NOTHING
 from corgi.state.snapshot import Capture
 from corgi.state.store_ownership import LOST_MAX
 from corgi.state.stored_objects import Prefix
@@ -167,6 +168,9 @@ def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: 
     it starts on every founder.
     """
     fence_old_clients(machine)
+    for key, settled in list(machine.settled.items()):
+        if settled.workers:  # no worker follows to a new cluster id, and delivery would wait for their sessions
+            machine.settled.put(key, settled._replace(workers=NOTHING, cancelled=NOTHING))
     machine.windows = {}
     machine.cursors.coordinators.clear()
     machine.leader_node = machine.leader_ballot = 0
