@@ -198,3 +198,27 @@ async def test_former_primary_copies_a_timer_that_it_has_cancelled(virtual_clust
 def test_freeze_needs_its_feature_level():
     with pytest.raises(CorgiError, match="unsupported-version"):
         check_level({handover.FREEZE: handover.FROZEN}, levels.HANDOVERS - 1)
+
+
+async def test_frozen_topic_lists_no_workers(virtual_cluster):
+    async def members():
+        [listed] = await mq.groups.list()
+        return listed.members, (await mq.groups.describe("workers")).state
+
+    mq = await connect(virtual_cluster)
+    await mq.publish("jobs", b"first")
+    handled = asyncio.Event()
+
+    async def handle(_message):
+        handled.set()
+
+    worker = asyncio.create_task(mq.run(handle, "jobs", group="workers"))
+    await handled.wait()
+    await asyncio.sleep(1)
+    assert await members() == (1, "stable")
+    await freeze(mq, "jobs")
+    with pytest.raises(CorgiError, match="topic-frozen"):
+        await worker
+    assert await members() == (0, "empty")
+    with pytest.raises(CorgiError, match="topic-frozen"):
+        await mq.groups.delete("workers")

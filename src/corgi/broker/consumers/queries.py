@@ -29,6 +29,8 @@ from corgi.broker.service.queries import QueryResults
 from corgi.state.consumer_groups import SETTINGS_PREFIX
 from corgi.state.coordinators import kept_in
 from corgi.state.cursors import NO_RESET, Cursor, CursorKey
+from corgi.state.machine import Machine
+from corgi.state.settled import Settled
 from corgi.state.settlement_records import SettledKey
 
 HELD_PER_ROW = 50
@@ -194,8 +196,14 @@ def _settled(group: PaxosGroup, name: str) -> Iterator[SettledIn | None]:
             continue
         done_to = Offset(max(settled.floor, log.start))
         left = machine.visible_set(name, log).count_open(log.start, log.end)
-        workers, epoch = tuple(settled.workers), machine.epoch
+        workers, epoch = _workers(machine, key, settled), machine.epoch
         yield SettledIn(*key, done_to, left, log.start, log.end, workers, epoch, settled.unstarted, settled.partitions)
+
+
+def _workers(machine: Machine, key: SettledKey, settled: Settled) -> tuple[str, ...]:
+    """Return the sessions of a set. A freeze has ended its workers, though it keeps their sessions in the log."""
+    log = machine.partitions.get((key.topic, key.partition))
+    return () if log is not None and log.frozen else tuple(settled.workers)
 
 
 def _reset_numbers(group: PaxosGroup, name: str) -> Iterator[int]:
@@ -221,7 +229,7 @@ def _names(group: PaxosGroup, asked: NamesOf) -> Iterator[Named | None]:
     for key, settled in machine.settled.captured():
         topics, workers = settling.setdefault(key.group, ({}, {}))
         topics[key.topic] = None
-        workers.update(dict.fromkeys(settled.workers))
+        workers.update(dict.fromkeys(_workers(machine, key, settled)))
         yield None
     for name, (topics, workers) in settling.items():
         yield Named(name, None, Settles(tuple(topics), tuple(workers))) if wanted(name) else None
