@@ -239,6 +239,17 @@ async def test_status_warns_before_the_disk_is_full(virtual_cluster):
     assert re.search("the queue jobs keeps .* --config cleanup=settled", texts["finished-jobs-kept"])
 
 
+async def test_status_does_not_blame_small_topics_for_a_filling_disk(virtual_cluster):
+    mq = await corgi.connect(virtual_cluster.servers)
+    await mq.topics.create("events", partitions=1)
+    await mq.publish("events", JOB)
+    await asyncio.sleep(300)
+    nodes(virtual_cluster)[1].counters.update(disk_full_in_s=7200.0, disk_available_bytes=10e9)
+    [warning] = (await mq.health())["warnings"]
+    assert "look for other files" in warning
+    assert "trim" not in warning
+
+
 async def test_refused_messages_are_not_stored_once_there_is_space(virtual_cluster):
     mq = await connect(virtual_cluster)
     await mq.topics.create("events", partitions=1)

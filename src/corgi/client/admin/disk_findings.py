@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 FREE_SPACE = "trim or delete topics, shorten retention, or add disk space"
 TOPICS_MAX = 3  # named in a finding
+TREND_S = 3600.0  # the period of a node's forecast
+SMALL_SHARE = 0.1  # of the space lost in that period: topics that hold less are not the cause
 
 
 def full_disk_text(reply: StatusReply) -> str:
@@ -40,7 +42,7 @@ def disk_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
         left_s = reply.counters.get("disk_full_in_s", inf)
         if left_s < DISK_WARNING_S and not reply.counters.get("disk_full"):
             text = f"the disk of node {reply.node} will be full in about {format_duration(left_s)} at the present rate"
-            warnings.append(("disk-filling", f"{text}: {FREE_SPACE}{_growing_topics(reply)}{_largest_topics(reply)}"))
+            warnings.append(("disk-filling", f"{text}: {_filling_remedy(reply, left_s)}"))
     usages = sorted((usage for reply in replies for usage in reply.disk_usage), key=lambda usage: usage.finished_bytes)
     queues = {usage.topic: usage for usage in usages if 2 * usage.finished_bytes > usage.bytes}
     for name, usage in sorted(queues.items()):
@@ -53,6 +55,16 @@ def disk_warnings(replies: Sequence[StatusReply]) -> list[tuple[str, str]]:
             remedy = f"name all its consumer groups in: {alter} cleanup=settled --config cleanup_groups=GROUPS"
         warnings.append(("finished-jobs-kept", f"{text}; to delete them, {remedy}"))
     return warnings
+
+
+def _filling_remedy(reply: StatusReply, left_s: float) -> str:
+    """Advise trimming topics, unless they are too small to explain the space that the disk has lost."""
+    lost_bytes = reply.counters.get("disk_available_bytes", 0) / max(left_s, 1) * min(reply.uptime_s, TREND_S)
+    live_bytes = reply.counters.get("log_live_bytes", inf)
+    if live_bytes < SMALL_SHARE * lost_bytes:
+        size = format_bytes(round(live_bytes))
+        return f"its topics hold only {size}, so look for other files that grow there, or add disk space"
+    return f"{FREE_SPACE}{_growing_topics(reply)}{_largest_topics(reply)}"
 
 
 def _growing_topics(reply: StatusReply) -> str:
