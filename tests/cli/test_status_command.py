@@ -71,6 +71,21 @@ def test_a_node_that_has_not_applied_the_feature_level_is_not_healthy(level: int
     assert [one["code"] for one in survey("c", [node(1), node(2)], replies)["findings"]] == ["starting"]
 
 
+@pytest.mark.parametrize("counter", ["awaits_founding", "disk_new"])
+def test_emptied_nodes_neither_lead_nor_lower_the_feature_level(counter: str) -> None:
+    replies = [reply(1, leader=0, voting=False, term=0), reply(2, leader=0, voting=False, term=0), reply(3)]
+    for one in replies:
+        one.counters.update(feature_level=1, feature_level_known=9, feature_level_noted=9)
+    for one in replies[:2]:
+        one.counters[counter] = 1
+    replies[2].counters["feature_level"] = 9
+    report = survey("c", [node(1), node(2), node(3)], replies)
+    codes = {one["code"] for one in report["findings"]}
+    assert codes & {"majority-lost", "no-leader", "starting"} == {"majority-lost", "no-leader"}
+    assert [one["leads"] for one in report["nodes"]] == [[], [], []]
+    assert report["feature_level"]["level"] == 9
+
+
 def after_a_power_loss(number: int, topics: int) -> StatusReply:
     roles = ("follower", "recovering")
     groups = [GroupStatus(GroupId(n), NodeId(1 - n), 1, role, 10, 10, 0, 0, 1) for n, role in enumerate(roles)]

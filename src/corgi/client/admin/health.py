@@ -152,16 +152,22 @@ def survey_level(nodes: Sequence[NodeDescription], replies: Sequence[StatusReply
         for node in nodes
     ]
     known = max((row["known"] for row in rows), default=levels.FIRST)
-    level = min((gauge(node) for node in by_node), default=levels.FIRST)
+    with_data = [reply.node for reply in replies if not _is_empty(reply)]
+    level = min(map(gauge, with_data or by_node), default=levels.FIRST)
     rises = [reply.counters.get("feature_level_rises_in_s", -1.0) for reply in replies]
     soon = min((left for left in rises if left >= 0), default=None)
     awaited = [row["node"] for row in rows if row["known"] < known] if level < known else []
     return {"level": level, "known": known, "rises_in_s": soon, "awaited": awaited, "nodes": rows}
 
 
+def _is_empty(reply: StatusReply) -> bool:
+    """Return whether a node has a new disk, and has not recovered yet."""
+    return bool(reply.counters.get("awaits_founding") or (reply.counters.get("disk_new") and not reply.voting))
+
+
 def _meta_has_majority(replies: list[StatusReply]) -> bool:
-    """Return whether a majority of the Paxos group that stores ``__meta`` replied."""
-    answering = {reply.node for reply in replies}
+    """Return whether a majority of the Paxos group that stores ``__meta`` replied, and has its data."""
+    answering = {reply.node for reply in replies if not _is_empty(reply)}
     sets = [reply.groups[0].replicas for reply in replies]
     return any(2 * len(answering.intersection(nodes)) > len(nodes) for nodes in sets)
 
@@ -190,6 +196,7 @@ async def linked_nodes(mq: Cluster, wait_s: float = LINKS_S) -> Sequence[NodeDes
 def _groups(nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: Plan | None) -> list[dict[str, Any]]:
     """Summarize each Paxos group. If nodes disagree on the leader, the highest term wins."""
     groups: list[dict[str, Any]] = []
+    empty = {reply.node for reply in replies if _is_empty(reply)}  # the others may still remember them as leaders
     wanted = {group.group: len(group.goal) for group in plan.groups} if plan else {}
     for number in sorted({status.group for reply in replies for status in reply.groups}):
         views = {reply.node: status for reply in replies for status in reply.groups if status.group == number}
@@ -200,7 +207,7 @@ def _groups(nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: 
         groups.append(
             {
                 "group": number,
-                "leader": newest.leader,
+                "leader": 0 if newest.leader in empty else newest.leader,
                 "chosen": max(view.prefix for view in views.values()),
                 "open_slots": led.open_slots,
                 "pending": led.pending,
