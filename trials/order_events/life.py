@@ -56,7 +56,7 @@ class Shop:
             time.sleep(1)
             with self.lock:
                 for name, process in list(self.processes.items()):
-                    if process.poll() is not None:
+                    if process.poll() is not None and not self.rig.closed:
                         self.note("CRASHED", name)
                         self.start(name)
 

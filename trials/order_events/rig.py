@@ -25,6 +25,7 @@ def free_address() -> str:
 class Rig:
     def __init__(self, kafka: bool) -> None:
         self.is_kafka = kafka
+        self.closed = False
         self.folder = Path(tempfile.mkdtemp(prefix="orders-"))
         self.native = {n: free_address() for n in ((1,) if kafka else (1, 2, 3))}
         self.kafka = {n: free_address() for n in self.native}
@@ -106,6 +107,8 @@ def running() -> Iterator[Rig]:
         rig.wait_until_ready()
         yield rig
     finally:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        rig.closed = True
         for process in rig.processes:
             process.kill()
             process.wait()
