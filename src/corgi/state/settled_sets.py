@@ -65,6 +65,12 @@ class Changes:
         self.unrecorded: deque[Unrecorded] = deque(maxlen=SETS_MAX)
         self.refiltered: dict[tuple[TopicId, int], list[str]] = {}
 
+    def forget(self, key: SettledKey) -> None:
+        """Drop the changes that would end a set's leases, because a dispatcher starts from the state after them."""
+        self.reset.pop(key, None)
+        if self.unlocked:
+            self.unlocked = deque([one for one in self.unlocked if one[0] != key], maxlen=SETS_MAX)
+
     def refilter(self, log: PartitionLog, groups: Iterable[str] = ()) -> None:
         """Note that a partition may have messages to examine, and the consumer groups that gained or lost a filter."""
         self.refiltered.setdefault((log.topic, log.partition), []).extend(groups)

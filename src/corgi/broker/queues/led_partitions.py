@@ -277,6 +277,8 @@ class LedPartitions(Service):
         if work is None:
             self.check_own_group(part, name)
             settled = self.settled(part, name)
+            key = SettledKey(name, part.log.topic, part.log.partition)
+            self._host.groups[part.group].machine.settled.changed.forget(key)
             work = part.works[name] = GroupConsumers(part, name, settled)
             work.absent = {session: timeout_ms / 1000 for session, timeout_ms in settled.workers.items()}
             if work.absent:
@@ -375,7 +377,7 @@ class LedPartitions(Service):
             work = self.find_consumers(key)
             if work is not None and work.dispatch.settled.controls is not work.dispatch.throttle.controls:
                 work.schedule()
-        for work in filter(None, map(self.find_consumers, changed.reset)):
+        for work in filter(None, map(self.find_consumers, list(changed.reset))):
             for reset in self.when_reset:
                 reset(work)
             work.dispatch.rechecks.reset()
