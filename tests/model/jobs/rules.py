@@ -535,6 +535,8 @@ class JobModel(State, kw_only=True):
 
     def move_to_another_cluster(self):
         self.reuses_offsets = True
+        for caller in self.callers.values():
+            caller.has_only_id = True
 
     def check_deaths(self, group, moved):
         """Check that deaths were counted, except in the partitions whose leaders have ``moved``."""

@@ -91,11 +91,11 @@ class _Threaded(Overlay):
 
 
 async def _until_cancelled(handler, message):
-    """Behave like a thread that checks ``message.cancelled``, and returns early. A batch has no such mark."""
+    """Behave like a thread that returns early once ``cancelled`` or ``abandoned``. A batch has no such marks."""
     task = asyncio.create_task(handler(message))
     while not task.done():
         await asyncio.wait([task], timeout=CANCELLATION_CHECK_S)
-        if getattr(message, "cancelled", False):
+        if getattr(message, "cancelled", False) or getattr(message, "abandoned", False):
             task.cancel()
     with suppress(asyncio.CancelledError):
         return task.result()
