@@ -86,7 +86,7 @@ class StoredMember(msgspec.Struct, frozen=True, array_like=True):
         return Subscription(self.topics, self.pattern, self.named)
 
 
-class StoredGroup(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=1, tag_field="format"):
+class StoredGroup(msgspec.Struct, frozen=True, array_like=True, tag=1, tag_field="format"):
     """A native group.
 
     It has no owners, since those are in the cursors. ``epoch`` counts membership changes. From feature level 9 on,
