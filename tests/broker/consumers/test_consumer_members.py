@@ -120,8 +120,8 @@ class KafkaMember:
             self.changed = True
         self.target = None
 
-    def commit(self, partition: int, epoch: int | None = None) -> str:
-        who = Committer(GROUP, self.name, self.instance or "", self.epoch if epoch is None else epoch)
+    def commit(self, partition: int, epoch: int | None = None, *, in_transaction: bool = False) -> str:
+        who = Committer(GROUP, self.name, self.instance or "", self.epoch if epoch is None else epoch, in_transaction)
         entry = Entry(self.world.topic, partition, max(self.held.get(partition, 0), 0), -1, "")
 
         def commit(number: NodeId, done: Any) -> None:
@@ -302,6 +302,24 @@ def test_earlier_epoch_cannot_commit_for_a_regained_partition(world: ConsumerFix
     rounds(4, one)
     assert len(one.held) == PARTITIONS
     assert {one.commit(partition, polled) for partition in two.held} == {"member-epoch-over"}
+
+
+def test_transaction_waits_for_the_first_heartbeat_after_a_failover(world: ConsumerFixture) -> None:
+    """Only the heartbeat tells the new coordinator which epochs are stale."""
+    one, two = KafkaMember(world, "one"), KafkaMember(world, "two")
+    rounds(3, one)
+    stale = one.epoch
+    rounds(5, two, one)
+    two.beat(LEAVES)
+    rounds(4, one)
+    regained, current = min(two.held), one.epoch
+    world.cluster.kill(world.cluster.leader(world.home))
+    world.cluster.run(0.5)
+    assert one.commit(regained) == ""
+    assert one.commit(regained, stale, in_transaction=True) == "unsettled"
+    one.beat()
+    assert one.commit(regained, stale, in_transaction=True) == "member-epoch-over"
+    assert one.commit(regained, current, in_transaction=True) == ""
 
 
 def test_reset_reaches_active_members(world: ConsumerFixture) -> None:

@@ -215,7 +215,7 @@ class ClassicCommits:
         """Return a CursorOwnership or an error number for each unit, transferring units where necessary.
 
         All units fail together with "not-leader", "unknown-member", "instance-fenced", "generation-over",
-        "member-epoch-over" or "rebalancing".
+        "member-epoch-over", "unsettled" or "rebalancing".
         """
         try:
             term = await self._attend(client, who.group, who.member if who.generation >= 0 else "")
@@ -255,6 +255,8 @@ class ClassicCommits:
         native = term.groups.get(who.group) if coordinated is None and who.member else None
         if native is not None:
             native.check_member(who.member, who.generation)
+            if who.in_transaction and native.members[who.member].epochs is None:
+                raise CorgiError("unsettled", "only the member's next heartbeat shows whether this epoch is stale")
         elif fault := self._check_committer(term, coordinated, who):
             raise error_from_number(fault)
         return _Resolver(who, term, coordinated, native)
