@@ -13,9 +13,9 @@ from pathlib import Path
 
 from tools.lock import ROOT, install_resolver
 
-TOOLS = ("aiomysql", "aiosqlite", "asyncpg", "confluent-kafka", "faststream", "gevent", "hypothesis", "psycopg",
-         "psycopg-binary", "psycopg-pool", "psycopg2-binary", "pydantic", "pymysql", "pytest", "pytest-asyncio",
-         "pytest-randomly", "pytest-timeout", "pytest-xdist")  # fmt: skip
+TOOLS = ("aiomysql", "aiosqlite", "asyncpg", "confluent-kafka", "faststream", "gevent", "griffelib", "hypothesis",
+         "psycopg", "psycopg-binary", "psycopg-pool", "psycopg2-binary", "pydantic", "pymysql", "pytest",
+         "pytest-asyncio", "pytest-randomly", "pytest-timeout", "pytest-xdist")  # fmt: skip
 OPENTELEMETRY_SDK = "opentelemetry-sdk>=1.27"  # its version must be that of the API
 TESTS = ("tests/base", "tests/cli/test_command_line.py", "tests/cli/test_cluster_selection.py",
          "tests/cli/test_message_commands.py", "tests/cli/test_queue_commands.py", "tests/cli/test_status_command.py",

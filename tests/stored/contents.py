@@ -789,6 +789,8 @@ async def _write_protected_group(mq, topic):
 
 
 async def _has_letter(mq, topic):
+    if f"{topic}.dead.{topic}" not in [one.name for one in await mq.topics.list()]:
+        return False
     return [letter.value async for letter in mq.dead_letters(topic, group=topic).unresolved()] == [b"pushed out"]
 
 
