@@ -161,14 +161,23 @@ def test_client_that_may_not_renew_its_epoch_is_fenced_by_a_timeout(kafka, softw
 
 
 @pytest.mark.parametrize(
-    "software", [("apache-kafka-java",), ("kgo",), ("librdkafka",), ("confluent-kafka-python", "2-rdkafka-2")]
+    ("software", "abort"),
+    [
+        (("apache-kafka-java", "3.9.0"), Code.NONE),
+        (("kgo", "2.0"), Code.NONE),
+        (("librdkafka", "1.9.2"), Code.NONE),
+        (("confluent-kafka-python", "2.0.2-rdkafka-1.9.2"), Code.NONE),
+        (("librdkafka", "2.0.2"), Code.UNKNOWN_PRODUCER_ID),
+        (("confluent-kafka-go", "2.16.0"), Code.UNKNOWN_PRODUCER_ID),
+        (("confluent-kafka-javascript", "1.0.0-librdkafka-2.6.1"), Code.UNKNOWN_PRODUCER_ID),
+    ],
 )
-def test_client_that_renews_its_epoch_gets_abortable_errors(kafka, software):
+def test_client_that_renews_its_epoch_gets_abortable_errors(kafka, software, abort):
     producer = time_out(kafka)
     introduce(producer, *software)
     introduce(producer, "")  # Java does so when it authenticates
     assert producer.end(commit=True, version=1) == Code.UNKNOWN_PRODUCER_ID
-    assert producer.end(commit=False, version=1) == Code.NONE
+    assert producer.end(commit=False, version=1) == abort
 
 
 @pytest.mark.parametrize("epoch", [0, EPOCH_MAX - 2, EPOCH_MAX - 1])

@@ -10,6 +10,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any, Generic, Protocol, TypeVar
 
 from corgi.auth.access import CLUSTER_NAME, OPERATIONS, Kind, Operation
@@ -56,6 +57,14 @@ _AUDITED = {
 _CHANGES = frozenset({Operation.CREATE, Operation.DELETE, Operation.ALTER, Operation.ALTER_CONFIGS})
 
 
+class Renewal(Enum):
+    """When a client library asks for a new epoch after UNKNOWN_PRODUCER_ID (KIP-360)."""
+
+    UNKNOWN = auto()  # perhaps never
+    AFTER_ERROR = auto()
+    IN_ABORT = auto()  # librdkafka 2: also if its abort gets that code, but not if only its offsets do
+
+
 class Session(ClientSession, Protocol):
     """The connection of a call (``kafka.session.KafkaSession``), as handlers see it."""
 
@@ -67,7 +76,7 @@ class Session(ClientSession, Protocol):
     login: Login | None
     refusal: CorgiError | None
     leaders_checked_at: float
-    renews_epoch: bool | None  # whether its library does so after a timeout; None before ApiVersions
+    renewal: Renewal | None  # None before ApiVersions
 
     @property
     def remote(self) -> str: ...

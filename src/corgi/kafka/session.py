@@ -24,7 +24,7 @@ from corgi.base.ports import Message
 from corgi.broker.access.authority import REQUEST_BYTES
 from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
-from corgi.kafka.api import AnyApi, AnyCall, Call, Then
+from corgi.kafka.api import AnyApi, AnyCall, Call, Renewal, Then
 from corgi.kafka.login import ALLOWED, API_VERSIONS, AUTHENTICATE, HANDSHAKE, Login
 from corgi.kafka.primitives import Reader
 
@@ -98,7 +98,7 @@ class KafkaSession:
         "listener",
         "login",
         "refusal",
-        "renews_epoch",
+        "renewal",
         "unanswered_publishes",
     )
 
@@ -111,7 +111,7 @@ class KafkaSession:
         self.joining: Future[None] | None = None
         self.refusal: CorgiError | None = None  # set if the node has no capacity for this client
         self.leaders_checked_at = float("-inf")  # when the leaders were last confirmed alive for this client
-        self.renews_epoch: bool | None = None
+        self.renewal: Renewal | None = None
         self.unanswered_publishes = 0
         authority = context.authority
         self.caller = authority.connect(self, authority.policy.kafka_mode(listener), transport.remote)

@@ -15,14 +15,14 @@ from typing import Protocol
 from corgi.base.errors import TRANSACTION_FENCED, CorgiError, InvariantError
 from corgi.base.ids import TopicId
 from corgi.broker.transactions.record_format import Phase, TransactionState
-from corgi.kafka.api import AnyCall
+from corgi.kafka.api import AnyCall, Renewal
 from corgi.kafka.codec import Body, Int32
 from corgi.kafka.context import KafkaContext
 from corgi.kafka.errors import Code, transaction_code_of
 
 PATIENCE_MS = 30_000  # for requests that carry no timeout
 STREAMS_CLIENT = "-StreamThread-"  # in the client ID of every producer of Kafka Streams
-_RENEWING = ("apache-kafka-java", "kgo", "confluent-kafka")  # how their software names begin; kgo is franz-go
+_RENEWING = ("apache-kafka-java", "kgo")  # how their software names begin; kgo is franz-go
 EMPTY = "Empty"
 _LIVE = {
     Phase.OPEN: "Ongoing",
@@ -84,12 +84,15 @@ def _recovers_only_from_fencing(call: AnyCall) -> bool:
     Kafka Streams replaces a fenced producer, but its thread dies of an abortable error. aiokafka and kafka-python keep
     their old epoch after an abort, so all their later transactions would fail. Any other library may do the same.
     """
-    return STREAMS_CLIENT in call.client_id or call.session.renews_epoch is False
+    return STREAMS_CLIENT in call.client_id or call.session.renewal is Renewal.UNKNOWN
 
 
-def renews_epoch(software_name: str, software_version: str) -> bool:
-    """Return whether a client library is known to ask for a new epoch after UNKNOWN_PRODUCER_ID (KIP-360)."""
-    return software_name.startswith(_RENEWING) or "rdkafka" in software_name + software_version
+def renewal_of(software_name: str, software_version: str) -> Renewal:
+    """Classify a client library. Some wrappers of librdkafka put their own version before the library's."""
+    if software_name.startswith("confluent-kafka") or "rdkafka" in software_name + software_version:
+        is_old = software_version.rpartition("rdkafka-")[2].startswith(("0.", "1."))
+        return Renewal.AFTER_ERROR if is_old else Renewal.IN_ABORT
+    return Renewal.AFTER_ERROR if software_name.startswith(_RENEWING) else Renewal.UNKNOWN
 
 
 def code_in_transaction(error: int, version: int, fenced_since: int) -> Code:

@@ -84,14 +84,13 @@ def outlast(servers: str, topic: str, step: str) -> None:
         except kafka.KafkaException as error:
             errors.append(error)
     producer.abort_transaction()
-    for _ in range(2):  # it may learn only in the next transaction that it needs a new epoch
-        producer.begin_transaction()
-        try:
-            producer.produce(topic, b"next", partition=0)
-            producer.commit_transaction()
-            break
-        except kafka.KafkaException:
-            producer.abort_transaction()
+    consumer = kafka.Consumer({"bootstrap.servers": servers, "group.id": topic})
+    producer.begin_transaction()
+    # A refusal of offsets, unlike that of a message, would not make it renew its epoch.
+    producer.send_offsets_to_transaction([kafka.TopicPartition(topic, 0, 0)], consumer.consumer_group_metadata())
+    producer.produce(topic, b"next", partition=0)
+    producer.commit_transaction()
+    consumer.close()
     say(json.dumps({"failed": any(errors)}))
 
 

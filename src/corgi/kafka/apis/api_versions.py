@@ -11,11 +11,11 @@ import re
 from typing import Annotated
 
 from corgi.base import levels
-from corgi.kafka.api import Api, Call, bodies
+from corgi.kafka.api import Api, Call, Renewal, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since, Tag
 from corgi.kafka.errors import Code
 from corgi.kafka.login import API_VERSIONS
-from corgi.kafka.transactional import renews_epoch
+from corgi.kafka.transactional import renewal_of
 
 _SOFTWARE = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")
 _FLEXIBLE = 3
@@ -58,8 +58,8 @@ def handle(call: Call[Request]) -> None:
     """Respond at once. The request is None if its version is unknown."""
     error = Code.NONE
     request: Request | None = call.request
-    if request is not None and not call.session.renews_epoch:
-        call.session.renews_epoch = renews_epoch(request.software_name, request.software_version)
+    if request is not None and call.session.renewal in (None, Renewal.UNKNOWN):
+        call.session.renewal = renewal_of(request.software_name, request.software_version)
     if call.session.refusal is not None:
         error = Code.THROTTLING_QUOTA_EXCEEDED
     elif request is None:

@@ -2,7 +2,8 @@
 
 It may be repeated: the same outcome succeeds, and the opposite one gets INVALID_TXN_STATE. Version 5 returns a new
 epoch for the next transaction (KIP-890). Earlier versions do not number transactions, so a request that is delayed
-until the next transaction has begun ends that one. An abort after the transaction's timeout succeeds.
+until the next transaction has begun ends that one. An abort after the transaction's timeout succeeds, except for
+librdkafka, which needs an error to renew its epoch and then reports success itself.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from corgi.auth.access import Kind, Operation
 from corgi.base import levels
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.broker.transactions.record_checks import LAST_ONE
-from corgi.kafka.api import Api, Call, bodies
+from corgi.kafka.api import Api, Call, Renewal, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code
 from corgi.kafka.transactional import PATIENCE_MS, code_for_producer
@@ -56,7 +57,8 @@ async def handle(call: Call[Request]) -> Response:
     except InvariantError:
         raise
     except CorgiError as error:
-        timed_out = Code.UNKNOWN_PRODUCER_ID if request.commit else Code.NONE
+        is_refused = request.commit or call.session.renewal is Renewal.IN_ABORT
+        timed_out = Code.UNKNOWN_PRODUCER_ID if is_refused else Code.NONE
         return Response(0, await code_for_producer(call, error.kind.number, _FENCED_SINCE, timed_out))
     return Response(0, Code.NONE)
 
