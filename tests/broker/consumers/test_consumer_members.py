@@ -14,7 +14,7 @@ from consumer_fixture import GROUP, PARTITIONS, ConsumerFixture, Member
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER
-from corgi.base.ids import NodeId
+from corgi.base.ids import NodeId, Offset
 from corgi.base.records import encode_batch
 from corgi.broker.consumers.classic.commits import Committer, Entry
 from corgi.broker.consumers.classic.member import Join, Joined
@@ -33,6 +33,7 @@ from corgi.wire import group_messages as g
 from coroutines import start, without_error
 from effort import cases
 from fake_connection import Connection
+from suites.known_issues import expect
 
 pytestmark = pytest.mark.long
 
@@ -320,6 +321,23 @@ def test_transaction_waits_for_the_first_heartbeat_after_a_failover(world: Consu
     one.beat()
     assert one.commit(regained, stale, in_transaction=True) == "member-epoch-over"
     assert one.commit(regained, current, in_transaction=True) == ""
+
+
+@pytest.mark.known_issue("kafka-consumer-repeats-finished-messages")
+def test_successor_of_a_native_member_skips_its_finished_messages(world: ConsumerFixture) -> None:
+    native, kafka = Member(world, "native"), KafkaMember(world, "kafka")
+    rounds(3, native)
+    unfinished, finished = Offset(3), range(4, 10)
+    ranges = ((finished.start, finished.stop),)
+    entry = g.CommitEntry(world.topic, 0, 0, native.held[0].owner_epoch, -1, unfinished, ranges)
+    assert not any(world.call(world.any(), g.Commit(GROUP, native.name, 2_000, (entry,))).entries)
+    vanish(native)
+    world.cluster.run(5.0)
+    rounds(3, kafka)
+    assert kafka.held
+    received = range(kafka.held[0], finished.stop) if 0 in kafka.held else ()
+    assert unfinished in received or 0 not in kafka.held
+    expect([offset for offset in received if offset in finished], [])
 
 
 def test_reset_reaches_active_members(world: ConsumerFixture) -> None:
