@@ -307,8 +307,8 @@ class Coordinator(Service):
         if group.slices not in (0, message.slices) and (group.members or term.owners.of(name)):
             raise CorgiError(
                 "invalid-argument",
-                f"the consumer group {name!r} splits each partition into {group.slices} slices, not {message.slices}",
-                hint="all members must use the same number; to change it, stop them and delete the group",
+                f"the consumer group {name!r} splits each partition into {group.slices} slices, not {message.slices};"
+                " keep its sharing and slices, or use a new consumer group that starts at this one's offsets",
             )
         self._check_limits(term, group, message, known=known)
         if group.slices not in (0, message.slices):

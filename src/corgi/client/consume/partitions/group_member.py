@@ -39,6 +39,7 @@ from corgi.wire.group_messages import Assigned, Unit
 logger = logging.getLogger("corgi.client")
 ROUTE_RETRY_S = 0.05  # between requests for a topic's added partitions
 LEAVE_S = 5.0  # for the final commits and the leave request
+POSITIONS_S = 1.0  # the least time between two commits of a slice that has only passed other slices' messages
 
 
 class MemberListener(Protocol):
@@ -94,6 +95,7 @@ class GroupMember:
         self.start_offsets = StartOffsets(shell, options.member.group, options.required, options.start, origin)
         self._tasks: set[asyncio.Task[None]] = set()
         self._draining: dict[AssignedUnit, asyncio.TimerHandle] = {}
+        self._positions_timer: asyncio.TimerHandle | None = None
         self._progressed: asyncio.Event = asyncio.Event()
         self._followed: Mapping[str, TopicId] | None = None
         self._unfollowed: dict[AssignedUnit, StartOffset] = {}
@@ -146,7 +148,16 @@ class GroupMember:
 
     def take(self, *, fair: bool = False) -> list[Delivered[Any]] | None:
         """Return the messages of one batch. See ``Streams.take``."""
+        if self.options.member.slices > 1 and self._positions_timer is None:
+            after_s = max(POSITIONS_S, self.options.commit_interval_s)
+            self._positions_timer = self._shell.loop.call_later(after_s, self._positions_due)
         return [] if self._client_closing else self.streams.take(fair=fair)
+
+    def _positions_due(self) -> None:
+        """Commit the slices without messages of their own, which would otherwise count as lagging."""
+        self._positions_timer = None
+        if self.error is None and not self._closing:
+            self.commit_positions()
 
     @property
     def closing(self) -> bool:
