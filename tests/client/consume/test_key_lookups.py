@@ -8,11 +8,14 @@ import pytest
 
 import corgi
 from corgi.broker.key_index import key_search, lookups
+from queue_transaction_support import OpenTransaction
+from suites.known_issues import expect
 from waiting import eventually
 
 pytestmark = pytest.mark.long
 
 KINDS = [{"cleanup": "compact"}, {"queues": True}]
+PENDING_RESULTS = pytest.mark.known_issue("get-misses-pending-results")
 
 
 async def pending(mq):
@@ -89,6 +92,46 @@ async def test_only_committed_transactions_are_visible(mq, name):
         assert (await mq.get(name, "k")).value == b"plain"
         await (prepared.commit() if commit else prepared.rollback())
         assert (await mq.get(name, "k")).value == expected
+
+
+@pytest.mark.parametrize("settings", KINDS)
+async def test_open_transaction_hides_only_its_own_messages_from_get(mq, name, settings):
+    await mq.topics.create(name, **settings)
+    await mq.publish_many(name, [("a", b"old"), ("b", b"old")])
+    transaction = OpenTransaction(mq)
+    await transaction.publish(name, b"a", b"c")
+    await mq.publish(name, b"new", key="b")
+    waiting = asyncio.ensure_future(mq.get(name, "c", wait="1m"))
+    await until_pending(mq, 1)
+    assert [(await mq.get(name, key)).value for key in "ab"] == [b"old", b"new"]
+    await transaction.commit()
+    assert (await waiting).value == (await mq.get(name, "a")).value == b"in a transaction"
+
+
+async def test_history_ends_at_an_open_transaction(mq, name):
+    """Otherwise a reader that continues with ``after`` would skip the transaction's message."""
+    await mq.topics.create(name, cleanup="compact")
+    await mq.publish(name, b"old", key="a")
+    await OpenTransaction(mq).publish(name, b"a")
+    await mq.publish(name, b"new", key="a")
+    assert [message.value for message in await mq.history(name, "a")] == [b"old"]
+
+
+@pytest.mark.parametrize("kind", ["events", pytest.param("stream", marks=PENDING_RESULTS)])
+async def test_exactly_once_handler_gets_the_previous_result_of_its_key(mq, name, kind):
+    table = f"{name}.totals"
+    await mq.topics.create(name, kind=kind, partitions=1)
+    await mq.topics.create(table, kind="table", partitions=1, colocate_with=name)
+    keys = [f"van-{number}" for number in range(10)]
+    await mq.publish_many(name, [(key, b"") for key in keys] * 10)
+
+    async def add(message):
+        stored = await mq.get(table, message.key)
+        await asyncio.sleep(message.offset % 7 / 10_000)
+        return corgi.Message(topic=table, key=message.key, value=b"%d" % (int(stored.value if stored else 0) + 1))
+
+    await mq.run(add, name, group=name, semantics="exactly_once", until_idle=True)
+    expect({(await mq.get(table, key)).value for key in keys}, {b"10"})
 
 
 async def test_waiting_ends_when_the_topic_is_deleted_or_the_client_leaves(mq, name):

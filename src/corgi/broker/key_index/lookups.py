@@ -154,10 +154,13 @@ class KeyLookups(Service):
             index = yield from self._index(lookup, task)
             if message.wait_ms and not lookup.names:
                 self._wait_for(lookup, index)
-            lookup.changed, end = False, readable_end(log, committed=True)
+            lookup.changed, stable = False, readable_end(log, committed=True)
+            # A history is continued from its last offset, so it must not pass an open transaction.
+            end = stable if message.limit else log.end
             while index.awaits(0, end) and self._indexes.of(lookup.group, log) is index:
                 yield from self._sleep(lookup, task)
             search = KeySearch(index, lookup.group, self._delivering.values, self._last_batch, task, message.key)
+            search.skips_open = True
             try:
                 steps = search.oldest(first, end, message.limit) if message.limit else search.newest(first, end)
                 records = yield from steps
@@ -166,7 +169,7 @@ class KeyLookups(Service):
                 continue
             if self._indexes.of(lookup.group, log) is not index:
                 continue
-            first = max(first, end)
+            first = max(first, stable)
             while not records and not lookup.changed and (left_s := lookup.until - self._host.clock.now()) > 0:
                 if left_s <= TICK_S:
                     self._indexes.wake_soon(task)
