@@ -82,8 +82,12 @@ async def reslice(mq) -> None:
         try:
             await mq.run(copy_to(f"{name}.out"), name, group=name, until_idle=True, **ONCE, **new)
         except corgi.CorgiError as error:
-            print(error.code, error, error.hint)
-        print(old, new, "of 100:", await ledger(mq, f"{name}.out"))
+            print(error)
+            await mq.run(copy_to(f"{name}.out"), name, group=name, until_idle=True, **ONCE, **old)
+        options = {**ONCE, **new, "start": await mq.topics.offsets(name, "latest")}
+        await drive(mq, name, range(5, 6))
+        await mq.run(copy_to(f"{name}.out"), name, group=f"{name}.new", until_idle=True, **options)
+        print(old, new, "of 120:", await ledger(mq, f"{name}.out"))
 
 
 async def retention(mq) -> None:

@@ -21,7 +21,8 @@ if __name__ == "__main__":
     with running() as cluster:
         asyncio.run(create(cluster))
         cluster.add_user("vehicles", "--publish=positions")
-        vehicles = cluster.spawn("js", "node", str(HERE / "vehicles.js"), *sys.argv[1:], user="vehicles")
+        command = ["node", str(HERE / "vehicles.js"), "--busy", *sys.argv[1:]]
+        vehicles = cluster.spawn("js", *command, user="vehicles")
         for node in (1, 2, 3, 1, 2, 3):
             time.sleep(3)
             cluster.restart(node, signal.SIGKILL, down_s=1)

@@ -23,7 +23,7 @@ def printed(rig: Rig, *names: str) -> dict[str, list[int]]:
 
 async def create(rig: Rig) -> None:
     async with rig.connect() as mq:
-        await mq.topics.create("positions", partitions=4)
+        await mq.topics.create("positions", partitions=4, kind="events" if "--events" in sys.argv else "stream")
         await mq.topics.create("state", kind="table", partitions=4, colocate_with="positions")
         await mq.topics.create("legs", partitions=2)
         await mq.topics.create("charges", partitions=3)

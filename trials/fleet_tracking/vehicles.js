@@ -14,7 +14,7 @@ async function main() {
   await producer.connect();
   let over = false;
   process.stdin.on("end", () => (over = true)).resume();
-  for (let number = 1; !over && number < 5000; number++) {
+  for (let number = 1; !over && number < 50000; number++) {
     const messages = [...Array(10).keys()].map((vehicle) => ({ key: `js-${vehicle}`, value: String(number) }));
     // After a change of leader, one send to several partitions can succeed without having sent to all of them.
     const sends = process.argv.includes("--together") ? [messages] : messages.map((message) => [message]);
@@ -23,7 +23,7 @@ async function main() {
       if (some.length > 1 && stored.length < 4) console.error(`position ${number}: answers of ${stored.length} partitions`);
     }
     messages.forEach(({ key }) => console.log(key, number));
-    await new Promise((resolve) => setTimeout(resolve, 250));
+    await new Promise((resolve) => setTimeout(resolve, process.argv.includes("--busy") ? 0 : 250));
   }
   await producer.disconnect();
 }
