@@ -68,7 +68,8 @@ def consumer_of(group: str, protocol: str, instance: str, options: dict) -> ck.C
 
 def transform(group: str, protocol: str, name: str, instance: str = "") -> None:
     """Copy the orders to the topic of the group's name. Any error ends the process, which is then restarted."""
-    producer = ck.Producer({"bootstrap.servers": SERVERS, "transactional.id": name, "transaction.timeout.ms": 15_000})
+    config = {"bootstrap.servers": SERVERS, "transactional.id": name, "transaction.timeout.ms": 15_000}
+    producer = ck.Producer(config | {"metadata.recovery.strategy": "none"})  # see lost_connections.py
     producer.init_transactions(60)
     consumer = consumer_of(group, protocol, instance, {"enable.auto.commit": False})
     while not STOP.is_set():
