@@ -8,14 +8,13 @@ import pytest
 
 import corgi
 from corgi.broker.key_index import key_search, lookups
+from corgi.client.consume.partitions.committer import Committer
 from queue_transaction_support import OpenTransaction
-from suites.known_issues import expect
 from waiting import eventually
 
 pytestmark = pytest.mark.long
 
 KINDS = [{"cleanup": "compact"}, {"queues": True}]
-PENDING_RESULTS = pytest.mark.known_issue("get-misses-pending-results")
 
 
 async def pending(mq):
@@ -117,11 +116,13 @@ async def test_history_ends_at_an_open_transaction(mq, name):
     assert [message.value for message in await mq.history(name, "a")] == [b"old"]
 
 
-@pytest.mark.parametrize("kind", ["events", pytest.param("stream", marks=PENDING_RESULTS)])
-async def test_exactly_once_handler_gets_the_previous_result_of_its_key(mq, name, kind):
+@pytest.mark.parametrize("kind", ["events", "stream"])
+@pytest.mark.parametrize("is_colocated", [True, False])
+async def test_exactly_once_handler_gets_the_previous_result_of_its_key(mq, name, kind, is_colocated):
     table = f"{name}.totals"
     await mq.topics.create(name, kind=kind, partitions=1)
-    await mq.topics.create(table, kind="table", partitions=1, colocate_with=name)
+    placement = {"partitions": 1, "colocate_with": name} if is_colocated else {"partitions": 4}
+    await mq.topics.create(table, kind="table", **placement)
     keys = [f"van-{number}" for number in range(10)]
     await mq.publish_many(name, [(key, b"") for key in keys] * 10)
 
@@ -130,8 +131,35 @@ async def test_exactly_once_handler_gets_the_previous_result_of_its_key(mq, name
         await asyncio.sleep(message.offset % 7 / 10_000)
         return corgi.Message(topic=table, key=message.key, value=b"%d" % (int(stored.value if stored else 0) + 1))
 
-    await mq.run(add, name, group=name, semantics="exactly_once", until_idle=True)
-    expect({(await mq.get(table, key)).value for key in keys}, {b"10"})
+    totals = await mq.run(add, name, group=name, semantics="exactly_once", until_idle=True)
+    assert {(await mq.get(table, key)).value for key in keys} == {b"10"}
+    assert bool(totals.two_phase) is not is_colocated
+
+
+async def test_stalled_commit_delays_only_the_lookups_of_its_keys(mq, name, monkeypatch):
+    table = f"{name}.totals"
+    await mq.topics.create(name, partitions=1)
+    await mq.topics.create(table, kind="table", partitions=1, colocate_with=name)
+    await mq.publish(name, b"", key="van")
+    monkeypatch.setattr(Committer, "_send", lambda *_: None)
+    handled, stop = asyncio.Event(), asyncio.Event()
+
+    async def add(message):
+        handled.set()
+        return corgi.Message(topic=table, key=message.key, value=b"1")
+
+    options = {"group": name, "semantics": "exactly_once", "start": "earliest", "stop": stop}
+    run = asyncio.create_task(mq.run(add, name, **options))
+    await handled.wait()
+    await asyncio.sleep(1)
+    assert await mq.get(table, "truck") is None
+    with pytest.raises(corgi.CorgiError, match="not stored yet"):
+        await mq.get(table, "van")
+
+    waiting = asyncio.create_task(mq.get(table, "van"))
+    stop.set()
+    await run
+    assert await waiting is None
 
 
 async def test_waiting_ends_when_the_topic_is_deleted_or_the_client_leaves(mq, name):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
 from types import SimpleNamespace, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar
@@ -314,6 +314,7 @@ class InFlightCommit(NamedTuple):
     parts: tuple[Part, ...]  # the results
     two_phase: bool  # some results are in another Paxos group than the unit
     handed: list[Any]  # at most once: the messages to deliver after this commit
+    finished: Sequence[Finished] = ()  # the messages whose results it has
 
 
 class UnitState(Enum):

@@ -8,6 +8,7 @@ from functools import partial
 import msgspec
 
 from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
 from corgi.client.arguments import Duration, between, seconds, topic_name
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
@@ -32,6 +33,8 @@ async def look_up(
     found: list[Message[bytes]] = []
     while True:
         route = await route_of(shell, topic_name(topic))
+        if shell.before_lookup:
+            await _await_own_results(shell, route.topic, key)
         partition = route.keyed[key]
         wait_s = 0 if found else min(max(until - shell.loop.time(), 0), POLL_S)
         wanted = min(limit - len(found), HISTORY_MAX)
@@ -59,6 +62,15 @@ async def look_up_in(shell: Shell, topic: str, partition: int, key: bytes) -> Ke
     shell.core.ask(request, partial(_resolve, answered), group=int(route.groups[partition]), judge=error_in)
     records, _ = await answered
     return records[0] if records else None
+
+
+async def _await_own_results(shell: Shell, topic: TopicId, key: bytes) -> None:
+    try:
+        async with asyncio.timeout(shell.options.request_timeout_s):
+            for wait in list(shell.before_lookup):
+                await wait(topic, key)
+    except TimeoutError:
+        raise CorgiError("timeout", "an earlier exactly-once result for this key is not stored yet") from None
 
 
 def _resolve(

@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from importlib import import_module
 
 from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
 from corgi.client.core.client import Client
 from corgi.client.core.links import Address
 from corgi.client.core.options import ClientOptions
@@ -51,6 +52,7 @@ class Shell:
     """Runs one client in one event loop. Not thread-safe.
 
     ``on_close`` holds the callbacks to await during a graceful close, and ``on_disconnect`` those for any close.
+    A lookup of a topic's key first awaits those in ``before_lookup``.
     """
 
     def __init__(
@@ -93,6 +95,7 @@ class Shell:
         self._closed = asyncio.Event()
         self._started = False
         self.on_close: dict[Callable[[], Awaitable[None]], None] = {}
+        self.before_lookup: dict[Callable[[TopicId, bytes], Awaitable[None]], None] = {}
         self.on_disconnect: dict[Callable[[], Awaitable[None]], None] = {}
         self.waiting: set[str] = set()  # consumer groups whose idle member has been explained in the log
         self.sibling: Callable[[], Shell] | None = None  # creates a client like this one, in the calling event loop

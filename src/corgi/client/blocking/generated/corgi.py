@@ -324,6 +324,8 @@ class CorgiForwarders:
     ) -> Message[bytes] | None:
         """Return the newest message of a key. It reflects every publish that was acknowledged before the call.
 
+        It first waits until this client's exactly-once workers have stored their finished results for the key.
+
         Args:
             topic: A compacted topic, or a topic with queues.
             key: The key.

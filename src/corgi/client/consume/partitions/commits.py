@@ -45,7 +45,7 @@ def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
     )
     handed, unit.handed = unit.handed, []
     unit.reset = False
-    return InFlightCommit(entry, parts, two_phase, handed)
+    return InFlightCommit(entry, parts, two_phase, handed, taken)
 
 
 def _detail(unit: AssignedUnit, checkpoint: Checkpoint, taken: list[Finished]) -> CommitDetail | None:

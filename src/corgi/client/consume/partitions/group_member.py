@@ -28,6 +28,7 @@ from corgi.client.consume.delivered import (
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.committer import Committer
 from corgi.client.consume.partitions.idle_warnings import warn_while_idle
+from corgi.client.consume.partitions.pending_results import until_stored
 from corgi.client.consume.partitions.start_offsets import Origin, StartOffset, StartOffsets
 from corgi.client.consume.partitions.streams import Streams
 from corgi.client.core.backoff import Backoff
@@ -123,6 +124,8 @@ class GroupMember:
         if core.refusal is not None:
             self.membership.end(core.refusal)
         shell.on_close[self._close_with_client] = None
+        if options.semantics == "exactly_once":
+            shell.before_lookup[self._until_stored] = None
         if not shell.loop.is_closed():
             self._start(warn_while_idle(shell, self.membership, lambda: not self.units))
         shell.wake()
@@ -200,6 +203,9 @@ class GroupMember:
         unit.finished.append(Finished(message.offset, tuple(results), failure))
         unit.has_copies |= failure is not None and bool(results)
         self.committer.touch(unit, now=True)
+
+    async def _until_stored(self, topic: TopicId, key: bytes) -> None:
+        await until_stored(self.units.values(), self._progressed, topic, key)
 
     def uncommit_unstarted(self, messages: Iterable[Delivered[Any]]) -> None:
         """At most once, take back the commits of unstarted messages, so that the next owner receives them."""
@@ -320,6 +326,7 @@ class GroupMember:
         self._listener.dropped(unit)
         key, epoch = unit.key, unit.owner_epoch
         unit.end()
+        self._progressed.set()
         fresh = AssignedUnit(self._settler, unit.topic, key, epoch, unit.version, unit.metadata)
         self.units[key] = fresh
         self.streams.detach(unit)
@@ -359,6 +366,7 @@ class GroupMember:
             for unit in list(self.units.values()):
                 self._drop(unit)
             self._shell.on_close.pop(self._close_with_client, None)
+            self._shell.before_lookup.pop(self._until_stored, None)
             self._closed.set()
             await self.committer.close()
 
