@@ -125,7 +125,7 @@ def live(shop: Shop) -> None:
     time.sleep(5)
     for name in ("web", "app", "till"):
         shop.stop(name)
-    time.sleep(20)
+    time.sleep(50)  # a dead member stays for its session timeout if its coordinator has changed
     sent = {value for name in ("web", "app", "till") for value in shop.printed(name)}
     ledgers = {topic: shop.stored(topic, 8) for topic in TOPICS}
     for name, seen in (ledgers | {name: shop.printed(name) for name in ("mail", "search", "audit")}).items():
