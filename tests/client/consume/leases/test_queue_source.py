@@ -40,7 +40,7 @@ class Shell:
         self.renewed: list[Any] = []
         self.stood_still = False
         self.sibling = None
-        self.routing = SimpleNamespace(level=levels.NEWEST, downlink=Downlink())
+        self.routing = SimpleNamespace(level=levels.NEWEST, downlink=Downlink(), links={NodeId(1): object()})
         self.precise_time = self.loop.time
         self.isolation = Isolation()
         self.begun_ones: list[tuple[int, Any]] = []
@@ -60,7 +60,7 @@ class Shell:
     def begin(self, spec: WorkerSpec, _listener: object) -> Any:
         trusted = {"kept": False, "attach_due": False, "trusted_at": lambda _: not self.stood_still}
         return SimpleNamespace(
-            spec=spec, number=1, node=NodeId(1), term=1, ended=False, resets=0, spent=set(), **trusted
+            spec=spec, number=1, node=NodeId(1), term=1, ended=False, resets=0, spent=set(), known_on=None, **trusted
         )
 
     def before_end(self, call: Any) -> None:
@@ -231,7 +231,7 @@ def answer(shell: Any, reply: object) -> Any:
     """Send the pending settlements, answer them, and return the request."""
     shell.turn()
     request, done = shell.asked.pop()
-    done(None, reply, memoryview(b""))
+    done(SimpleNamespace(node=NodeId(1)), reply, memoryview(b""))
     return request
 
 
