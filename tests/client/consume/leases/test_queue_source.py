@@ -23,6 +23,7 @@ from corgi.wire.queue_bounds import KEY_BYTES_MAX
 from corgi.wire.queue_messages import SettleMessagesReply, StillWorking, StopWork, Taken, Work, WorkEnded, WorkReply
 
 INBOX = TopicId(20)
+ASKED = SimpleNamespace(node=NodeId(1))  # the request that a reply answers
 
 
 class Shell:
@@ -106,7 +107,7 @@ async def test_in_transit_messages_wait_for_a_failed_predecessor() -> None:
     assert consumer.take() is None
     shell.turn()
     [(_, told)] = shell.asked
-    told(None, SettleMessagesReply(0, "", (), 1), memoryview(b""))
+    told(ASKED, SettleMessagesReply(0, "", (), 1), memoryview(b""))
     place.taken(*taken(0, b"anna", b"anna"))
     again = consumer.take()
     assert again is not None
@@ -176,7 +177,7 @@ async def test_only_a_new_leader_is_corrected_after_an_acknowledgement(
         partition.work.node, partition.work.term = NodeId(1), term
         partition.attached()
 
-    steps = [attach, lambda: shell.asked[0][1](None, SettleMessagesReply(0), memoryview(b""))]
+    steps = [attach, lambda: shell.asked[0][1](ASKED, SettleMessagesReply(0), memoryview(b""))]
     for step in steps if attached_first else reversed(steps):
         step()
     assert len(shell.renewed) == renewals
@@ -199,7 +200,7 @@ async def test_a_refused_entry_does_not_affect_the_rest_of_its_settlement() -> N
             retries = [offset for offset, _ in request.again]
             stored += [] if 5 in retries else [*request.done, *retries]
             error = CorgiError("invalid-argument").kind.number if 5 in retries else 0
-            answer(None, SettleMessagesReply(error), memoryview(b""))
+            answer(ASKED, SettleMessagesReply(error), memoryview(b""))
     assert sorted(stored) == [offset for offset in range(16) if offset != 5]
     assert source.partitions[0].held() == [5], "it is given back only after a pause"
     assert shell.renewed == []
@@ -231,7 +232,7 @@ def answer(shell: Any, reply: object) -> Any:
     """Send the pending settlements, answer them, and return the request."""
     shell.turn()
     request, done = shell.asked.pop()
-    done(SimpleNamespace(node=NodeId(1)), reply, memoryview(b""))
+    done(ASKED, reply, memoryview(b""))
     return request
 
 
