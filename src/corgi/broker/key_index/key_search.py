@@ -36,7 +36,6 @@ class KeySearch:
         self, index: KeyIndex, group: GroupId, values: Values, last: LastBatch, task: Task, key: bytes
     ) -> None:
         self.more = False  # the size limit ended the search
-        self.skips_open = False  # whether to leave out the messages of open transactions
         self._index = index
         self._log = index.log
         self._group = group
@@ -122,7 +121,7 @@ class KeySearch:
         header, transactions = parse_header(batch), self._log.transactions
         if header.attributes & ATTRIBUTE_TRANSACTIONAL and transactions is not None:
             is_open = transactions.open.get(header.producer_id, entry.end_offset) <= entry.base_offset
-            if (is_open and self.skips_open) or transactions.hides(header.producer_id, entry.base_offset):
+            if is_open or transactions.hides(header.producer_id, entry.base_offset):
                 return []
         cost, records = LOOKUP_COST, self._last.get((self._log, entry))
         if records is None:

@@ -160,7 +160,6 @@ class KeyLookups(Service):
             while index.awaits(0, end) and self._indexes.of(lookup.group, log) is index:
                 yield from self._sleep(lookup, task)
             search = KeySearch(index, lookup.group, self._delivering.values, self._last_batch, task, message.key)
-            search.skips_open = True
             try:
                 steps = search.oldest(first, end, message.limit) if message.limit else search.newest(first, end)
                 records = yield from steps
@@ -230,7 +229,8 @@ class KeyLookups(Service):
         watch = self._watches.get(lookup.log)
         if watch is None:
             watch = self._watches[lookup.log] = _Watch()
-            steps = partial(self._follow, watch, lookup.group, lookup.log, readable_end(lookup.log, committed=True))
+            stable = readable_end(lookup.log, committed=True)
+            steps = partial(self._follow, watch, lookup.group, lookup.log, stable, lookup.log.end)
             watch.task = Task(
                 steps, self._delivering.schedule.wake, partial(self._abandon, watch, lookup.log), urgent=True
             )
@@ -242,12 +242,16 @@ class KeyLookups(Service):
             heapify(self._deadlines)
         heappush(self._deadlines, _Deadline(lookup.until, next(self._serials), lookup))
 
-    def _follow(self, watch: _Watch, group: GroupId, log: PartitionLog, position: Offset, task: Task) -> Steps[None]:
-        """Wake the requests whose keys appear among the committed messages from ``position`` on."""
+    def _follow(
+        self, watch: _Watch, group: GroupId, log: PartitionLog, stable: Offset, seen: Offset, task: Task
+    ) -> Steps[None]:
+        """Wake the requests whose keys appear from ``seen`` on, and again when the last stable offset passes them."""
         while log.open:
             index, end = self._indexes.of(group, log), readable_end(log, committed=True)
-            if end < position:  # a memory topic has lost messages
+            if end < stable:  # a memory topic has lost messages
                 break
+            is_behind = stable < end
+            position, end = (stable, end) if is_behind else (seen, log.end)
             stop = position if index is None else min(index.covered_to(position), end, Offset(position + WATCH_STEP))
             if index is None or stop <= position:
                 if position < end and (index is None or index.awaits(position, end)):
@@ -255,7 +259,9 @@ class KeyLookups(Service):
                 yield WAIT
                 continue
             hashes = index.between(position, stop)[1]
-            position = stop
+            seen = max(seen, stop)
+            if is_behind:
+                stable = stop
             for key_hash in sorted(watch.by_hash.keys() & hashes):
                 for lookup in watch.by_hash[key_hash]:
                     lookup.wake()
