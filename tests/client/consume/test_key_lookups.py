@@ -193,3 +193,35 @@ def test_the_synchronous_client_and_typed_topics(servers, name):
         assert (mq.topic(name, int).get("k").value, mq.history(name, b"k")[0].value) == (7, b"7")
         with pytest.raises(corgi.CorgiError, match="cleanup=compact or queues=true"):
             mq.get(f"{name}-plain", "k")
+
+
+async def test_waiting_get_sees_a_publish_after_an_open_transaction(mq, name):
+    await mq.topics.create(name, cleanup="compact")
+    await OpenTransaction(mq).publish(name, b"other")
+    waiting = asyncio.ensure_future(mq.get(name, "k", wait="5s"))
+    await until_pending(mq, 1)
+    await mq.publish(name, b"new", key="k")
+    assert (await waiting).value == b"new"
+
+
+async def test_full_output_makes_no_dead_letter_of_a_handler_that_reads_its_results(mq, name):
+    table, output = f"{name}.totals", f"{name}.output"
+    await mq.topics.create(name, partitions=1)
+    await mq.topics.create(table, kind="table", partitions=1, colocate_with=name)
+    await mq.topics.create(output, partitions=1, colocate_with=name, max_bytes=1_000_000)
+    await mq.publish(output, bytes(600_000))
+    await mq.publish(output, bytes(600_000))
+    await asyncio.sleep(5)
+    await mq.publish_many(name, [("van", b"")] * 3)
+
+    async def add(message, tx):
+        stored = await mq.get(table, message.key)
+        tx.publish(table, b"%d" % (int(stored.value if stored else 0) + 1), key=message.key)
+        tx.publish(output, b"")
+
+    run = asyncio.create_task(mq.run(add, name, group=name, semantics="exactly_once", until_idle=True))
+    await asyncio.sleep(600)
+    assert not run.done()
+    await mq.topics.alter(output, max_bytes=-1)
+    await run
+    assert (await mq.get(table, "van")).value == b"3"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 from functools import partial
 
 import msgspec
@@ -20,6 +21,7 @@ from corgi.wire.queue_bounds import KEY_BYTES_MAX
 
 POLL_S = 10.0  # the longest wait of one request, which bounds how long an isolated node can hide a new message
 _decode = msgspec.msgpack.Decoder(list[KeyRecord]).decode
+in_handler: ContextVar[bool] = ContextVar("corgi_in_handler", default=False)
 
 
 async def look_up(
@@ -65,12 +67,14 @@ async def look_up_in(shell: Shell, topic: str, partition: int, key: bytes) -> Ke
 
 
 async def _await_own_results(shell: Shell, topic: TopicId, key: bytes) -> None:
+    """A handler waits without a timeout. Otherwise a full output topic would use up its message's attempts."""
     try:
-        async with asyncio.timeout(shell.options.request_timeout_s):
+        async with asyncio.timeout(None if in_handler.get() else shell.options.request_timeout_s):
             for wait in list(shell.before_lookup):
                 await wait(topic, key)
     except TimeoutError:
-        raise CorgiError("timeout", "an earlier exactly-once result for this key is not stored yet") from None
+        text = "an earlier exactly-once result for this key is not stored yet"
+        raise CorgiError("timeout", text, hint="see the worker's log; an output topic may be full") from None
 
 
 def _resolve(

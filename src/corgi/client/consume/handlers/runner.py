@@ -31,6 +31,7 @@ from corgi.client.consume.handlers.placement import Placement
 from corgi.client.consume.handlers.results import Results, is_invalid_result, placed
 from corgi.client.consume.handlers.supervision import JobReport, SupervisedRun
 from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads, ends_run
+from corgi.client.consume.lookups import in_handler
 from corgi.client.consume.retry_policy import Postponed, Rejected
 from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
 from corgi.client.messages import Message
@@ -199,6 +200,7 @@ class HandlerRunner:
         assert task is not None
         self._source, self._handler, self._task = source, handler, task
         self._context = copy_context()
+        self._context.run(in_handler.set, True)
         self._earlier_cancellations = task.cancelling()
         self._stop = stop or self._stop
         self._passes_results = self._exactly_once and takes_results(handler)
