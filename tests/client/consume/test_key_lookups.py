@@ -136,30 +136,41 @@ async def test_exactly_once_handler_gets_the_previous_result_of_its_key(mq, name
     assert bool(totals.two_phase) is not is_colocated
 
 
-async def test_stalled_commit_delays_only_the_lookups_of_its_keys(mq, name, monkeypatch):
+async def test_stalled_commit_delays_only_handlers_that_read_its_keys(mq, name, monkeypatch):
     table = f"{name}.totals"
     await mq.topics.create(name, partitions=1)
     await mq.topics.create(table, kind="table", partitions=1, colocate_with=name)
-    await mq.publish(name, b"", key="van")
+    await mq.publish_many(name, [("van", b""), ("van", b""), ("truck", b"")])
     monkeypatch.setattr(Committer, "_send", lambda *_: None)
-    handled, stop = asyncio.Event(), asyncio.Event()
+    handled, stop = [], asyncio.Event()
 
     async def add(message):
-        handled.set()
+        await mq.get(table, message.key)
+        handled.append(message.offset)
         return corgi.Message(topic=table, key=message.key, value=b"1")
 
-    options = {"group": name, "semantics": "exactly_once", "start": "earliest", "stop": stop}
-    run = asyncio.create_task(mq.run(add, name, **options))
-    await handled.wait()
-    await asyncio.sleep(1)
-    assert await mq.get(table, "truck") is None
-    with pytest.raises(corgi.CorgiError, match="not stored yet"):
-        await mq.get(table, "van")
-
-    waiting = asyncio.create_task(mq.get(table, "van"))
+    run = asyncio.create_task(mq.run(add, name, group=name, semantics="exactly_once", start="earliest", stop=stop))
+    await asyncio.sleep(60)
+    assert sorted(handled) == [0, 2]
+    assert await mq.get(table, "van") is None
     stop.set()
     await run
-    assert await waiting is None
+
+
+def test_handler_in_a_thread_gets_the_previous_result_of_its_key(servers, name):
+    table = f"{name}.totals"
+    with corgi.connect_sync(servers) as mq:
+        mq.topics.create(name, partitions=1)
+        mq.topics.create(table, kind="table", partitions=1, colocate_with=name)
+        keys = [f"van-{number}" for number in range(10)]
+        mq.publish_many(name, [(key, b"") for key in keys] * 20)
+
+        def add(message):
+            stored = mq.get(table, message.key)
+            return corgi.Message(topic=table, key=message.key, value=b"%d" % (int(stored.value if stored else 0) + 1))
+
+        mq.run(add, name, group=name, semantics="exactly_once", until_idle=True, concurrency=10)
+        assert {mq.get(table, key).value for key in keys} == {b"20"}
 
 
 async def test_waiting_ends_when_the_topic_is_deleted_or_the_client_leaves(mq, name):

@@ -201,8 +201,8 @@ class ConsumerApi(SubmitApi):
     ) -> Message[bytes] | None:
         """Return the newest message of a key. It reflects every publish that was acknowledged before the call.
 
-        It first waits until this client's exactly-once workers have stored their finished results for the key.
-        In a handler, that wait has no timeout of its own.
+        In a handler, it first waits until this client's exactly-once workers have stored their results for the key.
+        That wait has no timeout of its own.
 
         Args:
             topic: A compacted topic, or a topic with queues.

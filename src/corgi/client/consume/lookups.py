@@ -9,7 +9,6 @@ from functools import partial
 import msgspec
 
 from corgi.base.errors import CorgiError
-from corgi.base.ids import TopicId
 from corgi.client.arguments import Duration, between, seconds, topic_name
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
@@ -35,8 +34,9 @@ async def look_up(
     found: list[Message[bytes]] = []
     while True:
         route = await route_of(shell, topic_name(topic))
-        if shell.before_lookup:
-            await _await_own_results(shell, route.topic, key)
+        if in_handler.get():  # without a timeout, or a full output topic would use up the message's attempts
+            for until_stored in list(shell.before_lookup):
+                await until_stored(route.topic, key)
         partition = route.keyed[key]
         wait_s = 0 if found else min(max(until - shell.loop.time(), 0), POLL_S)
         wanted = min(limit - len(found), HISTORY_MAX)
@@ -64,17 +64,6 @@ async def look_up_in(shell: Shell, topic: str, partition: int, key: bytes) -> Ke
     shell.core.ask(request, partial(_resolve, answered), group=int(route.groups[partition]), judge=error_in)
     records, _ = await answered
     return records[0] if records else None
-
-
-async def _await_own_results(shell: Shell, topic: TopicId, key: bytes) -> None:
-    """A handler waits without a timeout. Otherwise a full output topic would use up its message's attempts."""
-    try:
-        async with asyncio.timeout(None if in_handler.get() else shell.options.request_timeout_s):
-            for wait in list(shell.before_lookup):
-                await wait(topic, key)
-    except TimeoutError:
-        text = "an earlier exactly-once result for this key is not stored yet"
-        raise CorgiError("timeout", text, hint="see the worker's log; an output topic may be full") from None
 
 
 def _resolve(

@@ -52,7 +52,7 @@ class Shell:
     """Runs one client in one event loop. Not thread-safe.
 
     ``on_close`` holds the callbacks to await during a graceful close, and ``on_disconnect`` those for any close.
-    A lookup of a topic's key first awaits those in ``before_lookup``.
+    A handler's lookup of a topic's key first awaits those in ``before_lookup``.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
 """Exactly-once results that are not stored yet.
 
-On a plain topic, a key's next message starts before the commit of the previous one. A lookup by key therefore waits for
-that key's pending results, so that a handler can compute its result from the last one.
+On a plain topic, a key's next message starts before the commit of the previous one. A handler's lookup therefore waits
+for that key's pending results, so that it can compute its result from the last one.
 """
 
 from __future__ import annotations
