@@ -82,7 +82,7 @@ MODEL_SEEDS = 150  # in each of two processes
 JOURNAL = "--journal=$RESULTS/journal --keep-passed"  # the folder already identifies the inputs
 SIMULATOR = '.venv/bin/corgi sim --seed 1 --seeds 500 --jobs 2 --keep-going --journal "$RESULTS/seeds.jsonl"'
 PAST_FAILURES = f'make campaign ARGS="-k formerly_failing_seed tests/sim tests/model {JOURNAL}"'
-FAULT_PROGRAMS = ".venv/bin/python -m tools.fault_programs ../shared/faults"
+FAULT_PROGRAMS = ".venv/bin/pip install pyuwsgi && .venv/bin/python -m tools.fault_programs ../shared/faults"
 CAMPAIGN_PROGRAMS = "make clients ARGS=keycloak && .venv/bin/pip install pycurl"
 CAMPAIGN = f'{CAMPAIGN_PROGRAMS} && make campaign ARGS="-m campaign {JOURNAL}"'
 CONTRACT = f'make contract ARGS="{JOURNAL}"'
