@@ -26,6 +26,7 @@ CORGI = (sys.executable, "-m", "corgi")
 OPTIONS = contents.PATIENT | ({"name": "recorder"} if LEVEL > 1 else {})  # the default name has the host's
 GROUPS = 2
 MEMORY_GROUPS = 1
+QUIET_S = 5.0
 FILLER_MIB = 140  # more than two segments, so that every Paxos group takes a snapshot
 
 
@@ -128,6 +129,9 @@ async def cause_snapshots(mq):
         await mq.publish("filler", bytes(4 * 2**20))  # zeros take no space in the archive
     await eventually(all_groups_have_one, snapshots)
     await mq.topics.delete("filler")
+    while before != snapshots():  # freeing the filler's segments can cause further snapshots
+        before = snapshots()
+        await asyncio.sleep(QUIET_S)
 
 
 def pack():
