@@ -50,6 +50,7 @@ class Connection(LazyClient):
         self.options = options
         self.client_options = options_of(connecting)
         self.serves_tasks = False
+        self._has_password_file = has_password_file(connecting)
         self._url = url
         self._for_retries: Connection | None = None
         self._sole_client: Corgi | None = None  # a client that must also send the retries
@@ -109,7 +110,7 @@ class Connection(LazyClient):
         try:
             mq = await super()._dial()
         except CorgiError as error:
-            if not (error.code == "authentication-failed" and self.serves_tasks and has_password_file(self._connect)):
+            if not (error.code == "authentication-failed" and self.serves_tasks and self._has_password_file):
                 raise
             await asyncio.sleep(RETRY_S)  # callers may try again at once
             raise CorgiError("unreachable", f"the login failed: {error.message}") from error
