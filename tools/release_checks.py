@@ -28,7 +28,7 @@ LOG_TAIL_LINES = 20
 
 # Patterns of tracked files. A star also matches slashes.
 MANUAL = ("docs/*", "*.md", "benchmarks/*.json")  # with the figures
-TEST_MODULES = ("tests/test_*.py", "tests/*/test_*.py")  # nothing imports them
+TEST_MODULES = ("tests/test_*.py", "tests/*/test_*.py", "tests/real_kubernetes/*")  # no other test imports them
 EVERYTHING = ("*",)
 PRODUCT = ("src/*", "pyproject.toml", "requirements*.txt")
 GUIDES = ("docs/guides/*", "docs/getting-started/*")

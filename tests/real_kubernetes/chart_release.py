@@ -18,6 +18,7 @@ UPGRADING = "Change values or upgrade"
 SMALL = {"resources": {"requests": {"cpu": "100m"}}}
 # For scenarios whose subject is not the pause of a restart. Their clients may wait for the DNS cache instead.
 QUICK = SMALL | {"dnsCacheSeconds": 0}
+DNS_CACHE_S = 30
 # For scenarios in which the hook must give up.
 IMPATIENT = QUICK | {"jobs": {"timeout": "20s"}}
 
@@ -44,7 +45,10 @@ class Release:
         preparation, helm, rest = commands.partition("helm install")
         self.shell.run(preparation)
         self.set_values(**values)
-        return (helm + rest).splitlines()
+        *install, status = (helm + rest).splitlines()
+        if values.get("dnsCacheSeconds") == 0:  # the pods are ready while CoreDNS may still deny a late pod's name
+            status = f"for _ in $(seq {DNS_CACHE_S}); do {status} && break; sleep 1; done; {status}"
+        return [*install, status]
 
     def upgrade(self, options: str = "", **values: Any) -> str:
         """Edit the values, run the guide's upgrade with these further options, and return its output."""
