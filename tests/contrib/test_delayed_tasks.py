@@ -13,6 +13,7 @@ from corgi.contrib import jobs
 from corgi.contrib.jobs import delays, workers
 from corgi.wire.dedup_messages import PublishOnceReply
 from corgi.wire.delay_messages import PublishLaterReply
+from suites.known_issues import expect
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(groups=2)]
 
@@ -92,6 +93,20 @@ def may_only_publish(monkeypatch):
 
 async def test_task_for_another_service_is_stored_once_without_a_search(connection, virtual_cluster, may_only_publish):
     await test_task_that_was_published_during_a_partition_is_not_sent_again(connection, virtual_cluster, in_task=True)
+
+
+@pytest.mark.known_issue("long-outage-repeats-a-delayed-task")
+async def test_task_for_another_service_is_stored_once_after_hours(connection, virtual_cluster, may_only_publish):
+    (node,) = virtual_cluster.nodes.members
+    with first_reply_lost(lambda: virtual_cluster.cut_off(node)) as lost:
+        sending = asyncio.create_task(send(connection, in_task=True))
+        await lost.wait()
+        await asyncio.sleep(FORGOTTEN_S)
+        virtual_cluster.leap(2 * delays.DEDUP_FOR_S)
+        await asyncio.sleep(FORGOTTEN_S)
+        virtual_cluster.heal()
+        await sending
+    expect(await stored(connection), [b"task"])
 
 
 async def test_full_table_of_deduplication_ids_refuses_no_task(connection, monkeypatch, may_only_publish):

@@ -8,8 +8,11 @@ import pytest
 
 import corgi
 from corgi.broker.key_index import key_search, lookups
+from corgi.broker.service.futures import Future
+from corgi.broker.transactions import decisions
 from corgi.client.consume.partitions.committer import Committer
-from queue_transaction_support import OpenTransaction
+from queue_transaction_support import OpenTransaction, create_placed, paxos_groups
+from suites.known_issues import expect
 from waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -134,6 +137,53 @@ async def test_exactly_once_handler_gets_the_previous_result_of_its_key(mq, name
     totals = await mq.run(add, name, group=name, semantics="exactly_once", until_idle=True)
     assert {(await mq.get(table, key)).value for key in keys} == {b"10"}
     assert bool(totals.two_phase) is not is_colocated
+
+
+def delay_markers(monkeypatch, virtual_cluster, paxos_group, seconds):
+    """Let the transaction markers for one Paxos group time out for a while."""
+    real_write, until = decisions.write_marker, virtual_cluster.now + seconds
+
+    def write_marker(host, group, body, timeout_s):
+        if group != paxos_group or virtual_cluster.now > until:
+            return real_write(host, group, body, timeout_s)
+        outcome = Future()
+        virtual_cluster.world.after(0.5, outcome.fail, corgi.CorgiError("outcome-unknown"))
+        return outcome
+
+    monkeypatch.setattr(decisions, "write_marker", write_marker)
+
+
+@pytest.mark.parametrize(
+    "is_colocated", [True, pytest.param(False, marks=pytest.mark.known_issue("next-owner-reads-a-stale-result"))]
+)
+async def test_next_owner_gets_the_previous_result(virtual_cluster, mq, name, monkeypatch, is_colocated):
+    await mq.topics.create(name, partitions=1)
+    table = await create_placed(mq, name, together=is_colocated, kind="table")
+    [table_group] = await paxos_groups(mq, table)
+
+    async def work():
+        async def add(message):
+            stored = await worker.get(table, message.key)
+            return corgi.Message(topic=table, key=message.key, value=b"%d" % (int(stored.value if stored else 0) + 1))
+
+        async with corgi.connect(mq.servers) as worker:
+            await worker.run(add, name, group=name, semantics="exactly_once", start="earliest")
+
+    first = asyncio.create_task(work())
+    await mq.publish(name, b"", key="van")
+    await mq.get(table, "van", wait="1m")
+    delay_markers(monkeypatch, virtual_cluster, table_group, 30)
+    await mq.publish(name, b"", key="van")
+    await asyncio.sleep(1)
+    first.cancel()
+    await asyncio.wait([first])
+    await mq.publish(name, b"", key="van")
+    second = asyncio.create_task(work())
+    await asyncio.sleep(120)
+    second.cancel()
+    await asyncio.wait([second])
+    assert (await mq.groups.describe(name)).lag == 0
+    expect((await mq.get(table, "van")).value, b"3")
 
 
 async def test_stalled_commit_delays_only_handlers_that_read_its_keys(mq, name, monkeypatch):
