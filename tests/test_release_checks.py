@@ -146,6 +146,17 @@ def test_changed_command_runs_again(checkout):
     assert checkout.run() == (0, ["one"])
 
 
+@pytest.mark.parametrize("changed", ["first.py", "added.py"])
+def test_changed_outside_program_runs_again(checkout, changed):
+    checkout.reads["one"] = {"programs": "outside"}
+    (checkout.root / "outside").mkdir()
+    checkout.write("outside/first.py", "print(1)")
+    checkout.run()
+    assert checkout.run() == (0, [])
+    checkout.write(f"outside/{changed}", "print(2)")
+    assert checkout.run() == (0, ["one"])
+
+
 def test_reverted_change_has_its_earlier_result(checkout):
     checkout.commands["one"] = [f"grep -q {FIRST} commit"]
     checkout.run()

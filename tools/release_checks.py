@@ -44,6 +44,7 @@ class Check(NamedTuple):
         pages: The files in ``MANUAL`` that the commands read.
         tests: The ``TEST_MODULES`` that they run.
         code: The other files that they read.
+        programs: A folder of Python programs that they run, which is not part of the repository.
     """
 
     name: str
@@ -52,6 +53,7 @@ class Check(NamedTuple):
     pages: tuple[str, ...] = ()
     tests: tuple[str, ...] = EVERYTHING
     code: tuple[str, ...] = EVERYTHING
+    programs: str | None = None
 
     def reads(self, path: str) -> bool:
         if _matches(path, MANUAL):
@@ -82,7 +84,8 @@ MODEL_SEEDS = 150  # in each of two processes
 JOURNAL = "--journal=$RESULTS/journal --keep-passed"  # the folder already identifies the inputs
 SIMULATOR = '.venv/bin/corgi sim --seed 1 --seeds 500 --jobs 2 --keep-going --journal "$RESULTS/seeds.jsonl"'
 PAST_FAILURES = f'make campaign ARGS="-k formerly_failing_seed tests/sim tests/model {JOURNAL}"'
-FAULT_PROGRAMS = ".venv/bin/pip install pyuwsgi && .venv/bin/python -m tools.fault_programs ../shared/faults"
+FAULTS_FOLDER = "../shared/faults"
+FAULTS = f".venv/bin/pip install pyuwsgi && .venv/bin/python -m tools.fault_programs {FAULTS_FOLDER}"
 CAMPAIGN_PROGRAMS = "make clients ARGS=keycloak && .venv/bin/pip install pycurl"
 CAMPAIGN = f'{CAMPAIGN_PROGRAMS} && make campaign ARGS="-m campaign {JOURNAL}"'
 CONTRACT = f'make contract ARGS="{JOURNAL}"'
@@ -96,7 +99,7 @@ CHECKS = (
     Check("past-failures", 15, (PAST_FAILURES,), tests=("tests/sim/*", "tests/model/*")),
     Check("model", 20, (_model_seeds(1), _model_seeds(1 + MODEL_SEEDS)), tests=()),
     Check("simulator", 60, (SIMULATOR,), tests=(), code=PRODUCT),
-    Check("faults", 15, (FAULT_PROGRAMS,), tests=(), code=(*PRODUCT, "tools/fault_programs.py")),
+    Check("faults", 15, (FAULTS,), tests=(), code=(*PRODUCT, "tools/fault_programs.py"), programs=FAULTS_FOLDER),
     Check("campaign", 30, (CAMPAIGN,), pages=(*GUIDES, "README.md")),
     Check("contract", 15, (CONTRACT,), pages=("docs/guides/steering-jobs.md",), tests=("tests/contract/*",)),
     Check("lowest", 5, ("make lowest",), pages=LOWEST_PAGES),
@@ -120,6 +123,9 @@ class Record:
     def inputs(self, check: Check) -> str:
         """Return the hash of a check's commands, and of the names, modes and contents of the files that it reads."""
         files = [entry for entry in self._tree if check.reads(entry.partition("\t")[2])]
+        if check.programs is not None:
+            programs = sorted((self.root / check.programs).glob("*.py"))
+            files += [f"{program.name}\t{program.read_text(encoding='utf-8')}" for program in programs]
         return hashlib.blake2b("\0".join([*check.commands, *files]).encode(), digest_size=6).hexdigest()
 
     def folder(self, check: Check) -> Path:
