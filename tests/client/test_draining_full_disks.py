@@ -101,7 +101,7 @@ async def test_fan_out_leaves_space_for_results(virtual_cluster, topic, options)
 
 
 @pytest.mark.long
-@pytest.mark.known_issue("next-task-stalls-a-worker-on-a-full-disk")
+@pytest.mark.known_issue("retry-waits-behind-a-next-task")
 async def test_waiting_next_step_does_not_delay_its_clients_retries(virtual_cluster):
     mq, other = await connect(virtual_cluster), await connect(virtual_cluster)
     await mq.topics.create("jobs", **SETTLED)

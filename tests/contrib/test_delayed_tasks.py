@@ -40,12 +40,12 @@ async def stored(connection):
 
 
 @contextmanager
-def first_reply_lost(then):
+def first_reply_lost(then, replies=PublishLaterReply | PublishOnceReply):
     """Drop the first confirmation of a timer, and call ``then``."""
     answered, lost = RequestTracker._answered, asyncio.Event()
 
     def lose(tracker, asked, sent_at, answer, payload):
-        if isinstance(answer, PublishLaterReply | PublishOnceReply) and not lost.is_set():
+        if isinstance(answer, replies) and not lost.is_set():
             lost.set()
             then()
             answer = corgi.CorgiError("outcome-unknown")
@@ -103,6 +103,21 @@ async def test_task_for_another_service_is_stored_once_after_hours(connection, v
         await lost.wait()
         await asyncio.sleep(FORGOTTEN_S)
         virtual_cluster.leap(2 * delays.DEDUP_FOR_S)
+        await asyncio.sleep(FORGOTTEN_S)
+        virtual_cluster.heal()
+        await sending
+    expect(await stored(connection), [b"task"])
+
+
+@pytest.mark.known_issue("long-outage-repeats-a-delayed-task")
+async def test_task_for_another_service_is_stored_once_without_an_id(
+    connection, virtual_cluster, monkeypatch, may_only_publish
+):
+    monkeypatch.setattr("corgi.state.dedup.IDS_MAX", 0)
+    (node,) = virtual_cluster.nodes.members
+    with first_reply_lost(lambda: virtual_cluster.cut_off(node), replies=PublishLaterReply) as lost:
+        sending = asyncio.create_task(send(connection, in_task=True))
+        await lost.wait()
         await asyncio.sleep(FORGOTTEN_S)
         virtual_cluster.heal()
         await sending
