@@ -216,13 +216,22 @@ def test_a_kill_leaves_the_order_and_its_message_or_neither(mq, servers, databas
 
 @pytest.mark.parametrize("driver", [case("sqlite+pysqlite"), case("postgresql+psycopg")])
 @pytest.mark.usefixtures("outbox")
-@pytest.mark.parametrize("step", ["inserted", "prepared", "committed", "sent"])
-def test_a_pause_leaves_the_order_and_one_message(mq, servers, database, name, checked, step, caplog):
+@pytest.mark.parametrize("step", ["inserted", "prepared"])
+def test_a_pause_in_the_transaction_leaves_one_message(mq, servers, database, name, checked, step, caplog):
     with stopped_producer(servers, database, name, step) as process:
         if step == "prepared":
             assert checked.wait(PATIENCE_S)
-        elif step != "inserted":
-            assert sent(mq, database, name) == [b"order"]
+        process.communicate(timeout=PATIENCE_S)
+    assert (process.returncode, sent(mq, database, name), count(database, Order)) == (0, [b"order"], 1)
+    assert "ERROR" not in caplog.text
+
+
+@pytest.mark.parametrize("driver", [case("sqlite+pysqlite"), case("postgresql+psycopg")])
+@pytest.mark.parametrize("step", ["committed", "sent"])
+def test_a_pause_in_the_relay_leaves_one_message(mq, servers, database, name, step, caplog):
+    # The second relay starts after the pause. Otherwise it could send the row before the producer's relay finds it.
+    with stopped_producer(servers, database, name, step) as process, Outbox(mq, database, TABLE, producer=name):
+        assert sent(mq, database, name) == [b"order"]
         process.communicate(timeout=PATIENCE_S)
     assert (process.returncode, sent(mq, database, name), count(database, Order)) == (0, [b"order"], 1)
     assert "ERROR" not in caplog.text
