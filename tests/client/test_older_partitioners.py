@@ -1,4 +1,4 @@
-"""SDKs of earlier releases, which place every key by murmur2, on topics with another partitioner."""
+"""SDKs before 0.9.0, which place every key by murmur2, on topics with another partitioner."""
 
 import asyncio
 import json
@@ -12,6 +12,7 @@ from server.release_sources import RELEASES, source_of
 
 pytestmark = [pytest.mark.long, pytest.mark.integration("git-history")]
 
+OLDER = [name for name, (_, level) in RELEASES.items() if level < 9]
 PROGRAM = """
 import asyncio, json, sys
 import corgi
@@ -66,7 +67,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.parametrize(
-    "release", [pytest.param(name, marks=() if name == "0.8.0" else pytest.mark.campaign) for name in RELEASES]
+    "release", [pytest.param(name, marks=() if name == "0.8.0" else pytest.mark.campaign) for name in OLDER]
 )
 async def test_older_sdk_can_consume_but_not_use_keys(real_mq, servers, tmp_path, release):
     other, table, jobs = names = [f"{name}-of-{release}" for name in ("other", "table", "jobs")]

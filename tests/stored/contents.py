@@ -945,6 +945,14 @@ async def check_level_9(mq, prefix):
     assert (await mq.nodes.settings())["transactional_id_expiry_ms"] == 3_600 * 86_400_000
 
 
+async def write_level_10(mq, prefix):
+    """Write the records of level 10, which has none yet."""
+
+
+async def check_level_10(mq, prefix):
+    """Check and use what ``write_level_10`` stored."""
+
+
 WRITERS = {
     2: write_level_2,
     3: write_level_3,
@@ -954,6 +962,7 @@ WRITERS = {
     7: write_level_7,
     8: write_level_8,
     9: write_level_9,
+    10: write_level_10,
 }
 CHECKS = {
     2: check_level_2,
@@ -964,4 +973,5 @@ CHECKS = {
     7: check_level_7,
     8: check_level_8,
     9: check_level_9,
+    10: check_level_10,
 }
