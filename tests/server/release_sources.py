@@ -16,6 +16,7 @@ RELEASES = {
     "0.7.0": ("6c8fe529", 7),
     "0.8.0": ("ea55fa57", 8),
     "0.9.0": ("0319af0f", 9),
+    "0.10.0": ("aefac14d", 10),
 }
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -946,11 +946,19 @@ async def check_level_9(mq, prefix):
 
 
 async def write_level_10(mq, prefix):
-    """Write the records of level 10, which has none yet."""
+    """Write the records of level 10, which has none."""
 
 
 async def check_level_10(mq, prefix):
     """Check and use what ``write_level_10`` stored."""
+
+
+async def write_level_11(mq, prefix):
+    """Write the records of level 11."""
+
+
+async def check_level_11(mq, prefix):
+    """Check and use what ``write_level_11`` stored."""
 
 
 WRITERS = {
@@ -963,6 +971,7 @@ WRITERS = {
     8: write_level_8,
     9: write_level_9,
     10: write_level_10,
+    11: write_level_11,
 }
 CHECKS = {
     2: check_level_2,
@@ -974,4 +983,5 @@ CHECKS = {
     8: check_level_8,
     9: check_level_9,
     10: check_level_10,
+    11: check_level_11,
 }

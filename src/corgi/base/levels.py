@@ -17,7 +17,7 @@ from corgi.base.limits import LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
-NEWEST = Level(10)  # tools/release.py raises it
+NEWEST = Level(11)  # tools/release.py raises it
 
 # Level 2, release 0.2.0
 LOG_TIME = Level(2)  # log time can be set back
@@ -154,6 +154,8 @@ MEMORY_CUTS = Level(9)  # a cut can include memory groups, and a restore can pau
 OLD_PASSWORDS = Level(9)  # a user can keep its old password during a rotation
 
 # Level 10, release 0.10.0
+
+# Level 11, release 0.11.0
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}
