@@ -14,11 +14,13 @@ from backup_support import RestoredCluster, command, succeeds
 import corgi
 from corgi.backup import layout, upload
 from corgi.backup.layout import GroupBackup, Manifest, Stored
+from corgi.backup.memory_groups import encode_state
 from corgi.backup.source import Cut
 from corgi.backup.stores import FolderStore
 from corgi.base.errors import CorgiError
 from corgi.base.objects import FIRST_OBJECT, slot_in
 from corgi.cli.main import main
+from corgi.state.machine import Machine
 from corgi.wire.backup_messages import CutPart
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually_sync
@@ -29,18 +31,19 @@ KINDS = {
     "d": {"lost": (FIRST_OBJECT,), "declared": (FIRST_OBJECT,)},
     "l": {"lost": (5,)},  # a value was corrupt on every replica
     "x": {},  # its snapshot has gone missing
+    "b": {},  # its snapshot has the right size, and wrong bytes
 }
 
 
 def write_backups(folder, kinds):
-    """Write a manifest and a stand-in snapshot for each letter, and return the ids."""
+    """Write a manifest and an empty snapshot for each letter, and return the ids."""
     store = FolderStore(str(folder))
-    ids = []
+    ids, state = [], encode_state(Machine(0, 1))
     for cut, kind in enumerate(kinds, 1):
-        snapshot = Stored.of(layout.object_name(0, cut, ".snapshot"), b"state")
+        snapshot = Stored.of(layout.object_name(0, cut, ".snapshot"), state)
         if kind != "x":
-            store.put(snapshot.name, b"state")
-        manifest = Manifest(cut, cut * 1000, "ab", 1, 0, 5, 5, 5, (GroupBackup(0, 9, snapshot, (), **KINDS[kind]),))
+            store.put(snapshot.name, bytes(len(state)) if kind == "b" else state)
+        manifest = Manifest(cut, cut * 1000, "ab", 1, 0, 5, 5, 5, (GroupBackup(0, 0, snapshot, (), **KINDS[kind]),))
         store.put(layout.manifest_name(manifest.id), layout.encode_manifest(manifest))
         ids.append(manifest.id)
     return ids
@@ -53,7 +56,8 @@ def write_backups(folder, kinds):
         ("ccici", 2, [1, 3, 4]),
         ("ciic", 1, [3]),
         ("iii", 2, [1, 2]),
-        ("ccx", 1, [1, 2]),
+        ("ccxc", 2, [1, 2, 3]),
+        ("ccbc", 2, [1, 2, 3]),
         ("cd", 1, [1]),
         ("cl", 1, [1]),
     ],
@@ -66,11 +70,11 @@ def test_prune_keeps_complete_backups(tmp_path, kinds, keep, kept):
     assert snapshots == [at + 1 for at in kept if kinds[at] != "x"]
 
 
-def test_verified_prune_keeps_everything_while_the_newest_backup_is_damaged(tmp_path):
-    write_backups(tmp_path, "cc")
-    (tmp_path / layout.object_name(0, 2, ".snapshot")).write_bytes(b"stale")
-    code, _, messages = command("prune", tmp_path, "--keep", 1, "--verify")
-    assert (code, "fails its checksum" in messages) == (1, True)
+@pytest.mark.parametrize("kinds", ["cb", "cx"])
+def test_prune_keeps_everything_while_the_newest_backup_is_damaged(tmp_path, kinds):
+    write_backups(tmp_path, kinds)
+    code, _, messages = command("prune", tmp_path, "--keep", 1)
+    assert (code, "nothing was deleted" in messages) == (1, True)
     assert len(succeeds("list", tmp_path)["backups"]) == 2
 
 
@@ -172,11 +176,11 @@ def test_backup_of_a_cluster_that_misses_an_object(tmp_path, monkeypatch):
 
         rotated = shutil.copytree(backups, tmp_path / "rotated")
         succeeds(rotated, *take[1:])
-        code, _, messages = command("prune", rotated, "--keep", 1, "--verify")
+        code, _, messages = command("prune", rotated, "--keep", 1)
         assert (code, f"only {complete['id']} has messages" in messages) == (1, True)
-        assert complete["id"] in succeeds("prune", rotated, "--keep", 1)["deleted"]
+        assert complete["id"] in succeeds("prune", rotated, "--keep", 1, "--accept-loss")["deleted"]
         succeeds(rotated, *take[1:])
-        assert len(succeeds("prune", rotated, "--keep", 1, "--verify")["deleted"]) == 1
+        assert len(succeeds("prune", rotated, "--keep", 1)["deleted"]) == 1
 
     with RestoredCluster(tmp_path / "default", backups, **options) as restored:
         assert call(restored, replay) == [b"old", b"new"]

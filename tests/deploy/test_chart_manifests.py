@@ -306,7 +306,7 @@ def test_backups_are_pruned_only_after_a_new_one(full: Manifests) -> None:
     spec = templates(full)["mq-backup"]["spec"]
     [take], [prune] = spec["initContainers"], spec["containers"]
     assert take["args"] == ["backup", "s3://bucket/corgi"]
-    assert prune["args"] == ["backup", "prune", "s3://bucket/corgi", "--keep=14", "--verify"]
+    assert prune["args"] == ["backup", "prune", "s3://bucket/corgi", "--keep=14"]
     assert take["envFrom"] == prune["envFrom"] == [{"secretRef": {"name": "aws-keys"}}]
     values = full_values()
     kept = templates(render(values | {"backup": values["backup"] | {"keep": 0}}))["mq-backup"]["spec"]

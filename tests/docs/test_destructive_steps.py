@@ -25,7 +25,7 @@ TESTS = {
     "corgi node remove": "test_dry_run_and_pause_move_nothing",
     "corgi node safe-to-delete FOLDER": "test_folder_of_a_node_is_needed_while_it_runs_or_has_a_spool",
     "helm upgrade": "test_an_unfinished_drain_deletes_no_pod_and_is_rolled_back",
-    "corgi backup prune": "test_verified_prune_keeps_everything_while_the_newest_backup_is_damaged",
+    "corgi backup prune": "test_prune_keeps_everything_while_the_newest_backup_is_damaged",
     "corgi backup verify": "test_damage_is_found",
     "corgi backup restore": "test_a_damaged_backup_replaces_nothing",
     "corgi cluster recover": "test_a_cluster_is_recovered_from_one_disk",

@@ -18,14 +18,14 @@ files=$(find nightly -type f | wc -l)
 spawn backup corgi backup ./nightly --full --cluster $EAST
 for _ in $(seq 2000); do [ "$(find nightly -type f | wc -l)" -gt $files ] && break; sleep 0.005; done
 kill -STOP $(cat pids/backup)
-run corgi backup prune ./nightly --keep 1 --verify
+run corgi backup prune ./nightly --keep 1
 kill -CONT $(cat pids/backup)
 wait $(cat pids/backup) && rm pids/backup
 run corgi backup verify ./nightly
 echo "5. A prune was interrupted after it had deleted a manifest."
 east backup ./nightly --full
 rm "$(find nightly -name '2*.json' | sort | head -n 1)"
-run corgi backup prune ./nightly --keep 1 --verify
+run corgi backup prune ./nightly --keep 1
 west mirror status
 
 echo "The region is lost."

@@ -30,6 +30,7 @@ class Archive:
     def __init__(self, store: Store, advance: Advance = lambda _: None) -> None:
         self.store = store
         self._advance = advance
+        self._intact: set[Stored] = set()
 
     def listing(self) -> Listing:
         found = Listing([], {})
@@ -102,12 +103,15 @@ class Archive:
                 problems.append(error.message)
         return problems
 
-    def prune(self, keep: int, *, verify: bool = False) -> tuple[list[Manifest], int]:
+    def prune(self, keep: int, *, accept_loss: bool = False) -> tuple[list[Manifest], int]:
         """Delete all but the newest ``keep`` backups of each cluster. Return them and the bytes freed.
 
-        A backup that is incomplete, or whose objects are not all listed with their sizes, never displaces a complete
-        one. Objects that are newer than the newest backup stay, because a running or interrupted backup needs them.
-        With ``verify``, it raises "backup-damaged" or "backup-incomplete" unless the kept backups replace the others.
+        An incomplete or damaged backup never displaces a complete one. Objects that are newer than the newest backup
+        stay, because a running or interrupted backup needs them.
+
+        Raises:
+            CorgiError: "backup-damaged" if the backup that a restore would choose is damaged. "backup-incomplete" if
+                only a backup that would be deleted has some messages, unless ``accept_loss`` is set.
         """
         backups, unreadable = self.listing()
         for name, error in unreadable.items():
@@ -117,24 +121,13 @@ class Archive:
         if not backups:
             raise CorgiError("unknown-backup", f"{self.store.location} has no complete backup")
         sizes = self.store.sizes(layout.GROUPS)
-        newer: Counter[str] = Counter()
-        newer_whole: Counter[str] = Counter()
-        deleted: list[Manifest] = []
-        needed: set[str] = set()
-        for manifest in reversed(backups):
-            displacing = newer_whole if manifest.complete else newer
-            if displacing[manifest.cluster] >= keep:
-                deleted.append(manifest)
-                continue
-            objects = self._objects(manifest)
-            needed.update(stored.name for stored in objects)
-            newer[manifest.cluster] += 1
-            if manifest.complete and all(sizes.get(stored.name) == stored.size for stored in objects):
-                newer_whole[manifest.cluster] += 1
-        for cluster in sorted({manifest.cluster for manifest in deleted}) if verify else ():
+        deleted, needed = self._outdated(backups, keep, sizes)
+        for cluster in sorted({manifest.cluster for manifest in deleted}):
             kept = [one for one in backups if one.cluster == cluster and one not in deleted]
-            self._check_intact(kept)
-            self._check_no_last_copy(kept, [one for one in deleted if one.cluster == cluster])
+            if not any(one.complete for one in kept):
+                self._check_intact(kept[-1])
+            if not accept_loss:
+                self._check_no_last_copy(kept, [one for one in deleted if one.cluster == cluster])
         for manifest in deleted:
             self.store.delete(layout.manifest_name(manifest.id))
         freed = 0
@@ -145,12 +138,43 @@ class Archive:
                 freed += size
         return deleted, freed
 
-    def _check_intact(self, kept: list[Manifest]) -> None:
-        """Verify the backup that a restore would choose."""
-        newest = next((manifest for manifest in reversed(kept) if manifest.complete), kept[-1])
-        if problems := self.verify(newest):
-            what = f"nothing was deleted, because the backup {newest.id} is damaged: {'; '.join(problems)}"
+    def _outdated(self, backups: list[Manifest], keep: int, sizes: dict[str, int]) -> tuple[list[Manifest], set[str]]:
+        """Return the backups that newer, verified ones displace, and the names of the objects that the others need."""
+        counts = Counter(manifest.cluster for manifest in backups)
+        newer: Counter[str] = Counter()
+        newer_whole: Counter[str] = Counter()
+        outdated: list[Manifest] = []
+        needed: set[str] = set()
+        for manifest in reversed(backups):
+            displacing = newer_whole if manifest.complete else newer
+            if displacing[manifest.cluster] >= keep:
+                outdated.append(manifest)
+                continue
+            objects = self._objects(manifest)
+            needed.update(stored.name for stored in objects)
+            newer[manifest.cluster] += 1
+            if not manifest.complete or counts[manifest.cluster] <= keep:
+                continue
+            if not newer_whole[manifest.cluster]:
+                self._check_intact(manifest)
+            if all(sizes.get(stored.name) == stored.size and self._is_intact(stored) for stored in objects):
+                newer_whole[manifest.cluster] += 1
+        return outdated, needed
+
+    def _check_intact(self, manifest: Manifest) -> None:
+        if problems := self.verify(manifest):
+            what = f"nothing was deleted, because the backup {manifest.id} is damaged: {'; '.join(problems)}"
             raise CorgiError("backup-damaged", what, hint="take a new backup, and prune again")
+
+    def _is_intact(self, stored: Stored) -> bool:
+        """Check an object's checksum. Backups share objects, so one that was intact is not downloaded again."""
+        try:
+            if stored not in self._intact:
+                self._read(stored)
+        except CorgiError as error:
+            if error.code != "backup-damaged":
+                raise
+        return stored in self._intact
 
     def _check_no_last_copy(self, kept: list[Manifest], deleted: list[Manifest]) -> None:
         """Refuse to delete a backup with a value that the newest one lacks, unless a kept one has it too."""
@@ -161,7 +185,7 @@ class Archive:
             for manifest in deleted:
                 if self._contained(manifest, lacking.group, lost):
                     what = f"nothing was deleted, because only {manifest.id} has messages that the newer backups lack"
-                    hint = "restore it to get them back, or give them up by pruning once without --verify"
+                    hint = "restore it to get them back, or give them up with --accept-loss"
                     raise CorgiError("backup-incomplete", what, hint=hint)
 
     def _contained(self, manifest: Manifest, group: GroupId, slots: set[Slot]) -> set[Slot]:
@@ -180,5 +204,6 @@ class Archive:
 
     def _read(self, stored: Stored) -> bytes:
         content = stored.check(self.store.get(stored.name))
+        self._intact.add(stored)
         self._advance(len(content))
         return content

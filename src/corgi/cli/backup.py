@@ -176,28 +176,29 @@ def prune(
     /,
     *,
     keep: int,
-    verify: Annotated[bool, Parameter(negative=())] = False,
+    accept_loss: Annotated[bool, Parameter(negative=())] = False,
     endpoint: Endpoint = "",
     output: OutputOption = "table",
 ) -> int:
     """Delete old backups, and the data that only they need.
 
-    Example: corgi backup prune s3://bucket/corgi --keep 14 --verify
+    It first downloads and verifies the backups that stay, and deletes nothing if the newest complete one is damaged.
+
+    Example: corgi backup prune s3://bucket/corgi --keep 14
 
     JSON: {"deleted", "freed_bytes"}
 
     Parameters
     ----------
     keep
-        How many of each cluster's newest backups to keep; at least 1. Newer backups that are incomplete, or whose
-        objects are missing, do not displace a complete one.
-    verify
-        Delete nothing unless the newest complete backup that stays is intact, which downloads it. Also refuse to
-        delete the last backup that has messages which the cluster has lost since.
+        How many of each cluster's newest backups to keep; at least 1. Newer backups that are incomplete or damaged do
+        not displace a complete one.
+    accept_loss
+        Also delete the last backup that has messages which the cluster has lost since.
     """
     if keep < 1:
         raise CorgiError("invalid-argument", f"--keep must be at least 1, not {keep}")
-    deleted, freed = _archive(location, endpoint).prune(keep, verify=verify)
+    deleted, freed = _archive(location, endpoint).prune(keep, accept_loss=accept_loss)
     text = f"deleted {plural(len(deleted), 'backup')}, which freed {format_bytes(freed)}"
     report_done(output, {"deleted": [one.id for one in deleted], "freed_bytes": freed}, text)
     return Exit.OK

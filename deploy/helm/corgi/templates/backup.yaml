@@ -7,7 +7,7 @@
 {{- fail "backup.location must be s3://BUCKET/PREFIX, or a folder below /backups with backup.claimName" }}
 {{- end }}
 {{- $take := concat (list "backup" $location) (toStrings (.extraArgs | default list)) }}
-{{- $prune := list "backup" "prune" $location (printf "--keep=%d" (int .keep)) "--verify" }}
+{{- $prune := list "backup" "prune" $location (printf "--keep=%d" (int .keep)) }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
