@@ -136,18 +136,18 @@ def test_finish_refuses_a_changelog_without_its_opening(ready: Path, text: str) 
 @pytest.mark.parametrize(
     ("actions", "problem"),
     [
-        ("- **Changes programs:** Handle every message.", "change their programs"),
-        ("- **Changes cluster:** Restart.\n  - **Changes programs:** Handle every message.", "change their programs"),
-        ("- **Changes scripts:** Add a flag.", "change their scripts"),
-        ("- **Changes configuration:** Rename a key.", "change their configuration"),
-        ("- **Changes cluster, rights:** Grant Write.", "change their rights"),
+        ("- **Changes programs:** Handle every message.", "what users gain"),
+        ("- **Changes cluster:** Restart. *Gain:* Speed.\n  - **Changes programs:** Handle all.", "what users gain"),
+        ("- **Changes scripts:** Add a flag. *Gain:*", "what users gain"),
+        ("- **Changes configuration:** *Gain:* No loss.", "gives no step"),
+        ("- **Changes cluster, rights:** Grant Write.", "what users gain"),
         ("- **Changes little:** Add a flag.", "unknown subject 'little'"),
         ("- Load the alert rules.", "does not say what it changes"),
         ("- **Changes cluster:** Verify the store.\n* Add a flag.", "does not say what it changes"),
         ("None.\n\nBut add a flag.", "does not say what it changes"),
     ],
 )
-def test_finish_refuses_a_breaking_or_undeclared_action(ready: Path, actions: str, problem: str) -> None:
+def test_finish_refuses_an_unexplained_or_undeclared_action(ready: Path, actions: str, problem: str) -> None:
     write_section(ready, OPENING.replace("None.", actions))
     with pytest.raises(ReleaseError, match=problem):
         release.finish(ready, DAY)
@@ -157,6 +157,14 @@ def test_wording_of_a_declared_action_is_not_interpreted(ready: Path) -> None:
     actions = "- **Changes upgrade steps, monitoring:** Upgrade the mirror first.\n  Scripts and rights stay."
     write_section(ready, OPENING.replace("None.", actions))
     release.check_actions(release.newest_section(ready))
+
+
+def test_break_with_a_step_and_a_gain_announces_its_names(ready: Path) -> None:
+    actions = "- **Changes cluster:** Run `corgi status`.\n- **Changes programs:** Omit `old=`.\n  *Gain:* No loss."
+    write_section(ready, OPENING.replace("None.", actions))
+    release.check_actions(release.newest_section(ready))
+    assert release.names_announced_since(ready, "7.9.0") == {"old"}
+    assert release.names_announced_since(ready, "7.10.0") == set()
 
 
 def test_finish_needs_the_commit_of_the_previous_release(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -163,20 +163,33 @@ def check_opening(section: re.Match[str]) -> None:
 
 
 def check_actions(section: re.Match[str]) -> None:
-    """Check that each required action says what it changes, and that none breaks the compatibility policy."""
-    texts = [part["text"] for part in SUBSECTION.finditer(section["text"]) if part["title"] == ACTIONS]
-    if problems := [problem for text in texts for problem in required_actions.problems(text)]:
+    """Check that each required action says what it changes, and that each break has a step and a gain."""
+    if problems := required_actions.problems(_actions_of(section)):
+        subjects = ", ".join(required_actions.OPERATIONS + required_actions.BREAKS)
         raise ReleaseError(
             "\n  ".join([f"the required actions of {section['version']} cannot be released:", *problems]),
-            f"begin each with '- **Changes SUBJECT:** ', using {', '.join(required_actions.ALLOWED)}; "
-            "if anything else has to change, restore the old behaviour, and put the new one behind an option",
+            f"begin each with '- **Changes SUBJECT:** ' and its step, using {subjects}; "
+            f"end a break with '{required_actions.GAIN}' and what users gain, or else restore the old behaviour",
         )
+
+
+def names_announced_since(root: Path, version: str) -> set[str]:
+    """Return the names whose breaks the changelog announces for the releases after ``version``."""
+    sections = SECTION.finditer(_read(root, CHANGELOG))
+    later = [section for section in sections if _numbers(section["version"]) > _numbers(version)]
+    return {name for section in later for name in required_actions.announced_names(_actions_of(section))}
+
+
+def _actions_of(section: re.Match[str]) -> str:
+    return "".join(part["text"] for part in SUBSECTION.finditer(section["text"]) if part["title"] == ACTIONS)
 
 
 def run_previous_manual(root: Path) -> None:
     """Run the code blocks of the last release's manual, as git has it, against the installed code."""
     version = last_release(root)
     commit = _commit_of(root, version)
+    announced = names_announced_since(root, version)
+    broken = [f"--deselect={test}" for test, name in previous_manual.BROKEN.items() if name in announced]
     with tempfile.TemporaryDirectory() as scratch:
         try:
             previous_manual.assemble(root, commit, Path(scratch))
@@ -185,7 +198,7 @@ def run_previous_manual(root: Path) -> None:
             raise ReleaseError(
                 message, "fetch the whole history, or correct TESTS in tools/previous_manual.py"
             ) from None
-        _run_tests(Path(scratch), *previous_manual.TESTS)
+        _run_tests(Path(scratch), *previous_manual.TESTS, *broken)
 
 
 def describe_changed_sentences(root: Path) -> str:

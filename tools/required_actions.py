@@ -1,37 +1,60 @@
 """The check that a release's required actions keep the compatibility policy (RELEASING.md, "Required actions").
 
-Each action declares what it changes. Its wording is never interpreted.
+Each action declares what it changes. A *break* changes what users have written or granted, so it must also state what
+they gain. The wording is never interpreted.
 """
 
 import re
 
-ALLOWED = ("upgrade steps", "cluster", "deployment", "monitoring")
-FORBIDDEN = ("programs", "scripts", "configuration", "rights")
+OPERATIONS = ("upgrade steps", "cluster", "deployment", "monitoring")
+BREAKS = ("programs", "scripts", "configuration", "rights")
 NO_ACTIONS = "None."
+GAIN = "*Gain:*"
 SHOWN_CHARACTERS_MAX = 60
 
 # An unindented line begins an action, so that none can hide in a paragraph. Continuation lines are indented.
 # An indented declaration is an action too.
-_ACTION = re.compile(r"^\S.*|- \*\*Changes .*", re.MULTILINE)
-_DECLARATION = re.compile(r"- \*\*Changes (?P<subjects>[^*]+):\*\* \S")
+_ACTION_START = re.compile(r"\n(?=\S)|(?=- \*\*Changes )")
+_DECLARATION = re.compile(r"- \*\*Changes (?P<subjects>[^*]+):\*\*(?P<text>.*)", re.DOTALL)
+_CODE = re.compile(r"`([^`]+)`")
+_NAME = re.compile(r"[\w/-]+")
 
 
 def problems(text: str) -> list[str]:
     """Return why each action in the text of a "Required actions" section cannot be released."""
-    text = text.strip()
-    if text == NO_ACTIONS:
-        return []
-    found = [(line, _problem(line)) for line in _ACTION.findall(text)]
-    return [f"{line[:SHOWN_CHARACTERS_MAX]!r} {problem}" for line, problem in found if problem]
+    found = [(action, _problem(action)) for action in _actions(text)]
+    return [f"{action[:SHOWN_CHARACTERS_MAX]!r} {problem}" for action, problem in found if problem]
 
 
-def _problem(line: str) -> str:
-    declaration = _DECLARATION.match(line)
+def announced_names(text: str) -> set[str]:
+    """Return the words that the valid breaks of a "Required actions" section have in backticks."""
+    breaks = [action for action in _actions(text) if not _problem(action) and _is_break(action)]
+    return {name for action in breaks for code in _CODE.findall(action) for name in _NAME.findall(code)}
+
+
+def _actions(text: str) -> list[str]:
+    actions = [action.strip() for action in _ACTION_START.split(text) if action.strip()]
+    return [] if actions == [NO_ACTIONS] else actions
+
+
+def _subjects(action: str) -> list[str]:
+    declaration = _DECLARATION.match(action)
+    return [] if declaration is None else declaration["subjects"].split(", ")
+
+
+def _is_break(action: str) -> bool:
+    return any(subject in BREAKS for subject in _subjects(action))
+
+
+def _problem(action: str) -> str:
+    declaration = _DECLARATION.match(action)
     if declaration is None:
         return "does not say what it changes"
-    subjects = declaration["subjects"].split(", ")
-    if forbidden := [subject for subject in subjects if subject in FORBIDDEN]:
-        return f"asks users to change their {', '.join(forbidden)}, which must keep working"
-    if unknown := [subject for subject in subjects if subject not in ALLOWED]:
+    if unknown := [subject for subject in _subjects(action) if subject not in OPERATIONS + BREAKS]:
         return f"names the unknown subject {unknown[0]!r}"
+    step, _, gain = declaration["text"].partition(GAIN)
+    if not step.strip():
+        return "gives no step"
+    if _is_break(action) and not gain.strip():
+        return "is a break, but does not say what users gain"
     return ""

@@ -77,14 +77,22 @@ def describe(mq, blocking_mq):
     return {f"{part} {name}": sorted(set(facts)) for part, names in parts.items() for name, facts in names}
 
 
-def breaks(old, new):
-    """Yield each difference that could break a program written for ``old``."""
+def breaks(old, new, announced=()):
+    """Yield each difference that could break a program written for ``old``, unless its name is ``announced``."""
     for name, facts in old.items():
         if name not in new:
-            yield f"{name} is gone"
-            continue
-        yield from (f"{name} lost {fact}" for fact in facts if fact not in new[name] and not fact.startswith(REQUIRES))
-        yield from (f"{name} now {fact}" for fact in new[name] if fact not in facts and fact.startswith(REQUIRES))
+            changes = [("is gone", re.split(r"[ .]", name)[-1])]
+        else:
+            lost = [fact for fact in facts if fact not in new[name] and not fact.startswith(REQUIRES)]
+            required = [fact for fact in new[name] if fact not in facts and fact.startswith(REQUIRES)]
+            changes = [(f"lost {fact}", _subject(fact)) for fact in lost]
+            changes += [(f"now {fact}", _subject(fact)) for fact in required]
+        yield from (f"{name} {change}" for change, subject in changes if subject not in announced)
+
+
+def _subject(fact):
+    """Return the parameter, flag, key or member that a fact is about."""
+    return re.split(r"[ .]", re.split(r"=| at \d", fact)[0])[-1]
 
 
 def _find(path):

@@ -1,10 +1,12 @@
-"""The public names of every release still exist. ``record.py`` records a release."""
+"""The public names of every release still exist, unless the changelog announces a break. ``record.py`` records them."""
 
 import asyncio
 import re
 import warnings
 
 import pytest
+from tools.lock import ROOT
+from tools.release import names_announced_since
 
 import corgi
 from corgi import integration
@@ -38,7 +40,8 @@ def names():
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_released_names_remain(release, names):
-    found = sorted(set(interface.breaks(recorded_names(release), names)) - HIDDEN_DEFAULTS)
+    announced = names_announced_since(ROOT, release)
+    found = sorted(set(interface.breaks(recorded_names(release), names, announced)) - HIDDEN_DEFAULTS)
     assert not found, "\n".join(found)
 
 
@@ -64,6 +67,11 @@ def test_changed_signature_is_judged(function, compatible):
     old = {"call": list(interface._parameters(lambda topic, limit=5: None))}
     new = {"call": list(interface._parameters(function))}
     assert any(interface.breaks(old, new)) != compatible
+
+
+def test_only_the_announced_break_is_accepted():
+    old = {"sdk corgi.run": ["limit", "limit=5", "stay"], "sdk corgi.old": []}
+    assert list(interface.breaks(old, {"sdk corgi.run": ["limit"]}, {"limit", "old"})) == ["sdk corgi.run lost stay"]
 
 
 def test_removed_name_is_a_break():
