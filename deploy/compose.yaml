@@ -57,7 +57,6 @@ services:
       - --https-cert=/etc/corgi/https.crt
       - --https-key=/etc/corgi/https.key
       - --gateway-keys=/etc/corgi-gateway/gateway.keys
-      - --refuse-url-session-tokens
     environment:
       CORGI_CLUSTER: corgi-1:7450,corgi-2:7450,corgi-3:7450
       CORGI_CA_FILE: /etc/corgi/ca.crt

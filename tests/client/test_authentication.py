@@ -19,9 +19,10 @@ from corgi.base.dead_letters import UNVERIFIED, Origin, letter
 from corgi.base.directory import Edit, RuleRecord, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, DELAY, TRANSACTIONS, Offset
+from corgi.base.job_results import SOURCE_LABEL
 from corgi.base.trace_records import FailedAttempt
 from corgi.broker.users import events
-from corgi.broker.users.changes import TOKEN_EDITS_MAX
+from corgi.broker.users.changes import TOKEN_EDITS_MAX, Changes
 from corgi.broker.users.copy import DirectoryCopy
 from corgi.cli.user import _recover
 from corgi.client.admin.users import _change
@@ -377,6 +378,39 @@ async def test_a_queue_token_reads_and_settles_only_its_queue(broker: Broker, ad
     assert [one.key for one in (await admin.queues.list("inbox", group="web")).longest] == [b"bob"]
 
 
+async def test_a_queue_token_needs_a_consumer_group(broker: Broker, admin: corgi.Corgi, monkeypatch) -> None:
+    secret = token_text(secrets.token_bytes(32))
+    edit = Edit("create-token", token=TokenRecord(digest_of(secret.encode()), "", 3_600_000, "inbox", b"ann"))
+    for call in (admin.tokens.create(topic="inbox", key="ann"), _change(admin._shell, edit)):
+        assert (await refusal(call)).code == "invalid-argument"
+    monkeypatch.setattr(Changes, "validate", lambda *_: None)  # as an earlier release has issued it
+    await _change(admin._shell, edit)
+    with pytest.raises(CorgiError, match="no consumer group") as raised:
+        async with corgi.connect(broker.servers, token=secret) as mq:
+            await mq.whoami()
+    assert raised.value.code == "authentication-failed"
+
+
+async def test_a_pattern_grants_no_writes_to_the_parts_of_a_queue(admin: corgi.Corgi, login: Login) -> None:
+    await admin.topics.create("shop.jobs", partitions=1, queues=True, results="1d")
+    await admin.topics.create("shop.jobs.steps", partitions=1, **{SOURCE_LABEL: "shop.jobs"})
+    await admin.topics.create("shop.news", partitions=1)
+    letters = ["shop.jobs.dead.workers", "shop.jobs.retry.workers"]
+    ordinary = ["shop.news.results", "shop.news.retry.1"]
+    for name in (*letters, *ordinary):
+        await admin.topics.create(name, partitions=1)
+    for user, pattern in (("prefix", "shop.*"), ("any", "*")):
+        mq = await login(user, publish=pattern)
+        for name in ("shop.jobs.results", "shop.jobs.steps", *letters):
+            assert (await refusal(mq.publish(name, b"forged", key="k"))).code == "permission-denied"
+        for name in ("shop.jobs", *ordinary):
+            await mq.publish(name, b"x", key="k")
+    worker = await login("workers", publish="shop.*", consume="shop.*")
+    named = await login("named", publish=letters[0])
+    for mq in (worker, named):
+        await mq.publish(letters[0], b"letter", key="k")
+
+
 async def test_a_timer_is_cancelled_only_through_its_own_topic(admin: corgi.Corgi, login: Login) -> None:
     for name in ("mine", "theirs"):
         await admin.topics.create(name, partitions=1, colocate_with="mine" if name == "theirs" else "")
@@ -568,7 +602,7 @@ async def test_without_authentication_only_unpublished_messages_need_a_login() -
             async with corgi.connect(mq.servers, user="first", password="pw") as admin:
                 assert [one async for one in admin.replay(name)]
         assert (await mq.timers.list()).total == 1
-        token = await mq.tokens.create(topic="inbox", key="ann")
+        token = await mq.tokens.create(topic="inbox", key="ann", group="web")
         async with corgi.connect(mq.servers, token=token.secret) as browser:
             assert (await refusal(browser.publish("inbox", b"", key="ann"))).code == "permission-denied"
 

@@ -268,29 +268,21 @@ def test_an_access_key_ends_with_its_token(site: Site, end: str) -> None:
     eventually_sync(lambda: code_of(sqs.list_queues) == "InvalidClientTokenId")
 
 
-def test_session_tokens_keep_working(site: Site, http: httpx.Client) -> None:
+def test_session_tokens_keep_working(site: Site) -> None:
     queue, token = site.queue(), site.access_key.token
     for url in (site.url, site.gateway().url):
         Queue(site.client(url, token=token), queue.url).send("header")
-    link = signed(
-        AccessKey("a", "b", ""), queue.url, {"Action": "SendMessage", "MessageBody": "x"}, way="query", token=token
-    )
-    assert (answer(http, link), queue.counts()) == ((200, ""), (3, 0, 0))
+    assert queue.counts() == (2, 0, 0)
 
 
-@pytest.mark.parametrize("refuse", [False, True])
-def test_a_session_token_in_a_url_is_logged_or_refused(site: Site, http: httpx.Client, caplog, refuse: bool) -> None:
-    url = site.gateway(key_file=site.key_file, refuse_url_session_tokens=refuse).url
-    token = site.access_key.token
+def test_a_session_token_in_a_url_is_refused(site: Site, http: httpx.Client) -> None:
+    queue, token = site.queue(), site.access_key.token
+    queue.send("kept")
     form = {"Action": "ListQueues"}
-    assert answer(http, signed(AccessKey("a", "b", ""), url, form, token=token)) == (200, "")
-    assert answer(http, signed(site.access_key, url, form, way="query", token="FwoGZXIvYXdz")) == (200, "")
-    assert "session token" not in caplog.text
+    assert answer(http, signed(site.access_key, site.url, form, way="query", token="FwoGZXIvYXdz")) == (200, "")
     for key in (AccessKey("a", "b", ""), site.access_key):
-        assert answer(http, signed(key, url, form, way="query", token=token)) == (UNKNOWN if refuse else (200, ""))
-    [warning] = [one.getMessage() for one in caplog.records if one.name == "corgi.gateway"]
-    assert "session token" in warning
-    assert token not in warning
+        assert answer(http, signed(key, queue.url, {"Action": "PurgeQueue"}, way="query", token=token)) == UNKNOWN
+    assert queue.counts() == (1, 0, 0)
 
 
 def test_an_access_key_outranks_a_leftover_session_token(site: Site) -> None:

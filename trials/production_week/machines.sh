@@ -53,7 +53,7 @@ roll() {
 gateway() {
   spawn gateway env -u CORGI_PROFILE $1/bin/corgi gateway --cluster 127.0.0.1:$PORT,127.0.0.2:$PORT,127.0.0.3:$PORT \
     --tls-ca $2/gateway/ca.crt --listen 127.0.0.1:$HTTP --https-cert $2/gateway/https.crt --https-key $2/gateway/https.key \
-    --gateway-keys corgi-cluster/gateway.keys --refuse-url-session-tokens
+    --gateway-keys corgi-cluster/gateway.keys
 }
 
 # load FOLDER

@@ -6,7 +6,7 @@ delete and alter each imply describe, and alter_configs implies describe_configs
 
 Two things go beyond Kafka, both only for users of the directory. A user's namespace ends where another user's begins.
 And consuming covers the consumer group's retry and dead-letter topics. For all users, the rights on a topic with
-results extend to its companion topics.
+results extend to its companion topics, and a pattern grants no writes to a queue's inner parts.
 """
 
 from __future__ import annotations
@@ -76,7 +76,8 @@ _IMPLIED_BY = {Operation.DESCRIBE: _IMPLY_DESCRIBE, Operation.DESCRIBE_CONFIGS: 
 EVERYTHING = sum(1 << operation for operation in Operation)
 _DENIED = len(Operation) + min(Operation)  # the deny bits start here, above the allow bits
 _READS = 1 << Operation.READ | 1 << Operation.DESCRIBE
-_OF_LETTERS = _READS | 1 << Operation.WRITE
+_WRITES = 1 << Operation.WRITE
+_OF_LETTERS = _READS | _WRITES
 _OF_COMPANIONS = 1 << Operation.CREATE | 1 << Operation.DELETE | 1 << Operation.DESCRIBE  # as on their source
 _IMPOSSIBLE = "\0"  # a character that no name contains
 
@@ -168,6 +169,7 @@ class Access:
         source_of: Returns the source of a retry or dead-letter topic, "" if it has none, or None if that is unknown.
         stored_consumer: Returns the consumer to which a topic with a hashed name belongs, if this node knows it.
         results_consumer: Returns the topic and its ``results_group``, for the name of one of its companion topics.
+        queue_of: Returns the queue whose results, steps, retries or dead letters a topic holds, or "".
     """
 
     def __init__(
@@ -179,8 +181,10 @@ class Access:
         source_of: Callable[[str], str | None] = lambda _: None,
         stored_consumer: Callable[[str], Consumer | None] = lambda _: None,
         results_consumer: Callable[[str], Consumer | None] = lambda _: None,
+        queue_of: Callable[[str], str] = lambda _: "",
     ) -> None:
         self._results_consumer = results_consumer
+        self.queue_of = queue_of
         self.rules = tuple(rules)
         self.superusers = frozenset(superusers)
         self._derived_for = derived_for
@@ -210,7 +214,7 @@ class Access:
         """Like ``operations``, for somebody who has the rules of several users as if they were those of one."""
         if not self.superusers.isdisjoint(users):
             return EVERYTHING
-        found = self._bits(users, kind, name)
+        found = self._topic_bits(users, name) if kind == Kind.TOPIC else self._bits(users, kind, name)
         if kind == Kind.TOPIC and self.consumer_of(users, name):
             found |= _OF_LETTERS
         elif kind == Kind.TOPIC and (is_results_name(name) or is_batches_name(name) or is_steps_name(name)):
@@ -233,7 +237,10 @@ class Access:
 
     def consumer_of(self, users: tuple[str, ...], name: str) -> Consumer | None:
         """Return the topic and group that the users may read, if ``name`` is their retry or dead-letter topic."""
-        if self._derived_for.isdisjoint(users) or not holds_letters(name):
+        return None if self._derived_for.isdisjoint(users) else self._consumer_of(users, name)
+
+    def _consumer_of(self, users: tuple[str, ...], name: str) -> Consumer | None:
+        if not holds_letters(name):
             return None
         source = self._source_of(name)
         for topic, group in self._possible_consumers(users, name):
@@ -246,7 +253,7 @@ class Access:
     def writes_as_consumer(self, users: tuple[str, ...], name: str) -> bool:
         """Return whether the users may write to this topic only as consumers, and may not write to its source."""
         consumer = self.consumer_of(users, name)
-        if consumer is None or self._bits(users, Kind.TOPIC, name) >> Operation.WRITE & 1:
+        if consumer is None or self._topic_bits(users, name) >> Operation.WRITE & 1:
             return False
         return not self.joint_operations(users, Kind.TOPIC, consumer.topic) >> Operation.WRITE & 1
 
@@ -257,14 +264,28 @@ class Access:
 
     def names_group(self, users: tuple[str, ...], group: str) -> bool:
         """Return whether a rule lets the users read this consumer group by its exact name, and not by a pattern."""
-        bits = [index.literal.get(group, 0) for user in users for index in self._of(user, Kind.GROUP)]
-        return group != ANY_NAME and any(one >> Operation.READ & 1 for one in bits)
+        return self._names(users, Operation.READ, Kind.GROUP, group)
 
     def may_somewhere(self, user: str, operation: Operation, kind: Kind) -> bool:
         """Return whether the user may perform the operation on any resource, existing or not (KIP-679)."""
         names = [name for index in self._of(user, kind) for name in index.examples(operation)]
         names.append(f"{user}.{_IMPOSSIBLE}")
         return user in self.superusers or any(self.may(user, operation, kind, name) for name in names)
+
+    def _names(self, users: tuple[str, ...], operation: Operation, kind: Kind, name: str) -> bool:
+        bits = [index.literal.get(name, 0) for user in users for index in self._of(user, kind)]
+        return name != ANY_NAME and any(one >> operation & 1 for one in bits)
+
+    def _topic_bits(self, users: tuple[str, ...], name: str) -> int:
+        """Return the bits of the rules that match a topic, without a pattern's writes to an inner part of a queue.
+
+        Users of the configuration file have no derived rights, so a pattern still covers their own letters.
+        """
+        found = self._bits(users, Kind.TOPIC, name)
+        if not found & _WRITES or not self.queue_of(name) or self._names(users, Operation.WRITE, Kind.TOPIC, name):
+            return found
+        has_own_letters = self._derived_for.isdisjoint(users) and self._consumer_of(users, name)
+        return found if has_own_letters else found & ~_WRITES
 
     def _of_companion(self, users: tuple[str, ...], name: str) -> int:
         """Return what follows from the rights on the source: workers write results, only publishers add batches."""

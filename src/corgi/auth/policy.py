@@ -43,6 +43,7 @@ class Policy:
         source_of: Callable[[str], str | None] = lambda _: None,
         stored_consumer: Callable[[str], Consumer | None] = lambda _: None,
         results_consumer: Callable[[str], Consumer | None] = lambda _: None,
+        queue_of: Callable[[str], str] = lambda _: "",
     ) -> None:
         self.files = files
         self.directory = directory
@@ -63,7 +64,9 @@ class Policy:
         ]
         rules = (*(file_access.rules if file_access else ()), *map(rule_of, directory.rules))
         former = [(kind, name) for name, one in directory.removed.items() for kind in one.namespaces]
-        self.access = Access(rules, admins, frozenset(records), former, source_of, stored_consumer, results_consumer)
+        self.access = Access(
+            rules, admins, frozenset(records), former, source_of, stored_consumer, results_consumer, queue_of
+        )
         denied = filter(None, [OutsideName.parse(rule.user) for rule in rules if not rule.allow])
         self._with_denied_groups = {name.provider for name in denied if name.kind == "group"}  # providers
         self._decoys = Decoys(self.users.values(), directory.secret)

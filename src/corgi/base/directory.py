@@ -98,7 +98,7 @@ class TokenRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         digest: The SHA-256 of the token. Its first TOKEN_ID_BYTES are the token's public id.
         topic: With ``key``, the only queue that the token may consume. Empty if it has all of its owner's rights.
-        group: The only consumer group in which it may consume that queue, or empty for any of the owner's.
+        group: The only consumer group in which it may consume that queue. A queue token without one is refused.
         parent: The id of the token that created this one. Revoking the parent revokes this one too.
     """
 

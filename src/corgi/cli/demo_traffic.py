@@ -75,7 +75,9 @@ async def _prepare(mq: Corgi) -> None:
         await mq.users.add("shop-web", publish=["shop.*"])
     if "shop-push" not in users:
         await mq.users.add("shop-push", consume=[INBOX], groups=["push"])
-    await mq.tokens.create("shop-push", expires="1d", topic=INBOX, key=HOT_KEY, description="Berlin store display")
+    await mq.tokens.create(
+        "shop-push", expires="1d", topic=INBOX, key=HOT_KEY, group="push", description="Berlin store display"
+    )
 
 
 async def _publish(mq: Corgi) -> None:

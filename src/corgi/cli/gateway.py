@@ -32,7 +32,6 @@ def gateway(
     schema_registry: RegistryOption = None,
     gateway_keys: Path | None = None,
     encrypted_disks: Switch = False,
-    refuse_url_session_tokens: Switch = False,
     sign_in_issuer: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_ISSUER")] = None,
     sign_in_client_id: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_CLIENT_ID")] = None,
     sign_in_client_secret_file: Annotated[str | None, Parameter(env_var="CORGI_SIGN_IN_CLIENT_SECRET_FILE")] = None,
@@ -76,8 +75,6 @@ def gateway(
         The key file that all gateways share, to issue and verify SQS access keys. It is reloaded when it changes.
     encrypted_disks
         Declare that the disks of all nodes are encrypted. SQS queues then accept SqsManagedSseEnabled.
-    refuse_url_session_tokens
-        Refuse SQS URLs that were presigned with a session token, because they reveal the whole token.
     sign_in_issuer
         The issuer of an OpenID provider with which people sign in to the console. The nodes must accept its tokens.
     sign_in_client_id
@@ -131,7 +128,6 @@ def gateway(
         schema_registry=schema_registry,
         key_file=gateway_keys,
         encrypted_disks=encrypted_disks,
-        refuse_url_session_tokens=refuse_url_session_tokens,
         sign_in=sign_in,
     )
     logs.configure("warning", log_format)

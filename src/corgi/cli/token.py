@@ -60,11 +60,11 @@ def create(
     expires
         The lifetime, such as 15m or 90d.
     topic
-        With --key, allow only consuming that one queue.
+        With --key and --group, allow only consuming that one queue.
     key
         The queue's key.
     group
-        Allow only this consumer group on that queue.
+        The consumer group in which it consumes the queue.
     description
         A note for corgi token list.
     sqs

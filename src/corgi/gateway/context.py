@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from math import inf
 from typing import Any
 
 from litestar.connection import ASGIConnection
@@ -38,7 +37,6 @@ class Gateway:
         renewable: Those of them whose token can be replaced.
         feeds: The subscriptions that they share.
         decoder: The console's decoder, if there is a schema registry.
-        url_token_warned_s: When it last logged a session token in a URL, by the monotonic clock.
     """
 
     def __init__(self, options: GatewayOptions) -> None:
@@ -51,7 +49,6 @@ class Gateway:
         self.feeds = Feeds(options.timeout_s)
         registry = options.schema_registry
         self.decoder = Decoder(registry, text_bytes_max=DECODED_BYTES_MAX) if registry else None
-        self.url_token_warned_s = -inf
         self._background: set[asyncio.Task[None]] = set()
 
     async def client(self, connection: ASGIConnection[Any, Any, Any, Any]) -> Corgi:

@@ -71,7 +71,6 @@ class GatewayOptions:
         schema_registry: The URL of a schema registry, with which the console decodes messages.
         key_file: The gateway keys, with which it issues and verifies SQS access keys.
         encrypted_disks: The operator declares that the nodes' disks are encrypted, so SQS queues may ask for that.
-        refuse_url_session_tokens: Refuse SQS requests whose URL contains a Corgi token as the session token.
         sign_in: The identity provider that the console offers on its login page.
     """
 
@@ -93,7 +92,6 @@ class GatewayOptions:
     schema_registry: str | None = field(default=None, repr=False)  # it may contain a password
     key_file: Path | None = None
     encrypted_disks: bool = False
-    refuse_url_session_tokens: bool = False
     sign_in: SignInOptions | None = None
 
     def __post_init__(self) -> None:

@@ -24,7 +24,7 @@ from corgi.base.directory import EMPTY, TOKEN_ID_BYTES, Directory, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.job_results import holds_batches
 from corgi.broker.access.attempts import Attempts
-from corgi.broker.access.companions import results_consumer
+from corgi.broker.access.companions import queue_of, results_consumer
 from corgi.broker.access.denials import LOGIN, Denial, Denials, RateLimitedLog
 from corgi.broker.access.letters import LetterTopics
 from corgi.broker.service.dates import date_unknown
@@ -239,7 +239,7 @@ class Caller:
         queue = self.queue
         if queue is None:
             return EVERYTHING
-        inside = name == queue.topic if kind == Kind.TOPIC else kind == Kind.GROUP and queue.group in ("", name)
+        inside = name == queue.topic if kind == Kind.TOPIC else kind == Kind.GROUP and name == queue.group
         return _OF_QUEUE_TOKEN if inside else 0
 
 
@@ -262,6 +262,7 @@ class Authority:
         self.directory = EMPTY
         self.letters = LetterTopics(host)
         self._results_consumer = lambda name: results_consumer(host.meta.topics, name)
+        self._queue_of = lambda name: queue_of(host.meta.topics, name)
         self.policy = Policy(OPEN, EMPTY)
         self.generation = 1
         self.locked = False
@@ -286,7 +287,14 @@ class Authority:
         self.generation += 1
 
     def _policy_of(self, files: Security, directory: Directory) -> Policy:
-        return Policy(files, directory, self.letters.source_of, self.letters.stored_consumer, self._results_consumer)
+        return Policy(
+            files,
+            directory,
+            self.letters.source_of,
+            self.letters.stored_consumer,
+            self._results_consumer,
+            self._queue_of,
+        )
 
     def directory_changed(self, directory: Directory) -> None:
         """Adopt a new directory, and disconnect the callers that it no longer covers."""
@@ -417,14 +425,25 @@ class Authority:
 
     def principal_of(self, token: bytes, mode: Mode) -> Principal | None:
         """Return the principal of a valid token."""
-        digest = digest_of(token)
         if token.startswith(RECOVERY_PREFIX.encode()):
-            return Principal(RECOVERY, "recovery") if hmac.compare_digest(digest, self.recovery_digest()) else None
+            is_valid = hmac.compare_digest(digest_of(token), self.recovery_digest())
+            return Principal(RECOVERY, "recovery") if is_valid else None
+        principal = self._holder_of(token)
+        return None if principal is None or self._ended(principal, mode) else principal
+
+    def why_refused(self, token: bytes, mode: Mode) -> str:
+        """Return why ``principal_of`` has refused a token."""
+        principal = self._holder_of(token)
+        if principal is None or principal.expires_ms <= self._host.timekeeper.bounds_ms()[0]:
+            return "the token is unknown, revoked or expired"
+        return self._ended(principal, mode)
+
+    def _holder_of(self, token: bytes) -> Principal | None:
+        digest = digest_of(token)
         record = self.directory.tokens.get(digest[:TOKEN_ID_BYTES])
         if record is None or not hmac.compare_digest(record.digest, digest):
             return None
-        principal = Principal(record.user, "token", record)
-        return None if self._ended(principal, mode) else principal
+        return Principal(record.user, "token", record)
 
     def may_have_expired(self, principal: Principal) -> bool:
         """Return whether a principal has a token that is not certain to be valid, because the date is unknown."""
@@ -560,6 +579,8 @@ class Authority:
                 return "the token has expired"
             if token.id not in self.directory.tokens:
                 return "the token was revoked"
+            if token.topic and not token.group:
+                return "the token names a queue but no consumer group; create another"
         if method in ("none", "recovery") or user in self.policy.users or (user == ANONYMOUS and mode != "required"):
             return ""
         return f"the user {user!r} was removed"

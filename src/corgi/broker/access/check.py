@@ -99,6 +99,13 @@ class Check:
         else:
             self.topic_id(Operation.WRITE, topic)
 
+    def mirrors(self, topic: TopicId) -> None:
+        """Require Write and Alter for a mirror. For an inner part of a queue, Write on that queue suffices."""
+        queue = self.authority.policy.access.queue_of(self.name_of(topic))
+        if not queue or not self.caller.has(Operation.WRITE, Kind.TOPIC, queue):
+            self.manages(topic)
+        self.topic_id(Operation.ALTER, topic)
+
     def _holds_batches(self, topic: TopicId) -> bool:
         found = self.topics.by_id.get(topic)
         return found is not None and self.caller.writes_batches(found)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.auth.access import Consumer
-from corgi.base import job_results
+from corgi.base import job_results, part_names
 from corgi.state.topics import Topics
 
 
@@ -20,3 +20,18 @@ def results_consumer(topics: Topics, name: str) -> Consumer | None:
     if companion is not None and job_results.source_of(name, companion.config) != source.name:
         return None
     return Consumer(source.name, source.settings.results_group)
+
+
+def queue_of(topics: Topics, name: str) -> str:
+    """Return the queue whose results, steps, retries or dead letters the topic ``name`` holds or would hold, or ""."""
+    is_companion = part_names.is_results_name(name) or part_names.is_steps_name(name)
+    if is_companion and (consumer := results_consumer(topics, name)) is not None:
+        return consumer.topic
+    if not part_names.holds_letters(name):
+        return ""
+    stored = topics.get(name)
+    recorded = None if stored is None else stored.source
+    if recorded is None:
+        recorded = part_names.source_of_letters(name, topics.by_name) or part_names.hashed_source(name)
+    source = topics.get(recorded)
+    return source.name if source is not None and source.settings.queues else ""

@@ -19,8 +19,7 @@ def may_subscribe(check: Check, message: m.Subscribe, _: memoryview) -> None:
 def may_write_mirror(check: Check, message: WriteMirror, _: memoryview) -> None:
     """Require Alter as well as Write, because an entry can also delete messages and stop the mirror."""
     for entry in message.entries:
-        check.manages(TopicId(entry.topic))
-        check.topic_id(Operation.ALTER, TopicId(entry.topic))
+        check.mirrors(TopicId(entry.topic))
     for name in {cursor.group for entry in message.entries for cursor in entry.cursors}:
         check.group(Operation.READ, name)
 
@@ -40,5 +39,4 @@ def may_read_job_state(check: Check, message: ReadJobState, _: memoryview) -> No
 def may_write_job_state(check: Check, message: WriteJobState, _: memoryview) -> None:
     """The handler checks the consumer groups, which are in the payload."""
     for partition in message.partitions:
-        check.manages(partition[0])
-    check.topic_ids(Operation.ALTER, message.partitions)
+        check.mirrors(partition[0])

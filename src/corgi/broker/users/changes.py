@@ -256,8 +256,8 @@ class Changes:
             raise CorgiError("unknown-user", f"there is no user {token.user[:TEXT_BYTES_MAX]!r}")
         if token.topic:
             check_topic_name(token.topic)
-        if bool(token.topic) != bool(token.key) or (token.group and not token.topic):
-            raise CorgiError("invalid-argument", "a token for one queue needs both a topic and a key")
+        if not bool(token.topic) == bool(token.key) == bool(token.group):
+            raise CorgiError("invalid-argument", "a token for one queue needs a topic, a key and a consumer group")
         for name, size in (("key", len(token.key)), ("group", len(token.group.encode()))):
             check_range(f"length of the token's {name}", size, 0, TEXT_BYTES_MAX)
         if len(token.description.encode()) > TEXT_BYTES_MAX or not token.description.isprintable():

@@ -50,7 +50,7 @@ class NativeLogin:
         elif message.mechanism == TOKEN:
             principal = self._authority.principal_of(message.data, self._caller.mode)
             if principal is None:
-                self._refuse("the token is unknown, revoked or expired")
+                self._refuse(self._authority.why_refused(message.data, self._caller.mode))
             else:
                 self._admit(principal, reply)
         elif message.mechanism != CERTIFICATE:

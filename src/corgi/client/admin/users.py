@@ -464,16 +464,16 @@ class Tokens:
             user: The owner; by default the caller. Another user needs the permission to alter the cluster.
             expires: The lifetime, at most ten years. Without that permission, a token that is created with a token
                 expires with it, and is revoked with it.
-            topic: With ``key``, restricts the token to consuming that one queue.
+            topic: With ``key`` and ``group``, restricts the token to consuming that one queue.
             key: The queue's key, at most 255 bytes.
-            group: Restricts it further to this consumer group.
+            group: The consumer group in which it consumes the queue.
             description: A note for ``list``.
 
         Raises:
             CorgiError: "unknown-user", "invalid-argument", "permission-denied" or "directory-full".
         """
-        if (topic is None) != (key is None) or (group is not None and topic is None) or "" in (topic, group):
-            raise CorgiError("invalid-argument", "a token for one queue needs both a topic and a key")
+        if not (topic is None) == (key is None) == (group is None) or "" in (topic, group):
+            raise CorgiError("invalid-argument", "a token for one queue needs a topic, a key and a consumer group")
         secret = token_text(secrets.token_bytes(SECRET_BYTES))
         queue = key.encode(errors="surrogateescape") if isinstance(key, str) else key or b""
         lifetime_ms = round(seconds(expires, "expires") * 1000)

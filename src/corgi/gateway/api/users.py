@@ -89,7 +89,7 @@ class Quotas(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class NewToken(msgspec.Struct, forbid_unknown_fields=True):
-    """A token to create. With a topic and a key, it may only consume that queue.
+    """A token to create. With a topic, a key and a group, it may only consume that queue.
 
     Attributes:
         user: Its owner. By default, the caller.
@@ -97,7 +97,7 @@ class NewToken(msgspec.Struct, forbid_unknown_fields=True):
         topic: The queue's topic.
         key: The queue's key, as text.
         key_base64: The queue's key in Base64, if it is not text.
-        group: The only consumer group that it may use.
+        group: The consumer group in which it consumes the queue.
         description: A note for lists.
         sqs: Also return it as an AWS access key for the SQS API. The gateway needs `--gateway-keys`.
     """
@@ -121,7 +121,7 @@ class IssuedToken(msgspec.Struct, omit_defaults=True):
         expires_ms: When it expires, in milliseconds since 1970.
         description: Its note.
         topic: The topic of the only queue that it may consume.
-        group: The only consumer group that it may use.
+        group: The consumer group in which it consumes the queue.
         key: The queue's key, if that is text.
         key_base64: The queue's key, if not.
         secret: The value for the `Authorization` header. It is returned only when the token is created.

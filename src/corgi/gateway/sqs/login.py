@@ -3,7 +3,7 @@
 They are the first of these:
 
 1. An access key that one of the gateway's keys has issued. The signature must be valid.
-2. A Corgi token as the AWS session token. It is a bearer token, so the signature is ignored.
+2. A Corgi token as the AWS session token, in a header. It is a bearer token, so the signature is ignored.
 3. None. SDKs insist on signing, so other credentials count as anonymous, and the cluster decides whether that suffices.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from hashlib import sha256
-from time import monotonic, time
+from time import time
 from typing import Any
 
 from litestar.types import Scope
@@ -22,20 +22,17 @@ from corgi.base.errors import CorgiError
 from corgi.gateway.bodies import read_body
 from corgi.gateway.callers import ANONYMOUS, Credentials, from_token
 from corgi.gateway.context import Gateway
-from corgi.gateway.problems import logger
 from corgi.gateway.sqs import signatures
 from corgi.gateway.sqs.errors import LOGIN_HINT, SqsError
 from corgi.gateway.sqs.keys import ID_PREFIX
 from corgi.gateway.sqs.query import parse_pairs
 
-WARNING_INTERVAL_S = 600.0
 _TOKEN_PARAMETER = "X-Amz-Security-Token"
 _TOKEN_PREFIXES = (tokens.PREFIX, tokens.RECOVERY_PREFIX)
 _URL_TOKEN = (
-    "the URL of an SQS request contains a whole Corgi token as its session token, so anyone who has the URL has all "
-    "rights of that token"
+    "The URL contains a whole Corgi token as its session token, so anyone who has the URL has all rights of that "
+    "token. Revoke the token, and presign with an access key from: corgi token create --sqs"
 )
-_URL_TOKEN_HINT = "revoke the token, and presign with an access key from: corgi token create --sqs"
 _REGION = re.compile(r"[^/]*/\d+/([\w-]{1,40})/", re.ASCII)
 
 
@@ -100,19 +97,13 @@ class Login:
         raise SqsError("InvalidClientTokenId", f"None of this gateway's keys has issued the access key; {LOGIN_HINT}")
 
     def _session_token(self) -> Credentials:
-        token = self.headers.get("x-amz-security-token") or dict(self._parameters).get(_TOKEN_PARAMETER, "")
+        token = self.headers.get("x-amz-security-token", "")
         return from_token(token) if token.startswith(_TOKEN_PREFIXES) else ANONYMOUS
 
     def _check_url_token(self) -> None:
-        """Warn of a token in the URL, and refuse it if so configured, even if the request has other credentials."""
-        if not any(name == _TOKEN_PARAMETER and value.startswith(_TOKEN_PREFIXES) for name, value in self._parameters):
-            return
-        gateway = self._gateway
-        if monotonic() >= gateway.url_token_warned_s + WARNING_INTERVAL_S:
-            gateway.url_token_warned_s = monotonic()
-            logger.warning("%s (path %r); %s", _URL_TOKEN, self._scope["path"][:200], _URL_TOKEN_HINT)
-        if gateway.options.refuse_url_session_tokens:
-            raise SqsError("InvalidClientTokenId", f"The request is refused: {_URL_TOKEN}; {_URL_TOKEN_HINT}")
+        """Refuse a token in the URL, even if the request has other credentials."""
+        if any(name == _TOKEN_PARAMETER and value.startswith(_TOKEN_PREFIXES) for name, value in self._parameters):
+            raise SqsError("InvalidClientTokenId", _URL_TOKEN)
 
     def _refuse_links(self) -> None:
         """Refuse a GET that a browser could make by following a link, since an anonymous one can change a queue.
