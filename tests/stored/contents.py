@@ -953,12 +953,34 @@ async def check_level_10(mq, prefix):
     """Check and use what ``write_level_10`` stored."""
 
 
+async def _deploy(mq, name, **options):
+    app = corgi.App(name)
+    app.job("export", **options)(_export)
+    await app.run(mq, until_idle=True)
+
+
+async def _export() -> None: ...
+
+
+async def _write_declaration(mq, name):
+    await _deploy(mq, name, concurrency=8, rate="10/s", schedule="0 3 29 2 *")
+    await mq.queues.configure(f"{name}.export", group="workers", rate="1/s")
+
+
+async def _check_declaration(mq, name):
+    await _deploy(mq, name, concurrency=1)
+    controls = await mq.queues.controls(f"{name}.export", group="workers")
+    assert (controls.concurrency, controls.rate, await mq.schedules.list(f"{name}.export")) == (1, "1/s", [])
+
+
 async def write_level_11(mq, prefix):
     """Write the records of level 11."""
+    await _write_declaration(mq, f"{prefix}-declared")
 
 
 async def check_level_11(mq, prefix):
     """Check and use what ``write_level_11`` stored."""
+    await _check_declaration(mq, f"{prefix}-declared")
 
 
 WRITERS = {
