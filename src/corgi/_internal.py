@@ -6,7 +6,7 @@
 from corgi.base.job_headers import RETRY_OF
 from corgi.client.admin.dead_letters import LetterIds, replay_copies
 from corgi.client.admin.job_fates import Fate, fates_of, is_replaced, was_run_now
-from corgi.client.admin.jobs import job_by_id, jobs_of_task, retries_of
+from corgi.client.admin.jobs import job_by_id, jobs_of_task, parse_job_id, retries_of
 from corgi.client.admin.mirrors import consumer_groups
 from corgi.client.admin.queues import checked_stats, count_messages, pause_check
 from corgi.client.admin.topics import feature_level, history_of
@@ -32,7 +32,7 @@ from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
 from corgi.client.consume.partitions.start_offsets import retrieve_exception
-from corgi.client.consume.received import finish_running, keep_running
+from corgi.client.consume.received import dead_letter_other, finish_running, keep_running
 from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, finish_with_result, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
@@ -107,6 +107,7 @@ __all__ = [
     "consumer_groups",
     "continuing",
     "count_messages",
+    "dead_letter_other",
     "direct_publisher_of",
     "fates_of",
     "feature_level",
@@ -133,6 +134,7 @@ __all__ = [
     "open_lender",
     "options_of",
     "outlast_refused_password",
+    "parse_job_id",
     "pause_check",
     "prepared_messages_of",
     "provider_timeout_s",

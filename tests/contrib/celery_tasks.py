@@ -9,12 +9,14 @@ import asyncio
 import os
 import signal
 import time
+from contextvars import ContextVar
 from typing import Any
 
 from celery import Celery
 from celery.exceptions import Reject
 
 LONG_S = 900  # for timeouts that must not expire
+_account = ContextVar("account", default="nobody")
 
 
 def create(url: str, backend: str | None = None, session_s: float = LONG_S) -> Celery:
@@ -38,6 +40,12 @@ def create(url: str, backend: str | None = None, session_s: float = LONG_S) -> C
     @task()
     def echo(value: Any) -> Any:
         return value
+
+    @task()
+    def use_account(name: str) -> str:
+        before = _account.get()
+        _account.set(name)
+        return before
 
     @task()
     def size(value: str) -> int:
@@ -82,7 +90,11 @@ def create(url: str, backend: str | None = None, session_s: float = LONG_S) -> C
             time.sleep(0.01)
         return name
 
-    task_options = {"note_late": {"acks_late": True}, "note_limited": {"rate_limit": "1/h"}}
+    task_options = {
+        "note_late": {"acks_late": True},
+        "note_quietly": {"ignore_result": True},
+        "note_limited": {"rate_limit": "1/h"},
+    }
     for name, options in task_options.items():
         app.task(name=name, shared=False, **options)(note.run)
 

@@ -24,6 +24,15 @@ def test_secrets_are_not_displayed(url: str) -> None:
     assert Cluster([without_secrets(url)], {}).endpoint.tls == Cluster([url], {}).endpoint.tls
 
 
+def test_report_hides_the_token_of_the_result_url(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("platform.architecture", lambda: ())  # it starts a program
+    url = "corgi://a:1/shop?token=hush"
+    with Celery(broker=url, backend=f"{url};{url}", set_as_current=False) as app:
+        report = app.bugreport()
+    assert "results:corgi://a:1/shop?token=***" in report
+    assert "hush" not in report
+
+
 @pytest.mark.parametrize("options", [{"attempts": 0}, {"atempts": 3}, {"session_timeout": "soon"}])
 def test_invalid_options_are_refused(options: dict[str, object]) -> None:
     with pytest.raises(corgi.CorgiError, match=next(iter(options))):

@@ -98,7 +98,7 @@ def app(servers: str, prefix: str) -> Iterator[Celery]:
 def revoke(app: Celery, ending: Ending) -> None:
     consumer = SimpleNamespace(app=app, event_dispatcher=None)
     with app.connection() as connection:
-        record(ending, celery_endings._revoke, consumer, connection.transport.broker, {"application/json"})
+        record(ending, celery_endings._record, consumer, connection.transport.broker, {"application/json"})
 
 
 @pytest.fixture

@@ -33,6 +33,7 @@ from corgi.contrib.jobs import (
     is_transient,
     queue_topic,
 )
+from corgi.contrib.jobs.contexts import run_in_copy
 from corgi.contrib.jobs.endings import Ending, EndingsThread
 from corgi.contrib.jobs.lifecycle import TaskEndedError
 from corgi.contrib.jobs.options import ATTEMPTS_DEFAULT, LONG_SESSION_DEFAULT, WorkerOptions, chosen_attempts
@@ -173,13 +174,18 @@ class CorgiBroker(Broker):
             super().emit_before(signal, *args, **kwargs)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        """Hide a withdrawn message from the middleware, which would store its result."""
+        """Hide a withdrawn message from the middleware, which would store its result.
+
+        Each message of a worker's thread gets its own context variables.
+        """
         if _withdrawn(args):
             return
         if signal in ("process_message", "skip_message"):
             _emit(self, self.middleware, f"after_{signal}", *args, **kwargs)
         else:
             super().emit_after(signal, *args, **kwargs)
+        if signal == "worker_thread_boot":
+            args[0].process_message = partial(run_in_copy, args[0].process_message)
 
     def flush(self, queue_name: str) -> None:
         """Drop the waiting and delayed messages of a queue."""

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import threading
 from collections.abc import Callable, Generator
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, seconds
-from corgi.client.consume.delivered import message_fields, not_delivered
+from corgi.client.consume.delivered import Delivered, message_fields, not_delivered
 from corgi.client.consume.retry_policy import reason_text
 from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Decision
 from corgi.client.messages import Message
@@ -50,7 +52,7 @@ class Settlement:
             return
         if not self._done:
             check_process(self._loop)
-        if not self.done and asyncio._get_running_loop() is self._loop:
+        if not self.done and _is_own_thread(self._loop):
             raise CorgiError("invalid-argument", "result() would block the client's event loop", hint="use await")
         try:
             self._waited().result(None if timeout is None else seconds(timeout, "timeout"))
@@ -87,6 +89,12 @@ class Settlement:
                 future.set_result(None)
             else:
                 future.set_exception(self._error.copy())
+
+
+def _is_own_thread(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether the caller runs in this loop. Under gevent, every greenlet of its thread sees it as running."""
+    caller = threading.get_ident()
+    return asyncio._get_running_loop() is loop and getattr(loop, "_thread_id", caller) == caller
 
 
 class Received(Message[V], Generic[V], gc=True):  # it is in a cycle with its receiver
@@ -247,6 +255,13 @@ class Received(Message[V], Generic[V], gc=True):  # it is in a cycle with its re
 def keep_running(message: Received[Any]) -> None:
     """Report a job as running until `finish_running`, even once it is acknowledged. Any thread may call this."""
     message._held().keep_running()
+
+
+def dead_letter_other(message: Received[Any], other: Message[bytes], reason: str) -> Settlement:
+    """Have a message's receiver dead-letter another message, which its consumer group has already acknowledged."""
+    pump, copy = message._held().pump, Delivered(*message_fields(other), 1, None, None, other.value)
+    settlement: Settlement = pump.submit(partial(pump.record_failure, copy, reason, True))
+    return settlement
 
 
 def finish_running(message: Received[Any]) -> None:

@@ -10,13 +10,15 @@ a program that has no package metadata or uses Kombu alone.
 
 from typing import Any
 
-from celery import signals
+from celery import current_app, signals
 from celery.app.backends import BACKEND_ALIASES
 from kombu.transport import TRANSPORT_ALIASES
 
 from corgi.contrib.celery.backend import CorgiBackend
-from corgi.contrib.celery.settings import SCHEMES
+from corgi.contrib.celery.contexts import isolate_all
+from corgi.contrib.celery.settings import SCHEMES, masked
 from corgi.contrib.celery.transport import Transport
+from corgi.contrib.private.celery import mask_reported_urls
 
 __all__ = ["CorgiBackend", "Transport"]
 
@@ -36,6 +38,11 @@ def _prepare_worker(sender: Any, **_: object) -> None:
     CorgiBackend.in_worker = True
 
 
+def _prepare_process(**_: object) -> None:
+    isolate_all(current_app)
+    _mark_worker()  # a spawned process does not inherit the mark
+
+
 def _mark_worker(**_: object) -> None:
     CorgiBackend.in_worker = True
 
@@ -43,6 +50,7 @@ def _mark_worker(**_: object) -> None:
 for _scheme in SCHEMES:
     TRANSPORT_ALIASES[_scheme] = f"{__name__}:Transport"
     BACKEND_ALIASES[_scheme] = f"{__name__}:CorgiBackend"
+mask_reported_urls(masked)
 signals.worker_init.connect(_prepare_worker)
-signals.worker_process_init.connect(_mark_worker)  # a spawned process does not inherit the mark
+signals.worker_process_init.connect(_prepare_process)
 signals.worker_ready.connect(_mark_worker)  # with another broker, Celery imports this package after `worker_init`

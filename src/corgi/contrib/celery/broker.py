@@ -32,6 +32,7 @@ from corgi.contrib.celery import bodies, records
 from corgi.contrib.celery.outages import (
     History,
     attempt_s,
+    command_timeout_s,
     history_of,
     is_in_task,
     patience_s,
@@ -48,6 +49,7 @@ from corgi.contrib.celery.settings import Cluster
 from corgi.contrib.jobs import lifecycle
 from corgi.contrib.jobs.delays import is_delayed, publish_delayed
 from corgi.contrib.jobs.process_client import was_stored
+from corgi.contrib.jobs.starts import Starts
 from corgi.contrib.jobs.workers import is_ended_task
 from corgi.integration import Header
 
@@ -95,6 +97,7 @@ class Broker:
         self.revocations = Revocations(cluster.revoked)
         self.bodies = bodies.Bodies(cluster.bodies)
         self.publications = Publications(self.client)
+        self.starts = Starts(self.client, cluster.options)
         self.history: History | None = None
         self.declared: set[int] = set()
         self.durable: set[str] = set()
@@ -110,11 +113,13 @@ class Broker:
         async def call() -> T:
             return await function(await self.connected(wait_s))
 
+        if (timeout_s := command_timeout_s()) is not None:
+            return self.client.wait_for(call, limit=limits.answered_within(timeout_s))
         return self.client.wait_for(call, limit=request_limit(wait_s, limits.REQUESTS))
 
     def declare(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
         """Like `call`, for a declaration that a publish makes. In a task, it waits as long as the publish would."""
-        if not is_in_task():
+        if not is_in_task() or command_timeout_s() is not None:
             return self.call(function)
         wait_s = attempt_s(self.cluster.publish_timeout_s)
         deadline = time.monotonic() + wait_s
@@ -326,10 +331,9 @@ class Broker:
             key = reply_key(exchange, routing_key)
             found.append(destination(self.cluster.replies, partial(self.create_replies, mq), key=key))
         elif not queues and is_task:
-            logger.warning(
-                "the task %s was discarded: no queue is bound to the exchange %r with the routing key %r",
-                message.headers["task"], exchange, routing_key,
-            )  # fmt: skip
+            text = f"no queue is bound to the exchange {exchange!r} with the routing key {routing_key!r}"
+            hint = "name a queue with queue=, or declare one with this binding in task_queues"
+            raise CorgiError("invalid-argument", f"the task {message.headers['task']} was not sent: {text}", hint=hint)
         return found
 
     async def _store(

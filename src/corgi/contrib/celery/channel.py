@@ -30,7 +30,9 @@ from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.routes import is_reply_name
 from corgi.contrib.celery.settings import Options
 from corgi.contrib.celery.sources import PREFETCH_MAX, Arrival, Broadcasts, Mailbox, Queues, Source, Waker
+from corgi.contrib.jobs import lifecycle
 from corgi.contrib.jobs.settlements import BUSY_LINGER_S, LINGER_S, Settlements
+from corgi.contrib.jobs.starts import Start
 from corgi.contrib.private import celery as private
 
 T = TypeVar("T")
@@ -71,6 +73,7 @@ class Message(kombu.message.Message):  # type: ignore[misc]
         arrival: The message as its source delivered it.
         starts_later: Whether the consumer has undertaken to call `start`.
         acks_late: Whether its acknowledgement follows its task, so that a delay can only repeat finished work.
+        early_start: Set once its task runs, if the acknowledgement precedes the task's end.
     """
 
     def __init__(self, channel: Channel, source: Source, arrival: Arrival) -> None:
@@ -78,6 +81,7 @@ class Message(kombu.message.Message):  # type: ignore[misc]
         self.source = source
         self.arrival = arrival
         self.starts_later = self.acks_late = self.started = self._withdrawn = False
+        self.early_start: Start | None = None
         self._stored: Settlement | None = None  # of the acknowledgement
         exchange, routing_key = envelope.route
         super().__init__(
@@ -109,6 +113,21 @@ class Message(kombu.message.Message):  # type: ignore[misc]
             if not self.channel.start(lease.start):
                 self._withdraw()
         return not self._withdrawn
+
+    def keep_running(self) -> None:
+        """Report that the task is about to be acknowledged, and runs until `finish`."""
+        assert self.arrival.lease is not None
+        lifecycle.keep_running(self.arrival.lease)
+        self.early_start = Start(self.arrival.lease, self.ack_lease)
+
+    def finish(self, *, abandoned: bool = False) -> None:
+        """Report the end of the task. `abandoned`: it has no outcome, and counts as lost."""
+        if (start := self.early_start) is None:
+            return
+        self.early_start = None  # which refers to this message
+        lifecycle.finish_running(start.task)
+        if start.finish(abandoned=abandoned):
+            self.channel.acknowledge(self, start.conclude)
 
     def postpone(self, wait_s: float) -> None:
         """Withdraw a message that has not started, and have it delivered again later."""
@@ -465,11 +484,19 @@ class Channel(StdChannel):  # type: ignore[misc]
                 error = sys.exception()
                 if isinstance(error, DecodeError):  # Celery acknowledges what it cannot decode, in its handler
                     self.settle(lease.reject, f"DecodeError: {error}")
-                elif self._settlements is not None:
-                    is_last = message.acks_late and not (self._unsettled or message.source.buffer)
-                    send_at = 1 if is_last else max(1, (self._prefetch or PREFETCH_MAX) // 2)
-                    linger_s = BUSY_LINGER_S if message.acks_late and lease.key is None else LINGER_S
-                    self._settlements.add(message.ack_lease, send_at=send_at, linger_s=linger_s)
+                elif (start := message.early_start) is not None:
+                    self.acknowledge(message, partial(message.source.broker.starts.acknowledge, start))
+                else:
+                    self.acknowledge(message, message.ack_lease)
+
+    def acknowledge(self, message: Message, call: Callable[[], None]) -> None:
+        """Make the call that acknowledges a message in the client's thread, together with others."""
+        lease = message.arrival.lease
+        if self._settlements is not None and lease is not None:
+            is_last = message.acks_late and not (self._unsettled or message.source.buffer)
+            send_at = 1 if is_last else max(1, (self._prefetch or PREFETCH_MAX) // 2)
+            linger_s = BUSY_LINGER_S if message.acks_late and lease.key is None else LINGER_S
+            self._settlements.add(call, send_at=send_at, linger_s=linger_s)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         message = self._unsettled.pop(delivery_tag, None)
@@ -535,6 +562,7 @@ class Channel(StdChannel):  # type: ignore[misc]
             if message.arrival.lease is None:
                 self.basic_reject(tag, requeue=True)
         self._flush()
+        self._post(self._owner.broker.starts.acknowledge_all)
         sources = {self._queues, self._polled, *[consumer.source for consumer in self._consumers.values()]}
         for source in sources:
             if isinstance(source, Mailbox):

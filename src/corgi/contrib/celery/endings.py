@@ -1,4 +1,4 @@
-"""Tasks that an operator or a limit ends. Their state is revoked, and Celery's hooks see them fail."""
+"""Tasks that an operator, a limit or the death of their worker ends. Celery's hooks see them fail."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import kombu.message
 from billiard.einfo import ExceptionInfo
@@ -14,17 +14,27 @@ from celery import bootsteps, signals, states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
-from celery.exceptions import TaskRevokedError
+from celery.exceptions import TaskRevokedError, WorkerLostError
 from kombu.exceptions import KombuError
 
-from corgi.base.end_notices import EXPIRED
+from corgi.base.end_notices import EXPIRED, LOST
 from corgi.contrib.celery import bodies, records
 from corgi.contrib.celery.broker import Broker
 from corgi.contrib.celery.channel import Channel
 from corgi.contrib.celery.dependents import fail_pending
-from corgi.contrib.jobs.endings import Ending, EndingsThread
+from corgi.contrib.jobs.endings import LOST_ERROR, Ending, EndingsThread
 
 logger = logging.getLogger("corgi.celery")
+
+
+class _Target(NamedTuple):
+    """An ended task and its result backend. `task` is None if this worker does not know it."""
+
+    request: Any
+    task: Any
+    backend: Any
+    is_readable: bool
+    stores: bool
 
 
 class EndedTasks(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -46,7 +56,7 @@ class EndedTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         def topics() -> list[str]:
             return [broker.cluster.queue(queue.name) for queue in tasks.queues if channel.has_topic(queue.name)]
 
-        record = partial(_revoke, consumer, broker, tasks.accept)
+        record = partial(_record, consumer, broker, tasks.accept)
         self._thread = EndingsThread(broker.client, topics, record, broker.cluster.options)
 
     def stop(self, *_: Any) -> None:
@@ -57,8 +67,8 @@ class EndedTasks(bootsteps.StartStopStep):  # type: ignore[misc]
     shutdown = stop
 
 
-def _revoke(consumer: Any, broker: Broker, accept: Any, ending: Ending) -> None:
-    """Mark a task as revoked, with the rest of its chain and its chord, unless it has an outcome."""
+def _record(consumer: Any, broker: Broker, accept: Any, ending: Ending) -> None:
+    """Store the end of a task, and of the rest of its chain and its chord, unless it has an outcome."""
     request = _request_of(ending, broker, accept)
     if request is None:
         return
@@ -66,17 +76,41 @@ def _revoke(consumer: Any, broker: Broker, accept: Any, ending: Ending) -> None:
     backend = consumer.app.backend if task is None else task.backend
     is_readable = not isinstance(backend, DisabledBackend | RPCBackend)
     stored = backend.get_task_meta(request.id, cache=False) if is_readable else {"status": states.PENDING}
-    if stored["status"] in (states.SUCCESS, states.FAILURE):
-        return
-    # A revoked state may be from an attempt that was interrupted before the chain and the chord, so it is repeated.
     stores = not request.ignore_result or (task is not None and task.store_errors_even_if_ignored)
-    is_new = stored["status"] != states.REVOKED or ending.was_interrupted
+    target = _Target(request, task, backend, is_readable, stores)
+    if ending.reason != LOST:
+        if stored["status"] not in (states.SUCCESS, states.FAILURE):
+            _revoke(consumer, target, stored["status"], ending)
+    elif stored["status"] not in (states.SUCCESS, states.REVOKED):
+        if stored["status"] != states.FAILURE or isinstance(stored["result"], WorkerLostError):
+            _fail_lost(consumer, target)
+        broker.client.wait_for(ending.dead_letter)
+
+
+def _fail_lost(consumer: Any, target: _Target) -> None:
+    request, task, backend, is_readable, stores = target
+    logger.error("Task %s[%s] is dead-lettered: %s", request.task, request.id, LOST_ERROR)
+    try:
+        raise WorkerLostError(LOST_ERROR)
+    except WorkerLostError as error:  # hooks expect an active exception
+        traceback = ExceptionInfo().traceback
+        with _as_failed_task(task, request, error, states.FAILURE):
+            backend.mark_as_failure(request.id, error, traceback, request=request, store_result=stores)
+        if stores and is_readable:
+            fail_pending(backend, request.chain or (), error, states.FAILURE)
+        _send_event(consumer, "task-failed", uuid=request.id, exception=repr(error), traceback=traceback)
+
+
+def _revoke(consumer: Any, target: _Target, state: str, ending: Ending) -> None:
+    request, task, backend, is_readable, stores = target
+    # A revoked state may be from an attempt that was interrupted before the chain and the chord, so it is repeated.
+    is_new = state != states.REVOKED or ending.was_interrupted
     may_have_succeeded = ending.was_running and (request.ignore_result or not is_readable)
     has_failed = is_new and not may_have_succeeded
     try:
         raise TaskRevokedError(ending.reason)
     except TaskRevokedError as error:  # hooks expect an active exception
-        with _as_failed_task(task if has_failed else None, request, error):
+        with _as_failed_task(task if has_failed else None, request, error, states.REVOKED):
             backend.mark_as_failure(
                 request.id, error, request=request, store_result=stores, call_errbacks=has_failed, state=states.REVOKED
             )
@@ -87,13 +121,17 @@ def _revoke(consumer: Any, broker: Broker, accept: Any, ending: Ending) -> None:
     logger.info("Task %s[%s] is revoked: %s", request.task, request.id, ending.reason)
     details = {"terminated": False, "signum": None, "expired": ending.reason == EXPIRED}
     signals.task_revoked.send(task, request=request, **details)
+    _send_event(consumer, "task-revoked", uuid=request.id, **details)
+
+
+def _send_event(consumer: Any, kind: str, **fields: object) -> None:
     events = consumer.event_dispatcher
     if events is not None and events.enabled:
-        events.send("task-revoked", uuid=request.id, **details)
+        events.send(kind, **fields)
 
 
 @contextmanager
-def _as_failed_task(task: Any, request: Any, error: Exception) -> Iterator[None]:
+def _as_failed_task(task: Any, request: Any, error: Exception, state: str) -> Iterator[None]:
     """Surround the storing of a failure with a task's signals and handlers, in Celery's order. None has none."""
     if task is None:
         yield
@@ -107,9 +145,9 @@ def _as_failed_task(task: Any, request: Any, error: Exception) -> Iterator[None]
         yield
         _call_handler(task.on_failure, error, request.id, args, kwargs, info)
         signals.task_failure.send(exception=error, traceback=error.__traceback__, einfo=info, **call)
-        _call_handler(task.after_return, states.REVOKED, error, request.id, args, kwargs, info)
+        _call_handler(task.after_return, state, error, request.id, args, kwargs, info)
     finally:
-        signals.task_postrun.send(task=task, retval=error, state=states.REVOKED, **call)
+        signals.task_postrun.send(task=task, retval=error, state=state, **call)
         task.request_stack.pop()
 
 

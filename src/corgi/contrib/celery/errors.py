@@ -10,6 +10,7 @@ from celery.exceptions import BackendGetMetaError, BackendStoreError, TimeoutErr
 from corgi import CorgiError
 from corgi.base.errors import write_error
 from corgi.contrib import jobs
+from corgi.contrib.private import celery as private
 
 
 class ClusterUnavailable(kombu.exceptions.ConnectionError):  # type: ignore[misc]
@@ -71,6 +72,9 @@ def translated(error: CorgiError) -> Exception:
         error = write_error(error, in_doubt=True)
     if not is_transient(error):
         return RequestRefused.of(error)
+    if private.reply_timeout_s() is not None:  # Kombu would retry the command without a limit
+        final: Exception = kombu.exceptions.OperationalError(str(error))
+        return final
     unavailable = ClusterUnavailable(str(error))
     unavailable.in_doubt = error.in_doubt
     return unavailable

@@ -12,12 +12,14 @@ from celery import current_task
 from corgi import Corgi, CorgiError
 from corgi._internal import limits
 from corgi.contrib import jobs
+from corgi.contrib.private import celery as private
 
 T = TypeVar("T")
 RECONNECT_S = 0.5  # how long a call outside a task waits for a node; Celery's default policy makes five such calls
 POLL_S = 0.02
 REPEAT_PAUSE_S = 0.2
 ATTEMPT_FACTOR = 1.25  # the default policy makes four attempts, and a task waits for five times `publish_timeout`
+COMMAND_S_MIN = 1.0  # how long a step of a remote control command may take, if its timeout is shorter
 
 History = tuple[str, str]
 
@@ -35,6 +37,12 @@ def patience_s(in_task_s: float) -> float:
 def attempt_s(publish_timeout_s: float) -> float:
     """Return how long one attempt of the calling thread to publish may last."""
     return ATTEMPT_FACTOR * publish_timeout_s if is_in_task() else publish_timeout_s
+
+
+def command_timeout_s() -> float | None:
+    """Return the limit of each step of a remote control command that awaits replies, or None for any other caller."""
+    timeout_s = private.reply_timeout_s()
+    return None if timeout_s is None else max(timeout_s, COMMAND_S_MIN)
 
 
 def is_in_task() -> bool:

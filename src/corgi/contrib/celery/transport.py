@@ -17,7 +17,7 @@ from corgi import CorgiError, __version__
 from corgi.contrib.celery.broker import Broker, broker_of
 from corgi.contrib.celery.channel import EXCHANGE_TYPES, Channel
 from corgi.contrib.celery.errors import ClusterUnavailable, translated
-from corgi.contrib.celery.outages import History, connecting_limit, is_in_task, patience_s
+from corgi.contrib.celery.outages import History, command_timeout_s, connecting_limit, is_in_task, patience_s
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.settings import Cluster, masked, without_secrets
 from corgi.contrib.celery.sources import Waker
@@ -98,7 +98,9 @@ class Transport(base.Transport):  # type: ignore[misc]
         Kombu would end that publish after `broker_connection_timeout`, whatever its retry policy.
         """
         broker = self.broker
-        if not (is_in_task() and private.is_publishing()):
+        if (timeout_s := command_timeout_s()) is not None:
+            _await_node(broker, timeout_s)
+        elif not (is_in_task() and private.is_publishing()):
             _await_node(broker, patience_s(broker.cluster.publish_timeout_s))
         elif broker.client.connection.current is not None:
             with suppress(ClusterUnavailable):
@@ -114,6 +116,8 @@ class Transport(base.Transport):  # type: ignore[misc]
             self._declared |= new
             if not message.route[0] and self._history == broker.history and not self.temporary:
                 broker.declared.update(new)
+        if message.route[0].endswith(".pidbox"):
+            timeout_s = timeout_s or command_timeout_s()
         try:
             broker.publish(message, self._history, timeout_s)
         except CorgiError as error:

@@ -26,7 +26,7 @@ from kombu.exceptions import KombuError
 
 from corgi import Corgi
 from corgi._internal import Reason, allows_attempt
-from corgi.contrib.celery import etas, prefetched, records
+from corgi.contrib.celery import contexts, etas, prefetched, records
 from corgi.contrib.celery.broker import JOB_FIELD
 from corgi.contrib.celery.channel import Message
 from corgi.contrib.celery.records import Envelope
@@ -69,6 +69,7 @@ def _task_received(sender: Any, request: Any, **_: Any) -> None:
     if not isinstance(message, Message) or message.arrival.lease is None:
         return
     message.starts_later = request.task.Strategy == DEFAULT_STRATEGY  # another one may never use the pool
+    contexts.isolate(request.task)
     message.acks_late = request.task.acks_late
     request.delivery_info[JOB_FIELD] = lifecycle.job_id(message.arrival.lease)
     request.__class__ = _reporting(request.__class__)
@@ -109,11 +110,12 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
             # Both pools discard these exceptions silently.
             raise sys.modules["greenlet"].GreenletExit if request.corgi_green else TaskRevokedError(request.id)
         if not request.task.acks_late:
-            lifecycle.keep_running(request.message.arrival.lease)
+            request.message.keep_running()
         return base.on_accepted(request, *arguments)
 
     def on_success(request: Any, outcome: Any, **options: Any) -> Any:
-        lifecycle.finish_running(request.message.arrival.lease)
+        if not outcome[0]:  # a failure continues in `on_failure`
+            request.message.finish()
         handled = base.on_success(request, outcome, **options)
         if not outcome[0]:
             request.message.discard_body()
@@ -130,7 +132,7 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
 
     methods: list[Callable[..., Any]] = [execute_using_pool, on_accepted, on_success, on_failure, on_timeout]
     methods += private.lost_process_hooks(base)
-    methods += private.termination_hooks(base, lambda request: lifecycle.finish_running(request.message.arrival.lease))
+    methods += private.termination_hooks(base, lambda request, abandoned: request.message.finish(abandoned=abandoned))
     return {method.__name__: method for method in methods if hasattr(base, method.__name__)}
 
 
@@ -139,7 +141,7 @@ def _report(request: Any, error: BaseException, handle: Callable[[], Any], trace
     try:
         return _handle_failure(request, error, handle, traceback)
     finally:
-        lifecycle.finish_running(request.message.arrival.lease)
+        request.message.finish()
 
 
 def _handle_failure(request: Any, error: BaseException, handle: Callable[[], Any], traceback: str) -> Any:

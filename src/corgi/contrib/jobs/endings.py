@@ -4,6 +4,8 @@ The cluster copies such a task to a topic of end notices. Every worker of the qu
 from its pool, so a busy or paused worker still stores the outcome. The copy precedes the end of the job, so the
 reader checks that the job has ended. The copy may also be repeated, so an adapter never replaces a final outcome.
 
+The start mark of a task whose worker has died arrives in the same way (see ``starts``).
+
 Invariant: a notice is acknowledged only after its outcome is stored, or once it is known that the job has not ended.
 """
 
@@ -19,10 +21,19 @@ from contextlib import suppress
 from contextvars import copy_context
 from datetime import timedelta
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from corgi import Corgi, CorgiError, Received
-from corgi._internal import Fate, fates_of, is_replaced, job_by_id, jobs_of_task, retries_of
+from corgi import Corgi, CorgiError, Message, Received
+from corgi._internal import (
+    Fate,
+    dead_letter_other,
+    fates_of,
+    is_replaced,
+    job_by_id,
+    jobs_of_task,
+    parse_job_id,
+    retries_of,
+)
 from corgi.base import end_notices
 from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.jobs.lifecycle import TaskEndedError
@@ -41,6 +52,7 @@ PREPARE_AGAIN_S = 60.0  # for a queue that cannot have notices yet
 ABANDONED_S = 60.0  # after which a job that still waits was not cancelled or purged after all
 CHECK_S_MIN = 0.1
 CHECK_S_MAX = 5.0
+LOST_ERROR = "the worker died or lost its connection while the task ran"
 SEARCHED_BEFORE = timedelta(minutes=10)  # how long before a notice the job's successor may have been published
 
 
@@ -67,6 +79,15 @@ class Ending(NamedTuple):
     def was_interrupted(self) -> bool:
         """Whether an earlier attempt may have stored the outcome without notifying the framework."""
         return self.notice.attempt > 1 or self.notice.suspect
+
+    async def dead_letter(self) -> None:
+        """Store the dead letter of a lost task, in the client's thread. Raises CorgiError."""
+        mark = self.notice
+        topic, partition, offset = parse_job_id(_text(mark, end_notices.JOB))
+        assert isinstance(offset, int)
+        key, value, headers, started_ms = end_notices.marked_job((None, mark.value, list(mark.headers), mark.timestamp))
+        task: Message[Any] = Message(topic, partition, offset, started_ms, key, value, tuple(headers))
+        await dead_letter_other(mark, task, f"WorkerLostError: {LOST_ERROR}")
 
 
 class Endings:
@@ -244,7 +265,8 @@ async def _ending_of(mq: Corgi, notice: Received[bytes], fates: Mapping[str, Fat
             _ = notice.reject("not an end notice")
             return None
         if notice.header(end_notices.RUNNING) is not None:
-            return Ending(notice, reason) if await _has_stopped(mq, notice) else None
+            has_ended = _is_lost(mq, notice, fate) if reason == end_notices.LOST else _has_stopped(mq, notice)
+            return Ending(notice, reason) if await has_ended else None
         if fate is Fate.FORGOTTEN:
             fate = Fate.PROCEEDED if await _is_published(mq, notice) else Fate.ENDED
         if fate is Fate.ENDED or await is_replaced(mq.jobs, notice):
@@ -269,6 +291,21 @@ async def _has_stopped(mq: Corgi, notice: Received[bytes]) -> bool:
         _ = notice.ack()  # the retry has a notice of its own
         return False
     return True
+
+
+async def _is_lost(mq: Corgi, mark: Received[bytes], fate: Fate) -> bool:
+    """Return whether nothing continues the task of a start mark. Otherwise settle the mark."""
+    job_id = _text(mark, end_notices.JOB)
+    if await job_by_id(mq.jobs, job_id, GROUP) is None:
+        if not await retries_of(
+            mq.jobs, job_id.partition("/")[0], GROUP, _text(mark, "id"), mark.time - SEARCHED_BEFORE
+        ):
+            return True
+    elif fate is not Fate.UNFINISHED:  # its worker is back, or that session is about to end too
+        _check_later(mark, is_ending=True)
+        return False
+    _ = mark.ack()  # it has sent its retry, or was never acknowledged
+    return False
 
 
 def _check_later(notice: Received[bytes], *, is_ending: bool) -> None:

@@ -156,7 +156,7 @@ def is_ended_task(task_id: object) -> bool:
 
 
 def wait_for(client: ProcessClient, function: Callable[[Connection], Awaitable[T]], limit: limits.Limit) -> T:
-    """Run a coroutine function in the client's thread. On behalf of the calling thread's task, it has no limit."""
+    """Run a coroutine function in the client's thread. The limit is as in `limit_outside_task`."""
     message = current_task.get()
 
     async def run() -> T:
@@ -172,8 +172,11 @@ def call(client: ProcessClient, action: Callable[[Corgi], Awaitable[T]], limit: 
 
 
 def limit_outside_task(limit: limits.Limit) -> limits.Limit:
-    """Return a limit, unless the calling thread runs a task. A task waits for as long as it takes."""
-    return limit if current_task.get() is None else limits.UNLIMITED
+    """Return a limit, unless the calling thread runs a task. A task waits for as long as it takes.
+
+    A limit that measures progress comes from the caller's own timeout, and applies to a task too.
+    """
+    return limit if current_task.get() is None or limit.progress is not None else limits.UNLIMITED
 
 
 async def _create_queues(mq: Corgi, topics: Sequence[str]) -> Sequence[str]:

@@ -10,11 +10,13 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 import celery
+from celery.app import utils
 from celery.app.task import Task
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult
 from celery.utils import log
 from kombu import Producer
+from kombu.pidbox import Mailbox
 
 from corgi.contrib.private.checks import require, require_locals
 
@@ -26,6 +28,8 @@ _require_locals = partial(require_locals, "Celery", tested=TESTED)
 RETRY = ("celery.app.task", "retry")
 RETRY_WORKER_LOST = ("celery.worker.request", "_retry_worker_lost")
 PUBLISH = ("kombu.messaging", "_publish")
+BROADCAST = ("kombu.pidbox", "_broadcast")
+MINGLE = ("celery.worker.consumer.mingle", "send_hello")
 
 
 # The result backend
@@ -76,18 +80,29 @@ def retrying() -> Retrying | None:
 
 def message_being_published() -> Any:
     """Return the message for which Kombu makes the caller's declaration, or None. Only the call stack has it."""
-    frame = _publishing_frame()
+    frame = _frame_of(PUBLISH)
     return None if frame is None else frame.f_locals.get("message")
 
 
 def is_publishing() -> bool:
     """Return whether Kombu connects or declares for a publish, within one of its attempts."""
-    return _publishing_frame() is not None
+    return _frame_of(PUBLISH) is not None
 
 
-def _publishing_frame() -> FrameType | None:
+def reply_timeout_s() -> float | None:
+    """Return the timeout of the remote control command that the caller sends, if it awaits replies.
+
+    A starting worker's greeting has none, because a worker waits for the cluster.
+    """
+    frame = _frame_of(BROADCAST)
+    if frame is None or not frame.f_locals.get("reply") or _frame_of(MINGLE) is not None:
+        return None
+    return frame.f_locals.get("timeout") or None
+
+
+def _frame_of(function: tuple[str, str]) -> FrameType | None:
     frame = inspect.currentframe()
-    while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) != PUBLISH:
+    while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) != function:
         frame = frame.f_back
     return frame
 
@@ -116,6 +131,21 @@ def in_signal_handler() -> bool:
     return bool(log._in_sighandler)
 
 
+# Reports
+
+
+def mask_reported_urls(masked: Callable[[str, str], str]) -> None:
+    """Have `celery report` and `inspect conf` pass Corgi's URLs to `masked`. Celery hides only their passwords."""
+    original = getattr(utils, "sanitize_url", None)  # before 5.7, Celery omits the whole query
+
+    def sanitize_url(url: Any, mask: str = "*" * 8) -> Any:
+        assert original is not None
+        return masked(url, mask) if isinstance(url, str) and url.startswith("corgi") else original(url, mask)
+
+    if original is not None:
+        utils.sanitize_url = sanitize_url
+
+
 # The worker
 
 
@@ -126,10 +156,20 @@ def check_worker(consumer: Any) -> None:
     _require(consumer, "_maximum_prefetch_restored")
     _require(Producer, "_publish")
     _require_locals(Producer._publish, PUBLISH, "message")
+    _require(Mailbox, "_broadcast")
+    _require_locals(Mailbox._broadcast, BROADCAST, "reply", "timeout")
+    _require(Task, "__trace__")
     _require(Request, "_on_ack", "_eta", "_context", "_announce_revoked", "_announce_cancelled")
     if celery.VERSION >= (5, 7):
         _require(Request, "_retry_worker_lost", "_success_was_stored")
         _require_locals(Request._retry_worker_lost, RETRY_WORKER_LOST, "self", "exc", "exc_info")
+
+
+def wrap_tracer(task: Any, wrapper: Callable[..., Any]) -> None:
+    """Have a task's runs call `wrapper` with Celery's tracer and its arguments. Celery may replace that tracer."""
+    tracer = task.__trace__
+    if tracer is not None and getattr(tracer, "func", None) is not wrapper:
+        task.__trace__ = partial(wrapper, tracer)
 
 
 def has_full_prefetch(consumer: Any) -> bool:
@@ -168,15 +208,18 @@ def lost_process_hooks(base: Any) -> tuple[Callable[..., Any], ...]:
     return _retry_worker_lost, _success_was_stored
 
 
-def termination_hooks(base: Any, ended: Callable[[Any], None]) -> tuple[Callable[..., Any], ...]:
-    """Return methods for a subclass of `Request` that call `ended` when Celery stops a task."""
+def termination_hooks(base: Any, ended: Callable[[Any, bool], None]) -> tuple[Callable[..., Any], ...]:
+    """Return methods for a subclass of `Request` that call `ended` when Celery stops a task.
+
+    Its second argument is True if the task gets no outcome, as in a cold shutdown.
+    """
 
     def _announce_revoked(request: Any, *arguments: Any, **options: Any) -> Any:
-        ended(request)
+        ended(request, False)
         return base._announce_revoked(request, *arguments, **options)
 
     def _announce_cancelled(request: Any, *arguments: Any, **options: Any) -> Any:
-        ended(request)
+        ended(request, True)
         return base._announce_cancelled(request, *arguments, **options)
 
     return _announce_revoked, _announce_cancelled

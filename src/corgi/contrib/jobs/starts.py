@@ -1,0 +1,216 @@
+"""Start marks: the durable record that a task runs, although its message is already acknowledged.
+
+A mark is an end notice with the reason "lost", which only its own worker can receive for as long as that lives:
+
+1. The worker opens a reader of a key of its own in the queue's topic of notices.
+2. It publishes the mark with that key, and then acknowledges the task.
+3. When the task ends, it takes the mark from the reader and acknowledges it.
+
+If the worker's session ends before step 3, another worker receives the mark, fails the task and dead-letters it (see
+``endings``). A worker that was only cut off then finds its mark gone, and drops that letter.
+
+A task that ends within `GRACE_S` is just acknowledged. Everything but `Start.finish` runs in the client's thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from corgi import Corgi, CorgiError, DeadLetter, QueueReader, Receipt, Received, TracePlace
+from corgi._internal import job_by_id
+from corgi.base import end_notices
+from corgi.contrib.jobs.connection import UNLIMITED_S
+from corgi.contrib.jobs.endings import ATTEMPTS, LOST_ERROR
+from corgi.contrib.jobs.lifecycle import job_id
+from corgi.contrib.jobs.names import GROUP
+from corgi.contrib.jobs.options import WorkerOptions
+from corgi.contrib.jobs.process_client import ProcessClient
+from corgi.contrib.jobs.topics import ensure_notices
+
+logger = logging.getLogger("corgi.jobs")
+GRACE_S = 0.005
+MARKING_S = 5.0  # how long an acknowledgement waits for its mark, as on a full disk
+DELIVERY_S = 1.0  # how long a finished task waits for its mark to arrive in the reader
+CHECK_S = 0.2  # between checks whether another worker still has a mark
+PENDING_MAX = 1_000  # marks that are being stored; further tasks get none
+
+
+class Start:
+    """A task that is acknowledged before it ends.
+
+    Attributes:
+        is_deferred: Whether it was still running when its acknowledgement was due.
+        is_abandoned: Whether the worker has stopped it without an outcome.
+    """
+
+    __slots__ = ("_acknowledge", "ended", "is_abandoned", "is_deferred", "is_finished", "task")
+
+    def __init__(self, task: Received[bytes], acknowledge: Callable[[], None]) -> None:
+        self.task = task
+        self.is_deferred = self.is_finished = self.is_abandoned = False
+        self.ended: asyncio.Event | None = None  # only if it gets a mark
+        self._acknowledge = acknowledge
+
+    def finish(self, *, abandoned: bool) -> bool:
+        """Note the task's end, in any thread. Return whether `conclude` must be called."""
+        if self.is_finished:
+            return False
+        self.is_abandoned = abandoned
+        self.is_finished = True  # before the next line, as `Starts.acknowledge` sets its flag before it reads this
+        return self.is_deferred
+
+    def conclude(self) -> None:
+        if self.ended is not None:
+            self.ended.set()
+        if not self.is_abandoned:
+            self.acknowledge()
+
+    def acknowledge(self) -> None:
+        if not self.task.settled:
+            self._acknowledge()
+
+    @property
+    def has_outcome(self) -> bool:
+        return self.is_finished and not self.is_abandoned
+
+
+class Starts:
+    """The start marks of one process."""
+
+    def __init__(self, client: ProcessClient, options: WorkerOptions) -> None:
+        self._client = client
+        self._options = options
+        self._unacknowledged: set[Start] = set()
+        self._pending = 0
+        self._mq: Corgi | None = None  # the client that the next two belong to
+        self._topics: dict[str, str] = {}  # of the notices, by queue
+        self._idle: defaultdict[str, list[QueueReader[bytes]]] = defaultdict(list)  # by queue
+        self._warned: set[str] = set()
+
+    def acknowledge(self, start: Start) -> None:
+        """Acknowledge a task once it has ended or is marked."""
+        start.is_deferred = True
+        if start.has_outcome:
+            start.acknowledge()
+        else:
+            self._unacknowledged.add(start)
+            asyncio.get_running_loop().call_later(GRACE_S, self._begin, start)
+
+    def acknowledge_all(self) -> None:
+        """Wait for no mark. A receiver that closes would otherwise return the running tasks to their queues."""
+        for start in tuple(self._unacknowledged):
+            self._begin(start)
+            self._acknowledge(start)
+
+    def _acknowledge(self, start: Start) -> None:
+        self._unacknowledged.discard(start)
+        start.acknowledge()
+
+    def _begin(self, start: Start) -> None:
+        if start.ended is not None:
+            return
+        start.ended = asyncio.Event()
+        if start.has_outcome:
+            self._acknowledge(start)
+        elif self._pending >= PENDING_MAX:
+            self._warn(CorgiError("overloaded", f"{PENDING_MAX} starts are waiting to be stored"))
+            self._acknowledge(start)
+        else:
+            self._pending += 1
+            self._client.spawn(self._guard(start, start.ended), finish=True)
+
+    async def _guard(self, start: Start, ended: asyncio.Event) -> None:
+        task, connection = start.task, self._client.connection
+        impatient = asyncio.get_running_loop().call_later(MARKING_S, self._acknowledge, start)
+        try:
+            mq, reader, mark = await connection.persist(partial(self._store, task), "mark a task as started")
+        except CorgiError as error:
+            self._warn(error)
+            return
+        finally:
+            self._pending -= 1
+            impatient.cancel()
+            self._acknowledge(start)
+        if not start.is_finished:
+            await ended.wait()
+        if start.has_outcome and await _clear(reader, mark) and mq is self._mq:
+            self._idle[task.topic].append(reader)
+            return
+        try:
+            if start.has_outcome and mq is connection.current:
+                await connection.persist(partial(_withdraw, task, mark), "record the end of a task")
+        except CorgiError as error:
+            logger.warning("the job %s has ended, but may have a dead letter: %s", job_id(task), error)
+        finally:
+            await reader.close()
+
+    async def _store(self, task: Received[bytes], mq: Corgi) -> tuple[Corgi, QueueReader[bytes], Receipt]:
+        """Take steps 1 and 2."""
+        if mq is not self._mq:
+            self._mq, self._topics, self._idle = mq, {}, defaultdict(list)
+        idle = self._idle[task.topic]
+        reader = idle.pop() if idle else await self._open(mq, task.topic)
+        fields = task.key, task.value, list(task.headers), task.timestamp
+        _, value, headers, _ = end_notices.start_mark(fields, job_id(task), int(time.time() * 1000))
+        try:
+            await reader.ready()
+            return (
+                mq,
+                reader,
+                await mq.publish(reader.topic, value, key=reader.key, headers=headers, timeout=UNLIMITED_S),
+            )
+        except CorgiError as error:
+            self._topics.pop(task.topic, None)
+            await reader.close()
+            if error.code == "unknown-topic":  # it was deleted
+                raise CorgiError("unreachable", error.message) from error
+            raise
+
+    async def _open(self, mq: Corgi, queue: str) -> QueueReader[bytes]:
+        topic = self._topics[queue] = self._topics.get(queue) or await ensure_notices(mq, queue)
+        key = f"started-{secrets.token_hex(8)}"
+        return mq.queue(topic, key, group=GROUP, attempts=ATTEMPTS, session_timeout=self._options.session_timeout)
+
+    def _warn(self, error: CorgiError) -> None:
+        if error.message not in self._warned:
+            self._warned.add(error.message)
+            logger.warning("if this worker dies, its running tasks will get no result: %s", error)
+
+
+async def _clear(reader: QueueReader[bytes], mark: Receipt) -> bool:
+    """Take step 3. Return False if another worker may have received the mark."""
+    with suppress(CorgiError, TimeoutError):
+        async with asyncio.timeout(DELIVERY_S):
+            async for message in reader:
+                message.ack()
+                if message.offset == mark.offset:
+                    return message.attempt == 1
+    return False
+
+
+async def _withdraw(task: Received[bytes], mark: Receipt, mq: Corgi) -> None:
+    """Cancel the mark of a task that has ended, and drop the dead letter that another worker has made of it."""
+    mark_id = f"{mark.topic}/{mark.partition}@{mark.offset}"
+    try:
+        cancellation = await mq.jobs.cancel(mark_id, group=GROUP)
+        if not (cancellation.started or cancellation.running):
+            return
+    except CorgiError as error:
+        if error.code != "job-over":
+            raise
+    while await job_by_id(mq.jobs, mark_id, GROUP) is not None:  # noqa: ASYNC110 - another process has it
+        await asyncio.sleep(CHECK_S)
+
+    def is_its_letter(letter: DeadLetter) -> bool:
+        return letter.origin == TracePlace(task.topic, task.partition, task.offset) and letter.error.endswith(
+            LOST_ERROR
+        )
+
+    await mq.dead_letters(task.topic, group=GROUP).drop(is_its_letter)

@@ -1,0 +1,124 @@
+"""Celery tasks without `acks_late` whose worker dies or is cut off."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import celery_tasks
+import pytest
+from celery import Celery
+from celery.exceptions import WorkerLostError
+from celery_support import Node, worker
+
+import corgi
+from corgi.contrib import jobs
+from waiting import PATIENCE_S, eventually_sync
+
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
+
+QUEUE = "celery.celery"
+MARKS = "celery-ended.celery"
+SESSION_S = 3
+
+
+class Shop:
+    """An application whose tasks record their starts, and run until `release` is called."""
+
+    def __init__(self, app: Celery, mq: Any, folder: Path) -> None:
+        self.app, self.mq, self._folder = app, mq, folder
+        (folder / "hold").touch()
+        (folder / "starts").touch()
+
+    def task(self, name: str, task: str = "note") -> Any:
+        return self.app.tasks[task].si(str(self._folder), name)
+
+    def release(self) -> None:
+        (self._folder / "hold").unlink()
+
+    def starts(self) -> list[str]:
+        return (self._folder / "starts").read_text().split()
+
+    def await_acknowledgement(self, offset: int = 0) -> None:
+        eventually_sync(lambda: any(event.kind == "done" for event in self.mq.trace(QUEUE, at=(0, offset))[0].events))
+
+    def await_no_marks(self) -> None:
+        def count() -> int:
+            stats = self.mq.queues.stats(MARKS, group=jobs.GROUP)
+            return int(stats.ready + stats.running + stats.retrying)
+
+        eventually_sync(lambda: count() == 0)
+
+    def letters(self) -> list[corgi.DeadLetter]:
+        return list(self.mq.dead_letters(QUEUE, group=jobs.GROUP).unresolved())
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[Shop]:
+    node = Node(tmp_path / "node")
+    try:
+        app = celery_tasks.create(f"corgi://{node.servers}", session_s=SESSION_S)
+        with app, corgi.connect_sync(node.servers) as mq:
+            yield Shop(app, mq, tmp_path)
+        jobs.close_clients()
+    finally:
+        node.close()
+
+
+@pytest.mark.parametrize("pool", ["prefork", "solo", "gevent"])
+def test_task_of_a_killed_worker_fails_and_can_be_retried(shop: Shop, pool: str) -> None:
+    first = shop.task("first").set(headers={"corgi_key": "tenant"}, priority=3)
+    last = (first | shop.task("last")).delay()
+    with worker(shop.app, pool, 1):
+        shop.await_acknowledgement()
+    shop.release()
+    with worker(shop.app, "solo", 1):
+        with pytest.raises(WorkerLostError, match="while the task ran"):
+            last.get(PATIENCE_S)
+        [letter] = eventually_sync(shop.letters)
+        assert (letter.key, letter.header("corgi-priority"), shop.starts()) == (b"tenant", b"3", ["first"])
+        assert letter.origin == corgi.TracePlace(QUEUE, 0, 0)
+        shop.mq.dead_letters(QUEUE, group=jobs.GROUP).retry()
+        eventually_sync(lambda: shop.starts() == ["first", "first", "last"])
+
+
+def test_running_task_frees_its_key_and_leaves_no_mark(shop: Shop) -> None:
+    for name in "ab":
+        shop.task(name, "note_quietly").apply_async(headers={"corgi_key": "tenant"})
+    with worker(shop.app, "threads", 2) as process:
+        eventually_sync(lambda: shop.starts() == ["a", "b"])
+        shop.await_acknowledgement(1)
+        process.terminate()
+        shop.release()
+        assert process.wait(PATIENCE_S) == 0
+    shop.await_no_marks()
+    assert shop.letters() == []
+
+
+@pytest.mark.parametrize("task", ["note", "note_quietly"])
+def test_late_success_replaces_the_failure_and_the_letter(shop: Shop, task: str) -> None:
+    result = shop.task("slow", task).delay()
+    with worker(shop.app, "threads", 1) as frozen:
+        shop.await_acknowledgement()
+        os.kill(frozen.pid, signal.SIGSTOP)
+        with worker(shop.app, "solo", 1):
+            eventually_sync(shop.letters)
+            shop.release()
+            os.kill(frozen.pid, signal.SIGCONT)
+            eventually_sync(lambda: not shop.letters())
+    state = shop.app.backend.get_task_meta(result.id, cache=False)["status"]
+    assert (state, shop.starts()) == ("SUCCESS" if task == "note" else "PENDING", ["slow"])
+
+
+def test_task_that_a_cold_shutdown_cancels_is_dead_lettered(shop: Shop) -> None:
+    result = shop.task("cancelled").delay()
+    with worker(shop.app, "prefork", 1) as process:
+        shop.await_acknowledgement()
+        process.send_signal(signal.SIGQUIT)
+        process.wait(PATIENCE_S)
+    with worker(shop.app, "solo", 1):
+        eventually_sync(shop.letters)
+    assert (result.state, shop.starts()) == ("FAILURE", ["cancelled"])
