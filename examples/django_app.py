@@ -13,9 +13,8 @@ from django.core.management import execute_from_command_line
 if not settings.configured:
     settings.configure(
         INSTALLED_APPS=["corgi.contrib.django"],
-        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
-        # Without a URL, the cluster in CORGI_CLUSTER, or that of corgi dev.
-        TASKS={"default": {"BACKEND": "corgi.contrib.django.CorgiBackend", "OPTIONS": {"ENQUEUE_ON_COMMIT": True}}},
+        # Without a URL, the cluster in CORGI_CLUSTER, or that of corgi dev. With a database, add the stored outbox.
+        TASKS={"default": {"BACKEND": "corgi.contrib.django.CorgiBackend"}},
     )
     django.setup()
 

@@ -8,18 +8,29 @@ import time
 from contextvars import ContextVar
 from datetime import timedelta
 
-import django_app
+import django
 import pytest
+from django.conf import settings
 from django.core.cache import caches
 from django.core.management import execute_from_command_line
 from django.db import transaction
 from django.utils import timezone
 
 import corgi
-from corgi.contrib.django.framework import exceptions, signals
 from corgi.contrib.jobs.options import WorkerOptions
 from corgi.contrib.jobs.workers import TIMEOUTS
 from waiting import PATIENCE_S, eventually_sync
+
+settings.configure(
+    INSTALLED_APPS=["corgi.contrib.django"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    TASKS={"default": {"BACKEND": "corgi.contrib.django.CorgiBackend", "OPTIONS": {"ENQUEUE_ON_COMMIT": True}}},
+)
+django.setup()
+
+import django_app  # noqa: E402 - it needs the settings
+
+from corgi.contrib.django.framework import exceptions, signals  # noqa: E402 - so does this
 
 TIMEOUTS.update(dict.fromkeys(TIMEOUTS, PATIENCE_S))
 ran = []
@@ -102,6 +113,7 @@ def check():
     check_order_and_failures()
     check_contexts()
     check_errors()
+    check_transaction_without_an_outbox()
     check_example()
     check_unruly_tasks()
     check_dead_thread()
@@ -185,6 +197,17 @@ def check_errors():
     except exceptions.TaskException as error:
         code = error.code
     assert code == "record-too-large"
+
+
+def check_transaction_without_an_outbox():
+    kind = type(measure.get_backend())
+    default, at_once = kind("default", {}), kind("default", {"OPTIONS": {"ENQUEUE_ON_COMMIT": False}})
+    assert ([warning.id for warning in default.check()], at_once.check()) == (["corgi.W001"], [])
+    with transaction.atomic():
+        with pytest.raises(exceptions.TaskException, match="STORED_OUTBOX"):
+            default.enqueue(measure, ["refused"], {})
+        assert at_once.get_result(at_once.enqueue(measure, ["sent"], {}).id).status == "READY"
+    assert default.get_result(default.enqueue(measure, ["outside"], {}).id).status == "READY"
 
 
 def check_unruly_tasks():

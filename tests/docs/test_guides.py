@@ -206,7 +206,7 @@ async def test_django_guide_project_runs_its_task(
 ) -> None:
     page = ROOT / "docs/guides/django.md"
     blocks = list(BLOCK.finditer(page.read_text(encoding="utf-8")))
-    login = await add_user(broker, page, "")
+    login = await add_user(broker, page, '"corgi-outbox.django-stored-outbox"')
     for block in blocks:
         if file := FILE.match(block["code"]):
             (tmp_path / file[1]).parent.mkdir()
@@ -215,7 +215,8 @@ async def test_django_guide_project_runs_its_task(
     (tmp_path / "manage.py").write_text(manage, encoding="utf-8")
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "mysite.settings")
     (commands,) = (block["code"].splitlines() for block in blocks if block["language"] == "sh")
-    enqueued, worked = [await run_file(tmp_path / "manage.py", *shlex.split(command)[2:]) for command in commands]
+    monkeypatch.chdir(tmp_path)
+    _, enqueued, worked = [await run_file(tmp_path / "manage.py", *shlex.split(command)[2:]) for command in commands]
     assert (enqueued.split()[-1], worked) == ("READY", "Sending the receipt of order 42\n")
     async with corgi.connect(broker.servers) as mq:
         assert not [

@@ -78,7 +78,8 @@ def django(installation: Installation, servers: str) -> None:
         installation.write(name, DEFAULT_ADDRESS.sub(servers, code))
     installation.write("manage.py", "from django.core import management\nmanagement.execute_from_command_line()\n")
     installation.variables["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
-    enqueue, work = commands(blocks(page, "sh")[0])
+    migrate, enqueue, work = commands(blocks(page, "sh")[0])
+    installation.run(*migrate)
     assert installation.run(*enqueue).split()[-1] == "READY"
     assert installation.run(*work) == "Sending the receipt of order 42\n"
 

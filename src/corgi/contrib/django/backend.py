@@ -12,8 +12,9 @@ from uuid import uuid4
 
 from django.apps import apps
 from django.conf import settings
+from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils import timezone
 
 from corgi import Corgi, CorgiError
@@ -21,7 +22,7 @@ from corgi._internal import Draft, history_of, limits, prepared_messages_of
 from corgi.base import levels
 from corgi.contrib.django.framework import BaseTaskBackend, base, exceptions, signals
 from corgi.contrib.django.outbox.delays import DUE_AT
-from corgi.contrib.django.outbox.enqueuing import Outbox
+from corgi.contrib.django.outbox.enqueuing import Outbox, is_in_transaction
 from corgi.contrib.django.outbox.statements import APP
 from corgi.contrib.django.records import Record, encode, record_of, result_of, update
 from corgi.contrib.django.stored_outbox.outbox import STORED_APP, StoredOutbox
@@ -54,7 +55,7 @@ _DEFAULTS: dict[str, Any] = {
     "CONNECT": {},
     "PREFIX": "django",
     "RESULT_TTL": 7 * 86_400,
-    "ENQUEUE_ON_COMMIT": False,
+    "ENQUEUE_ON_COMMIT": None,
     "OUTBOX": False,
     "STORED_OUTBOX": False,
     "RELAY": True,
@@ -63,6 +64,10 @@ _DEFAULTS: dict[str, Any] = {
     "SESSION_TIMEOUT": SESSION_DEFAULT,
     "CRASHES": ATTEMPTS_DEFAULT,  # an alias of ATTEMPTS, which takes precedence
 }
+_OUTBOX_HINT = (
+    f"add {STORED_APP!r} to INSTALLED_APPS, migrate, and set 'STORED_OUTBOX': True in OPTIONS; "
+    "or set 'ENQUEUE_ON_COMMIT' to True to send after the commit, or to False to send at once"
+)
 _NORMAL_LEVEL = 7
 _ID_CHARACTERS_MAX = 64
 _SHORT_TRACEBACK_CHARACTERS = 2_000
@@ -112,8 +117,24 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
     def client(self) -> ProcessClient:
         return client_for(self.settings["URL"], **TIMEOUTS | self.settings["CONNECT"])
 
+    def check(self, **_: Any) -> list[Any]:
+        """Warn if the project has a database, and `enqueue` would refuse its transactions."""
+        has_database = any(not one["ENGINE"].endswith(".dummy") for one in connections.settings.values())
+        if not (has_database and self._refuses_transactions):
+            return []
+        text = f"TASKS[{self.alias!r}] has no outbox, so enqueue() raises an error inside a transaction"
+        return [checks.Warning(text, hint=_OUTBOX_HINT, id="corgi.W001")]
+
+    @property
+    def _refuses_transactions(self) -> bool:
+        return self.outbox is None and self.stored_outbox is None and self.settings["ENQUEUE_ON_COMMIT"] is None
+
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Store a task durably: now, or with an outbox or ENQUEUE_ON_COMMIT when the current transaction commits."""
+        """Store a task durably: now, or inside a transaction when that commits.
+
+        Raises:
+            BackendError: `invalid-configuration` inside a transaction, without an outbox or ENQUEUE_ON_COMMIT.
+        """
         self.validate_task(task)
         with _translated():
             topic = queue_topic(self.prefix, task.queue_name)
@@ -128,6 +149,9 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
             self._add_to_outbox(self.outbox, topic, result)
         elif self.settings["ENQUEUE_ON_COMMIT"]:
             transaction.on_commit(partial(self._send, topic, result), using=self.settings["DATABASE"])
+        elif self._refuses_transactions and any(map(is_in_transaction, connections.all(initialized_only=True))):
+            text = f"TASKS[{self.alias!r}] has no outbox, so this task could run before its transaction commits"
+            raise BackendError(CorgiError("invalid-configuration", text, hint=_OUTBOX_HINT))
         else:
             self._send(topic, result)
         return result

@@ -10,13 +10,10 @@ import logging
 import threading
 import traceback
 from collections.abc import Sequence
-from contextlib import suppress
-from contextvars import copy_context
 from functools import partial
 from typing import Any
 from uuid import uuid4
 
-from django.core.cache import caches
 from django.db import close_old_connections, connections
 from django.utils import timezone
 
@@ -27,6 +24,7 @@ from corgi.contrib.django.outbox.delays import remaining_wait_s
 from corgi.contrib.django.outbox.relaying import RelayThread
 from corgi.contrib.django.records import Record, record_of, result_of, update
 from corgi.contrib.jobs import queue_topic
+from corgi.contrib.jobs.contexts import run_in_copy
 from corgi.contrib.jobs.endings import Ending, EndingsThread
 from corgi.contrib.jobs.lifecycle import TaskEndedError
 from corgi.contrib.jobs.workers import BlockingSource, current_task, lost_workers
@@ -87,7 +85,6 @@ class Worker:
         outbox = self._backend.stored_outbox
         is_flushed = False
         try:
-            _create_caches()
             while not self._stopping:
                 if self._burst and not self._source.ready(RECEIVE_S):
                     continue
@@ -97,7 +94,7 @@ class Worker:
                     return
                 is_flushed = is_idle and outbox is not None and outbox.relay().flush(RECEIVE_S)
                 if messages and self._source.start(messages[0]):
-                    copy_context().run(self._handle, messages[0])
+                    run_in_copy(self._handle, messages[0])
         except BaseException as error:  # noqa: BLE001 - raised in the main thread
             self._error = error
             self.stop()
@@ -195,13 +192,6 @@ class Worker:
         stored = self._backend.load(result.id)
         if stored is None or len(stored["worker_ids"]) <= len(result.worker_ids):
             self._backend.save(record_of(result) | arguments)  # the task may have changed those of the result
-
-
-def _create_caches() -> None:
-    """Create this thread's cache backends. They are context variables, so each task would otherwise connect again."""
-    for alias in caches:
-        with suppress(Exception):  # it fails the tasks that use this cache
-            _ = caches[alias]
 
 
 def _record_in(notice: Received[bytes]) -> Record | None:

@@ -10,6 +10,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import Any
 from zlib import crc32
 
 from django.db import Error, connections, transaction
@@ -27,6 +28,13 @@ logger = logging.getLogger("corgi.django")
 Drafts = Callable[[Corgi], Awaitable[Sequence[Draft]]]
 
 
+def is_in_transaction(connection: Any) -> bool:
+    """Return whether the writes of a Django connection wait for a commit, without connecting."""
+    if connection.connection is None:
+        return not connection.settings_dict["AUTOCOMMIT"]
+    return not connection.get_autocommit()
+
+
 class Outbox:
     """The outbox of one backend."""
 
@@ -38,10 +46,7 @@ class Outbox:
     @property
     def in_transaction(self) -> bool:
         """Whether the calling thread's writes to the database wait for a commit."""
-        connection = connections[self.statements.alias]
-        if connection.connection is None:
-            return not connection.settings_dict["AUTOCOMMIT"]
-        return not connection.get_autocommit()
+        return is_in_transaction(connections[self.statements.alias])
 
     def add(
         self, drafts: Drafts, create_topics: Callable[[Corgi], Awaitable[None]], sent: Callable[[], object]
