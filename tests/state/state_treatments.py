@@ -81,7 +81,7 @@ STATE_TREATMENTS: dict[type, dict[str, StateTreatment]] = {
         **dict.fromkeys(("floor", "pieces"), PROGRESS),
         **dict.fromkeys(("tries", "controls", "examined", "unstarted"), COPIED._replace(deletion=PROGRESS.deletion)),
         **dict.fromkeys(("workers", "resets", "cancelled", "created_ms", "partitions"), GROUP_NOT_COPIED),
-        "reset_number": GROUP_NOT_COPIED,
+        **dict.fromkeys(("reset_number", "declared"), GROUP_NOT_COPIED),
     },
     Cursor: {
         **dict.fromkeys(("offset", "ranges", "metadata"), PROGRESS),

@@ -156,6 +156,7 @@ OLD_PASSWORDS = Level(9)  # a user can keep its old password during a rotation
 # Level 10, release 0.10.0
 
 # Level 11, release 0.11.0
+DECLARATIONS = Level(11)  # a function's declaration replaces its limits and schedule, which record who set them
 
 # The peer protocol version of the first release of each level. From level 2, each level adds one version.
 PEER_VERSIONS = {FIRST: 1} | {Level(level): level + 2 for level in range(2, NEWEST + 1)}

@@ -11,6 +11,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 
+LIMITS = ("key_concurrency", "key_rate", "concurrency", "rate")
 CONCURRENCY_MAX = 1_000_000
 PAUSED_KEYS_MAX = 10_000  # of one consumer group in one partition
 PAUSED_KEY_BYTES_MAX = 1_024
@@ -53,8 +54,7 @@ class ControlChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def limits(self) -> dict[str, int | str]:
         """The limits that it sets, by name."""
-        names = ("key_concurrency", "key_rate", "concurrency", "rate")
-        return {name: value for name in names if (value := getattr(self, name)) is not None}
+        return {name: value for name in LIMITS if (value := getattr(self, name)) is not None}
 
 
 def interval_ms(rate: str, name: str = "rate") -> float:

@@ -56,7 +56,7 @@ def check(path: str, /, *, cluster: ClusterOption = None, output: OutputOption =
 def apply(path: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """Create the topics of an app's functions, and store their limits and schedules. It deletes nothing.
 
-    Unlike a worker, it replaces a limit or a schedule that differs, even if an operator has set it.
+    Unlike a worker, it also replaces what an operator has set. Later deploys then change those values again.
 
     Example: corgi app apply shop.jobs:app
 
@@ -91,13 +91,14 @@ def _load(path: str) -> CorgiApp:
 
 async def _compare(found: CorgiApp, cluster: str | None, *, applies: bool) -> tuple[list[Difference], list[Difference]]:
     """Return the differences that were resolved, and the others."""
-    from corgi.client.app.declarations import differences_of, resolve_all
+    from corgi.client.app.declarations import differences_of, override, resolve_all
 
     declarations = [function._declaration for function in found.functions.values()]
     async with connected(cluster) if cluster or found._connection is None else found._connection as mq:
         differences = await differences_of(mq, declarations, app=found.name)
         applied = [one for one in differences if applies and one.resolve is not None]
         await resolve_all(applied)
+        await override(mq, declarations if applies else [])
     return applied, [one for one in differences if not applies or one.resolve is None]
 
 

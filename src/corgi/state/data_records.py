@@ -11,6 +11,7 @@ import msgspec
 
 from corgi.base import levels
 from corgi.base.command import FORMAT_VERSION, Item
+from corgi.base.declarations import Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.levels import Level
@@ -121,6 +122,8 @@ def _stage_schedule(state: GroupState, record: Schedule | Fired | Deleted | Tran
             record = msgspec.structs.replace(record, owner=None)  # as the replicas of an older release read it
         if state.level < levels.SCHEDULE_MOVES:
             record = msgspec.structs.replace(record, generation=0, phase=Phase.ACTIVE)
+        if state.level < levels.DECLARATIONS:
+            record = msgspec.structs.replace(record, origin=Origin.UNKNOWN)
         return state.schedules.stage_put(record, state.applied)
     if isinstance(record, Fired):
         return state.schedules.stage_fired(record)

@@ -81,6 +81,7 @@ def _plain(thing: object) -> object:
                 *([examined, unstarted] if examined or unstarted else []),
                 *([thing.partitions] if thing.partitions else []),
                 *([("reset", thing.reset_number)] if thing.reset_number != NO_RESET else []),
+                *([thing.declared] if thing.declared is not None else []),
             )
         case Directory():
             return [_plain(part) for part in msgspec.structs.astuple(thing)]
@@ -108,13 +109,13 @@ def _plain(thing: object) -> object:
 
 
 def _as_released(thing: object) -> object:
-    """Omit the unused fields of feature levels 7 to 9, so that a record has the fingerprint that it had before."""
+    """Omit the unused fields of feature levels from 7 on, so that a record has the fingerprint that it had before."""
     if isinstance(thing, UserRecord) and not thing.old_credentials:
         return msgspec.structs.astuple(thing)[:-1]
-    if isinstance(thing, Schedule) and not thing.generation and not thing.phase:
-        *fields, owner, _, _ = msgspec.structs.astuple(thing)
+    if isinstance(thing, Schedule) and not (thing.generation or thing.phase or thing.origin):
+        fields, owner = thing.stored_fields()[:-1], thing.owner
         return *fields, owner if owner is None or owner.subject else (owner.user, owner.version)
-    return thing
+    return thing.stored_fields() if isinstance(thing, Schedule) else thing
 
 
 def _field(name: str, value: object) -> object:

@@ -15,6 +15,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
+from corgi.base.declarations import Origin
 from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot, TopicId
@@ -46,6 +47,7 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False):
         version: The slot in which it was last replaced.
         owner: The user who last put it, from ``levels.OWNERS`` on.
         generation: Orders the copies in different Paxos groups. It is 0 below ``levels.SCHEDULE_MOVES``.
+        origin: Who last put it, from ``levels.DECLARATIONS`` on.
     """
 
     topic: TopicId
@@ -61,11 +63,12 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     owner: Owner | None = None
     generation: int = 0
     phase: Phase = Phase.ACTIVE
+    origin: Origin = Origin.UNKNOWN
 
     def stored_fields(self) -> tuple[object, ...]:
-        """Return what to encode. The fields of feature level 8 are omitted unless they are used."""
+        """Return what to encode. The fields of feature levels 8 and 11 are omitted unless they are used."""
         fields = msgspec.structs.astuple(self)
-        return fields if self.generation or self.phase else fields[:-2]
+        return fields if self.origin else fields[:-1] if self.generation or self.phase else fields[:-3]
 
 
 class Transition(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -119,6 +122,8 @@ class Schedules:
         key = new.topic, new.name
         old = self.by_key.get(key)
         self._check_capacity(old, new)
+        if old is not None and (old.origin, new.origin) == (Origin.OPERATOR, Origin.TAKEOVER):
+            raise CorgiError("unsettled", "an operator has put the schedule meanwhile")
         if old is not None and (old.cron, old.zone) == (new.cron, new.zone):
             new = replace(new, next_ms=old.next_ms)
         elif old is not None and new.generation and new.last_ms < new.next_ms <= old.last_ms:

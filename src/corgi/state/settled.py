@@ -21,6 +21,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from corgi.base import levels
+from corgi.base.declarations import Declared
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.levels import Level
@@ -79,6 +80,7 @@ class Settled(NamedTuple):
     unstarted: bool = False
     partitions: int = 0  # the topic's partition count when a share group started here (level 8), or 0
     reset_number: int = NO_RESET  # of its last reset (``reset_steps``, level 9)
+    declared: Declared | None = None  # from its first takeover or change of controls at level 11
 
     def has(self, offset: int) -> bool:
         """Return whether this offset is settled."""

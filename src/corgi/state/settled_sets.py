@@ -11,11 +11,12 @@ from itertools import takewhile
 from typing import NamedTuple, Protocol
 
 from corgi.base import levels
+from corgi.base.declarations import after_change, after_takeover, inherited
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.offset_ranges import Range, contains, ranges_of
-from corgi.base.queue_controls import NO_CONTROLS, Controls, changed_controls
+from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
 from corgi.base.settlements import Cause
 from corgi.state.ending_ranges import NO_ENDINGS, EndingRanges
 from corgi.state.index import PartitionLog
@@ -51,7 +52,8 @@ class Changes:
     """What happened to the sets since the queue services last looked. Local to this process, not replicated."""
 
     __slots__ = (
-        "occupied", "overtaken", "refiltered", "reopened", "reset", "restarted", "sets", "unlocked", "unrecorded",
+        "occupied", "overtaken", "redeclared", "refiltered", "reopened", "reset", "restarted", "sets", "unlocked",
+        "unrecorded",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -63,6 +65,7 @@ class Changes:
         self.unlocked: deque[tuple[SettledKey, Settlement]] = deque(maxlen=SETS_MAX)  # settled with ``if_locked``
         self.overtaken: deque[Overtaken] = deque(maxlen=SETS_MAX)
         self.unrecorded: deque[Unrecorded] = deque(maxlen=SETS_MAX)
+        self.redeclared: dict[SettledKey, Controls] = {}  # the controls before a takeover changed their limits
         self.refiltered: dict[tuple[TopicId, int], list[str]] = {}
 
     def forget(self, key: SettledKey) -> None:
@@ -238,7 +241,7 @@ class SettledSets:
             _deleted_locks(present.tries, settlement, log.start, elapsed_ms) if level >= levels.FENCED_WRITES else []
         )
         if level >= levels.LARGE_RETRY_TABLES:
-            present = self._prepare(key, present, settlement, log)
+            present = self._prepare(key, present, settlement, log, level)
         if raises_floor and present.floor < log.start:  # deleted messages count as settled
             present = with_ranges(present, (), floor=log.start)
         if level >= levels.FENCED_WRITES:
@@ -274,12 +277,14 @@ class SettledSets:
             raise CorgiError("group-not-empty", f"consumer group {key.group!r} still has workers")
         self.changed.reset[key] = None
 
-    def _prepare(self, key: SettledKey, present: Settled, settlement: Settlement, log: PartitionLog) -> Settled:
+    def _prepare(
+        self, key: SettledKey, present: Settled, settlement: Settlement, log: PartitionLog, level: Level
+    ) -> Settled:
         """Apply the rules that level 3 added: controls, resets, and forgetting deleted messages."""
+        if (settlement.origin is not None or settlement.takeover is not None) and level >= levels.DECLARATIONS:
+            present = self._declare(key, present, settlement)
         if settlement.controls is not None:
-            controls = changed_controls(present.controls, settlement.controls)
-            unset = controls == Controls(partitions=controls.partitions)
-            present = present._replace(controls=NO_CONTROLS if unset else controls)
+            present = _with_controls(present, settlement.controls)
         for offset in settlement.reopened:
             if not can_reopen(present, offset, log):
                 raise CorgiError("offset-out-of-range", f"message {offset} is not stored, so it cannot be retried")
@@ -292,6 +297,19 @@ class SettledSets:
         if present.tries:
             return present._replace(tries=present.tries.without([(0, log.start)]))
         return present
+
+    def _declare(self, key: SettledKey, present: Settled, settlement: Settlement) -> Settled:
+        """Apply the rules that level 11 added: limits have an origin, and a takeover replaces those of the app."""
+        before, stored = present.controls, self.find(key)
+        declared = present.declared or inherited(before, is_started=stored is not None and not stored.unstarted)
+        if settlement.controls is not None and settlement.origin is not None:
+            declared = after_change(declared, before, settlement.controls, settlement.origin)
+        if settlement.takeover is not None:
+            declared, change = after_takeover(declared, before, settlement.takeover)
+            if any(value != getattr(before, name) for name, value in change.limits.items()):
+                present = _with_controls(present, change)
+                self.changed.redeclared[key] = before
+        return present._replace(declared=declared)
 
     def _guard(self, key: SettledKey, present: Settled, settlement: Settlement, end: Offset) -> Settled:
         """Apply the rules that level 4 added: a settlement may depend on a lock, and must not cross a reset."""
@@ -317,6 +335,12 @@ def _items(by_partition: dict[tuple[TopicId, int], dict[str, Settled]]) -> Itera
     for (topic, partition), sets in by_partition.items():
         for group, settled in sets.items():
             yield SettledKey(group, topic, partition), settled
+
+
+def _with_controls(settled: Settled, change: ControlChange) -> Settled:
+    controls = changed_controls(settled.controls, change)
+    is_unset = controls == Controls(partitions=controls.partitions)
+    return settled._replace(controls=NO_CONTROLS if is_unset else controls)
 
 
 def _starts_group(key: SettledKey, settlement: Settlement, log: PartitionLog) -> bool:

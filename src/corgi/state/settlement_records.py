@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from corgi.base import legacy_settlements, levels
+from corgi.base.declarations import Origin, Takeover
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.levels import Level
@@ -30,6 +31,7 @@ LEVEL_6_FIELDS = 25
 LEVEL_7_FIELDS = 26
 LEVEL_8_FIELDS = 28
 LEVEL_9_FIELDS = 29
+LEVEL_11_FIELDS = 31
 EXAMINED_MAX = 16_384  # offsets in one examination
 
 Leased = tuple[int, int, int, int]  # the first offset of a run, its end, the deadline and the number of the attempt
@@ -99,6 +101,8 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         partitions: The topic's partition count, if this is the start of a share group (level 8).
         stores_outcomes: The same command stores the results or errors of ``done`` in the results topic (level 9).
             From that level on, it is never None if the command has a consumer's messages.
+        origin: Who makes the change in ``controls`` (level 11).
+        takeover: A declaration that replaces the limits (level 11).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -130,6 +134,8 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lease_flags: tuple[tuple[Natural, Natural], ...] = ()
     partitions: Natural = 0
     stores_outcomes: bool | None = None
+    origin: Origin | None = None
+    takeover: Takeover | None = None
 
     @property
     def has_deadlines(self) -> bool:
@@ -154,6 +160,8 @@ def encode_settlement(
 
 
 def _field_count(stored: Settlement, level: Level) -> int:
+    if (stored.origin is not None or stored.takeover is not None) and level >= levels.DECLARATIONS:
+        return LEVEL_11_FIELDS
     if stored.stores_outcomes is not None and level >= levels.RECORDED_ENDINGS:
         return LEVEL_9_FIELDS
     if (stored.lease_flags and level >= levels.LEASE_FLAGS) or (stored.partitions and level >= levels.SHARE_STARTS):

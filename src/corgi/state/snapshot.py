@@ -51,6 +51,7 @@ from corgi.state.snapshot_sections import (
     SettledSectionOfLevel7,
     SettledSectionOfLevel8,
     SettledSectionOfLevel9,
+    SettledSectionOfLevel11,
     StateSection,
     StoredProducer,
     StoredProducerWithHoles,
@@ -256,6 +257,8 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
         yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel8(*head, partitions=settled.partitions))]
     if settled.reset_number != NO_RESET:
         yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel9(*head, reset_number=settled.reset_number))]
+    if settled.declared is not None:
+        yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel11(*head, declared=settled.declared))]
     cancelled = iter(settled.cancelled.items())
     while leases := list(islice(cancelled, PIECE)):
         yield SectionKind.SETTLED, [_encode(SettledSectionOfLevel6(*head, cancelled=leases))]

@@ -41,7 +41,7 @@ from corgi.state.snapshot_sections import (
     LogTimeSection,
     PromotedPartitionSection,
     SectionKind,
-    SettledSectionOfLevel9,
+    SettledSectionOfLevel11,
     StateSection,
     StoredProducerWithHoles,
     TransactionsSectionOfLevel9,
@@ -147,7 +147,7 @@ class Restorer:
     def _take_coordinators(self, terms: list[CoordinatorTerm]) -> None:
         self.state.cursors.coordinators.record(terms)
 
-    def _take_settled(self, section: SettledSectionOfLevel9) -> None:
+    def _take_settled(self, section: SettledSectionOfLevel11) -> None:
         present = self.state.settled.find(section.key) or Settled(Offset(section.floor), resets=section.resets)
         pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
         pieces.update({number: decode_piece(bits) for number, bits in section.pieces})
@@ -162,6 +162,7 @@ class Restorer:
         examined, unstarted = present.examined or section.examined, present.unstarted or section.unstarted
         count = present.partitions or section.partitions
         settled = settled._replace(reset_number=max(present.reset_number, section.reset_number))
+        settled = settled._replace(declared=present.declared or section.declared)
         self.state.settled.put(section.key, settled._replace(examined=examined, unstarted=unstarted, partitions=count))
 
     def _take_endings(self, section: EndingsSection) -> None:
@@ -287,7 +288,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.TIMERS: (TimerSection, Restorer._take_timers),
     SectionKind.DEDUP_IDS: (DedupSection, Restorer._take_dedup_ids),
     SectionKind.SCHEDULES: (list[Schedule], Restorer._take_schedules),
-    SectionKind.SETTLED: (SettledSectionOfLevel9, Restorer._take_settled),
+    SectionKind.SETTLED: (SettledSectionOfLevel11, Restorer._take_settled),
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
     SectionKind.TRANSACTIONS: (TransactionsSectionOfLevel9, Restorer._take_transactions),

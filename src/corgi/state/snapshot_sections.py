@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from corgi.base.command import Buffer
+from corgi.base.declarations import Declared
 from corgi.base.ids import TopicId
 from corgi.base.queue_controls import Controls
 from corgi.state.cursors import NO_RESET, CursorKey
@@ -170,9 +171,15 @@ class SettledSectionOfLevel8(SettledSectionOfLevel7, frozen=True, array_like=Tru
 
 
 class SettledSectionOfLevel9(SettledSectionOfLevel8, frozen=True, array_like=True):
-    """A part with the fields that feature level 9 added. Every part decodes as this type."""
+    """A part with the fields that feature level 9 added."""
 
     reset_number: int = NO_RESET
+
+
+class SettledSectionOfLevel11(SettledSectionOfLevel9, frozen=True, array_like=True):
+    """A part with the field that feature level 11 added. Every part decodes as this type."""
+
+    declared: Declared | None = None
 
 
 class EndingsSection(msgspec.Struct, frozen=True, array_like=True):

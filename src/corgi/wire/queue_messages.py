@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from corgi.base.declarations import Declaration, Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.queue_controls import ControlChange, Controls, check_change
 from corgi.base.retry_tracebacks import RetryTracebacks
 from corgi.base.settlements import Cause, Mode
+from corgi.wire.declaration_messages import check_declaration
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.queue_bounds import (
@@ -58,6 +60,7 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
             next consumer decides.
         spent: The messages that it has started and given up. The others that it returns are refunded to the rates.
         host: The name of its machine, for operators. Releases before 0.9.0 omit it, and ``release`` too.
+        declaration: That of the function which it runs. Only partition 0 needs it.
     """
 
     TYPE: ClassVar[int] = 34
@@ -83,8 +86,11 @@ class Work(WireRequest, frozen=True, array_like=True, gc=False):
     spent: tuple[int, ...] | None = None
     host: str = ""
     release: str = ""
+    declaration: Declaration | None = None
 
     def check(self) -> None:
+        if self.declaration is not None:
+            check_declaration(self.declaration)
         check_range("the length of a host's name", len(self.host), 0, NAME_CHARS_MAX)
         check_range("the length of a release", len(self.release), 0, NAME_CHARS_MAX)
         check_range("number", self.number, 0, U32)
@@ -485,6 +491,7 @@ class ControlQueues(WireRequest, frozen=True, array_like=True, gc=False):
     group: str
     change: ControlChange
     by: str = ""
+    origin: Origin = Origin.UNKNOWN
 
     def check(self) -> None:
         _check_consumers(self)

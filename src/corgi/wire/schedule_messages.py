@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from corgi.base.declarations import Origin
 from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -30,6 +31,7 @@ class ChangeSchedule(WireRequest, frozen=True, array_like=True, gc=False):
     zone: str = "UTC"
     missed: str = "once"
     timeout_ms: int = 10_000
+    origin: Origin = Origin.UNKNOWN
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)

@@ -11,6 +11,7 @@ from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, ATTRIBUTES_AT
 from corgi.base.command import Buffer
 from corgi.wire.backup_messages import ResumeRestored
 from corgi.wire.batch_cancel_messages import CancelBatchJobs
+from corgi.wire.declaration_messages import Declare
 from corgi.wire.dedup_messages import FreeDedupId, PublishOnce, PublishOnceReply
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.filter_messages import SetFilter
@@ -61,7 +62,7 @@ WRITES: frozenset[type] = frozenset({
     Atomic, Transact, EndTransaction, Prepare, Settle,
     CancelTimer, FireTimers, ChangeSchedule,
     Commit, ResetGroup, DeleteGroup, SetFilter,
-    SettleMessages, PurgeQueues, ControlQueues,
+    SettleMessages, PurgeQueues, ControlQueues, Declare,
     CancelJob, CancelTasks, CancelSubmittedJob, CancelBatchJobs, ContinueJob, RecordJobs, ExpediteJobs,
     UpdateFlows, SubmitChildren, SendValue,
     CreateTopic, AlterTopic, DeleteTopic, DeleteRecords,

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import next_time_ms
+from corgi.base.declarations import Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.broker.service.answers import QueryKind
@@ -62,6 +63,10 @@ class ScheduleMoves:
             level = self._host.groups[number].level
             levels.require(level, levels.SCHEDULE_MOVES, levels.SCHEDULE_MOVES, "moving a schedule")
         generation = 1 + max([one.generation for one in copies.values()], default=0)
+        if self._host.groups[group].level < levels.DECLARATIONS:  # Until level 11: no origin is stored
+            new = replace(new, origin=Origin.UNKNOWN)
+        elif new.origin is Origin.UNKNOWN and not copies:
+            new = replace(new, origin=Origin.APP)
         new = replace(self._continued(new, copies.values()), generation=generation, phase=Phase.PENDING)
         await self._write(group, new, deadline)
         with after_write():
@@ -71,9 +76,13 @@ class ScheduleMoves:
     async def delete(self, name: ScheduleName, deadline: Deadline) -> None:
         """Delete a schedule wherever it is. Raises CorgiError "unknown-schedule"."""
         while copies := await self.complete(name, deadline):
-            if await self._change(copies, Phase.DELETED, deadline):
+            if await self.delete_copies(copies, deadline):
                 return
         raise CorgiError("unknown-schedule", f"the topic has no schedule {name.name!r}")
+
+    async def delete_copies(self, copies: Copies, deadline: Deadline) -> bool:
+        """Delete what ``complete`` has returned. Return False if it has changed since."""
+        return await self._change(copies, Phase.DELETED, deadline)
 
     async def complete(self, name: ScheduleName, deadline: Deadline) -> Copies:
         """Complete any move of a schedule. Return its only copy, or none if it does not exist."""
@@ -90,7 +99,7 @@ class ScheduleMoves:
             previous = versions
 
     async def read(self, name: ScheduleName, deadline: Deadline) -> Copies:
-        """Return the copies of a schedule, without their messages."""
+        """Return the copies of a schedule."""
         while not deadline.passed:
             asked = dict.fromkeys(self._groups_of(name.topic), name)
             results = await self._queries.query(None, SCHEDULE_COPIES, asked, deadline.remaining_s, topics=True)
@@ -157,7 +166,7 @@ def _has_time(schedule: Schedule, time_ms: int) -> bool:
 
 def _copies(group: PaxosGroup, name: ScheduleName) -> Iterator[Schedule]:
     if (found := group.machine.schedules.by_key.get((name.topic, name.name))) is not None:
-        yield replace(found, batch=b"")
+        yield found
 
 
 SCHEDULE_COPIES = QueryKind(32, ScheduleName, Schedule, _copies)

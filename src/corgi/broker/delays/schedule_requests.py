@@ -8,16 +8,18 @@ from heapq import nsmallest
 from typing import cast
 
 import msgspec
+from msgspec.structs import replace
 
 from corgi.auth.access import Operation
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import first_time_ms
+from corgi.base.declarations import Cron, Origin
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.origin_headers import scheduled_batch
 from corgi.base.ports import ClientSession
-from corgi.base.records import read_batch
+from corgi.base.records import encode_batch, read_batch
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
@@ -29,12 +31,13 @@ from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
-from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
 from corgi.broker.service.waits import Deadline, write
 from corgi.state.data_records import data_record
 from corgi.state.schedules import Deleted, Missed, Schedule
+from corgi.state.topics import Topic
 from corgi.wire import schedule_messages as s
 
 
@@ -60,25 +63,11 @@ class ScheduleRequests(Service):
         find_route = self._router.to_publish if payload else self._router.to_write
         route = find_route(message.topic, message.partition)
         check_not_mirrored(route)
-        level = self._host.groups[route.group].level
-        record: Schedule | Deleted = Deleted(message.topic, message.name)
-        if payload:
-            header = check_plain_batch(payload)
-            if header.attributes or len(read_batch(payload, checked=True)) != 1:
-                raise CorgiError("invalid-argument", "a schedule needs an uncompressed batch of one message")
-            date_ms = required(self._host.timekeeper.date_ms())
-            next_ms = first_time_ms(message.cron, message.zone, date_ms)
-            batch = bytes(payload)
-            check_writable(route.due_at(next_ms), memoryview(scheduled_batch(message.name, batch, next_ms)))
-            missed = cast("Missed", message.missed)
-            record = Schedule(
-                message.topic, message.name, message.partition, message.cron, message.zone, missed, batch, next_ms,
-                owner=self._owners.owner_for(client, message.topic, level) if level >= levels.OWNERS else None,
-            )  # fmt: skip
+        record = self._schedule_of(client, route, message, payload) if payload else Deleted(message.topic, message.name)
         if self._moves.is_available(route.group):
             deadline = Deadline(self._host, timeout_s(message.timeout_ms))
             if isinstance(record, Schedule):
-                stored = await self._moves.put(route.group, record, deadline)
+                stored = await self._moves.put(route.group, replace(record, origin=message.origin), deadline)
                 return s.ChangeScheduleReply(OK, "", self._judged(_info(stored, whole=True)))
             await self._moves.delete(ScheduleName(message.topic, message.name), deadline)
             return s.ChangeScheduleReply(OK, "")
@@ -92,6 +81,61 @@ class ScheduleRequests(Service):
             fence=Unfenced.REQUEST,
         )
         return s.ChangeScheduleReply(OK, "")
+
+    def _schedule_of(
+        self, client: ClientSession, route: PartitionRoute, message: s.ChangeSchedule, payload: memoryview
+    ) -> Schedule:
+        level = self._host.groups[route.group].level
+        header = check_plain_batch(payload)
+        if header.attributes or len(read_batch(payload, checked=True)) != 1:
+            raise CorgiError("invalid-argument", "a schedule needs an uncompressed batch of one message")
+        date_ms = required(self._host.timekeeper.date_ms())
+        next_ms = first_time_ms(message.cron, message.zone, date_ms)
+        batch = bytes(payload)
+        check_writable(route.due_at(next_ms), memoryview(scheduled_batch(message.name, batch, next_ms)))
+        missed = cast("Missed", message.missed)
+        return Schedule(
+            message.topic, message.name, message.partition, message.cron, message.zone, missed, batch, next_ms,
+            owner=self._owners.owner_for(client, message.topic, level) if level >= levels.OWNERS else None,
+        )  # fmt: skip
+
+    # ``takeovers.Schedules``
+
+    async def differs(self, topic: Topic, cron: Cron | None, deadline: Deadline) -> bool:
+        """Return whether a function's stored schedule is not the declared one, or is suspended."""
+        copies = await self._moves.read(ScheduleName(topic.topic, topic.name), deadline)
+        return not self._is_as_declared(next(iter(copies.values()), None), cron)
+
+    async def take_over(
+        self, client: ClientSession, topic: Topic, cron: Cron | None, deadline: Deadline, *, was_stored: bool
+    ) -> None:
+        """Store or delete a function's schedule, unless an operator has put it, or deleted one that ``was_stored``."""
+        copies = await self._moves.complete(ScheduleName(topic.topic, topic.name), deadline)
+        stored = next(iter(copies.values()), None)
+        if stored is None:
+            is_left = was_stored
+        elif stored.origin is Origin.UNKNOWN:
+            is_left = not _agrees(stored, cron)
+        else:
+            is_left = stored.origin is Origin.OPERATOR or self._is_as_declared(stored, cron)
+        if is_left:
+            return
+        if cron is None:
+            if not await self._moves.delete_copies(copies, deadline):
+                raise CorgiError("unsettled", "the schedule has changed meanwhile")
+            return
+        partition = 0 if stored is None else stored.partition
+        batch = encode_batch([(None, cron.value, (), 0)])
+        message = s.ChangeSchedule(topic.topic, partition, topic.name, len(batch), cron.expression, cron.zone)
+        message.check()
+        route = self._router.to_publish(topic.topic, partition)
+        record = self._schedule_of(client, route, message, memoryview(batch))
+        await self._moves.put(route.group, replace(record, origin=Origin.TAKEOVER), deadline)
+
+    def _is_as_declared(self, stored: Schedule | None, cron: Cron | None) -> bool:
+        if stored is None:
+            return cron is None
+        return _agrees(stored, cron) and not (stored.owner and self._owners.why_suspended(stored.owner, stored.topic))
 
     @handles(s.ListSchedules, permission=rules.may_list, reply_filter=rules.visible_schedules)
     async def list_schedules(self, client: ClientSession, message: s.ListSchedules) -> s.ListSchedulesReply:
@@ -126,7 +170,7 @@ class ScheduleRequests(Service):
 
     def _judged(self, info: s.ScheduleInfo) -> s.ScheduleInfo:
         why = "" if info.owner is None else self._owners.why_suspended(info.owner, info.topic)
-        return msgspec.structs.replace(info, suspended=why) if why else info
+        return replace(info, suspended=why) if why else info
 
 
 class ScheduleQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -157,6 +201,14 @@ def _info(one: Schedule, *, whole: bool) -> s.ScheduleInfo:
         one.topic, one.partition, one.name, one.cron, one.zone, one.missed, one.next_ms, one.last_ms,
         key, value, headers, truncated, one.owner,
     )  # fmt: skip
+
+
+def _agrees(stored: Schedule, cron: Cron | None) -> bool:
+    """``corgi schedule put`` stores an omitted value as an empty one."""
+    if cron is None or (stored.cron, stored.zone, stored.missed) != (cron.expression, cron.zone, "once"):
+        return False
+    record = read_batch(stored.batch, checked=True)[0]
+    return record.key is None and not record.headers and (record.value or b"") == (cron.value or b"")
 
 
 def _order(one: Schedule | s.ScheduleInfo) -> tuple[bool, int, TopicId, str]:

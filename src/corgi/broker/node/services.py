@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Protocol
 
+from corgi.auth.access import Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.levels import Level
@@ -95,6 +96,7 @@ from corgi.broker.queues.steering.cancellation import Cancellations
 from corgi.broker.queues.steering.job_lists import JobLists
 from corgi.broker.queues.steering.notice_checks import NoticeChecks
 from corgi.broker.queues.storage.queue_files import QueueFiles
+from corgi.broker.queues.takeovers import Takeovers
 from corgi.broker.queues.top import HotQueues
 from corgi.broker.queues.workers import continuing_jobs
 from corgi.broker.service.answers import Answers, QueryKind
@@ -346,6 +348,7 @@ class Services:
         self.flows = Flows(flow_tools, self.router, node.values.read)
         cancellations = Cancellations(node, self.led_partitions, endings, copies.messages_of)
         self.scheduler = Scheduler(node, self.users, ScheduleMoves(node, self.queries))
+        schedules = ScheduleRequests(node, self.router, self.queries, self.users)
         self.replanning = Replanning(node)
         self.deduplication = Deduplication(node, self.router, self.queries)
         self.key_lookups = KeyLookups(node, self.router, self.key_indexes, self.delivering)
@@ -462,7 +465,8 @@ class Services:
             EarlyRelease(node, self.router, self.delivering),
             self.deduplication,
             PublishingTogether(node, self.router, self.queries, self.end_notices),
-            ScheduleRequests(node, self.router, self.queries, self.users),
+            schedules,
+            Takeovers(node, self.led_partitions, self.queues, schedules, _may_write, self._audit),
             self.scheduler,
             ProducerRequests(node, producers, self.producer_names),
             self.node_requests,
@@ -488,3 +492,7 @@ class Services:
         led = self.led_partitions.partitions.get((topic, partition))
         work = None if led is None else led.works.get(group)
         return set() if work is None else set(continuing_jobs(work))
+
+
+def _may_write(client: ClientSession, topic: str) -> bool:
+    return not isinstance(client, Guard) or client.caller.may(Operation.WRITE, Kind.TOPIC, topic)

@@ -17,6 +17,7 @@ from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.offset_ranges import Range, union
+from corgi.base.queue_controls import Controls
 from corgi.base.settlements import Cause
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import UnreadableRun
@@ -79,6 +80,7 @@ class LedPartitions(Service):
         self.when_unlocked: list[Callable[[GroupConsumers, Settlement], None]] = []
         self.when_expired: list[Callable[[GroupConsumers], None]] = []
         self.when_refiltered: list[Callable[[PaxosGroup], None]] = []
+        self.when_redeclared: list[Callable[[GroupConsumers, Controls], None]] = []  # with the earlier controls
         self.when_ticked: list[Callable[[float], None]] = []
         self.schedule = delivering.schedule
         self.opened = BatchCache(OPENED_BYTES)
@@ -355,6 +357,8 @@ class LedPartitions(Service):
         changed = group.machine.settled.changed
         if changed.sets or changed.reset:
             self._update_dispatchers(group, changed)
+        if changed.redeclared:
+            self._report_takeovers(changed)
         while changed.restarted:
             if (part := self.partitions.get(changed.restarted.popitem()[0])) is not None:
                 self._end(part, NOT_LEADER, "the topic was frozen or unfrozen")
@@ -397,6 +401,13 @@ class LedPartitions(Service):
         changed.reset.clear()
         changed.reopened.clear()
         changed.unlocked.clear()
+
+    def _report_takeovers(self, changed: Changes) -> None:
+        while changed.redeclared:
+            key, before = changed.redeclared.popitem()
+            if work := self.find_consumers(key):
+                for redeclared in self.when_redeclared:
+                    redeclared(work, before)
 
     def _start_timeouts(self, group: PaxosGroup, key: SettledKey, *, requested: bool) -> None:
         """Start the timeouts of a consumer group's sessions and leases, which may be from an earlier leader."""

@@ -22,6 +22,7 @@ from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
 from corgi.broker.queues.endings import Endings, Hold, Order, purging
 from corgi.broker.queues.job_counts import count_delayed, count_unsettled
+from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
@@ -49,6 +50,7 @@ class Management(Service):
         self._host = host
         self._led = led
         self._revocations = revocations
+        led.when_redeclared.append(lambda work, before: host.driver.spawn(self._apply_declared_limits(work, before)))
 
     @handles(q.CountQueues, permission=rules.may_count)
     async def count(self, client: ClientSession, message: q.CountQueues) -> q.CountQueuesReply:
@@ -93,7 +95,7 @@ class Management(Service):
             change = msgspec.structs.replace(message.change, partitions=topic.partitions)
             check_change(change)
             before = self._led.settled(part, message.group).controls
-            settlement = Settlement(by=message.by, controls=change)
+            settlement = Settlement(by=message.by, controls=change, origin=message.origin)
             await self._led.write(part, message.group, settlement)
             consumers = part.works.get(message.group)
             if change.limits and self._led.settled(part, message.group).workers:
@@ -101,6 +103,11 @@ class Management(Service):
             elif consumers is not None and change.paused:
                 await self._revocations.revoke(consumers, None)
             return q.ControlQueuesReply(OK)
+
+    async def _apply_declared_limits(self, consumers: GroupConsumers, before: Controls) -> None:
+        if consumers.workers:
+            async with Leading(self._host, consumers.part):
+                await self._apply_limits(consumers, before)
 
     async def _apply_limits(self, consumers: GroupConsumers, before: Controls) -> None:
         """Revoke the prefetched jobs, even if no limit differs: an earlier leader may have died after the write.

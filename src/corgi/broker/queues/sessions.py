@@ -62,6 +62,7 @@ class WorkerSessions(Service):
     """See the module."""
 
     def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations, leasing: Leasing) -> None:
+        self.when_changed: list[Callable[[Worker], None]] = []  # a worker has been attached or removed
         self._host = host
         self._led = led
         self._revocations = revocations
@@ -112,7 +113,7 @@ class WorkerSessions(Service):
         attachment = Attachment(
             client, message.number, message.room, message.session_ms, session, message.unordered, delegated,
             message.sleeps, message.withdrawn is not None, message.delegated, message.attempts_max,
-            message.host, message.release,
+            message.host, message.release, message.declaration,
         )  # fmt: skip
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)
@@ -151,6 +152,8 @@ class WorkerSessions(Service):
             answer(OK, "", led_before_ms, int(part.ballot), awaited, resets, message.sleeps, worker.to_cancel())
             self._led.schedule.wake(worker)
             work.wake_consumers()
+            for changed in self.when_changed:
+                changed(worker)
 
         self._confirm(worker, attachment, message.start, ready)
 
@@ -365,6 +368,8 @@ class WorkerSessions(Service):
                 work.confirmed.pop(session, None)
                 self._leave_if_empty(work, session)
         work.wake_consumers()
+        for changed in self.when_changed:
+            changed(worker)
 
     def _leave_if_empty(self, work: GroupConsumers, session: str) -> None:
         in_log = session in work.dispatch.settled.workers and session not in work.leaving

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 
+from corgi.base.declarations import Declaration
 from corgi.base.errors import BY_CODE, NOT_LEADER
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
@@ -48,6 +49,7 @@ class Attachment(NamedTuple):
     attempts_max: int = 0  # see ``Work``
     host: str = ""
     release: str = ""
+    declaration: Declaration | None = None
 
 
 class Worker:

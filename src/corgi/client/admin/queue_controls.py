@@ -9,6 +9,7 @@ from typing import Any, TypedDict, TypeVar, cast
 import msgspec
 
 from corgi.base import part_names
+from corgi.base.declarations import Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.queue_controls import CONCURRENCY_MAX, NO_CONTROLS, ControlChange, check_change, interval_ms
@@ -108,8 +109,9 @@ def change_of(limits: QueueLimits) -> ControlChange:
 class GroupQueues:
     """Sends a request to the leader of each partition, and combines the replies."""
 
-    def __init__(self, shell: Shell, group: str, route: TopicRoute) -> None:
+    def __init__(self, shell: Shell, group: str, route: TopicRoute, origin: Origin = Origin.OPERATOR) -> None:
         self._shell = shell
+        self._origin = origin
         self._group = group
         self._route = route
         self._by = shell.process_name[: NAME_CHARS_MAX - 10]
@@ -161,7 +163,9 @@ class GroupQueues:
 
     async def _change_in(self, partitions: Iterable[int], change: ControlChange) -> None:
         route = self._route
-        requests = [q.ControlQueues(route.topic, partition, self._group, change, self._by) for partition in partitions]
+        requests = [
+            q.ControlQueues(route.topic, one, self._group, change, self._by, self._origin) for one in partitions
+        ]
         await gather_writes([self._ask(request, q.ControlQueuesReply) for request in requests])
 
     async def purge(self, *, delayed: bool, leased: bool = False) -> int:

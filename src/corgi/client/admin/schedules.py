@@ -10,6 +10,7 @@ from typing import Literal
 import msgspec
 
 from corgi.base.cron import first_time_ms
+from corgi.base.declarations import Origin
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.job_headers import check_job_options
@@ -69,8 +70,9 @@ class Schedule(msgspec.Struct, frozen=True):
 class Schedules:
     """Messages that the cluster publishes at the times of a cron expression. Available as `mq.schedules`."""
 
-    def __init__(self, shell: Shell) -> None:
+    def __init__(self, shell: Shell, origin: Origin = Origin.OPERATOR) -> None:
         self._shell = shell
+        self._origin = origin
 
     @write_call
     async def put(
@@ -118,7 +120,7 @@ class Schedules:
             check_job_options(topic, route.info.settings, priority, expires=False)
         batch = encode_batch([(key, value, header_list(headers or ()), 0)])
         partition = route.keyed[name.encode() if key is None else key]
-        request = s.ChangeSchedule(route.topic, partition, name, len(batch), cron, zone, missed)
+        request = s.ChangeSchedule(route.topic, partition, name, len(batch), cron, zone, missed, origin=self._origin)
         request.check()
         group = int(route.groups[partition])
         while True:

@@ -13,12 +13,13 @@ from types import MappingProxyType
 from typing import Any, Protocol, TypeVar, Unpack, overload
 
 from corgi.base.cron import first_time_ms
+from corgi.base.declarations import Cron
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.part_names import holds_letters, is_batches_name, is_results_name, is_steps_name
 from corgi.client.admin.queue_controls import QueueLimits, change_of
 from corgi.client.app.context import Context
-from corgi.client.app.declarations import Cron, Declaration
+from corgi.client.app.declarations import FunctionQueue
 from corgi.client.app.function import A, AsyncFunction, Execution, Function, PlainFunction, R
 from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox
@@ -139,7 +140,9 @@ class App:
             in_thread = not any(map(inspect.iscoroutinefunction, (call, inspect.unwrap(call))))
             kind = PlainFunction if in_thread else AsyncFunction
             execution = Execution(call, in_thread, policy, timeout_s)
-            self._functions[own_name] = kind(self, signature, Declaration(topic, partitions, limits, cron), execution)
+            options = (policy.attempts, policy.backoff_s, policy.backoff_max_s, timeout_s)
+            queue = FunctionQueue(topic, partitions, limits, cron, options)
+            self._functions[own_name] = kind(self, signature, queue, execution)
             return self._functions[own_name]
 
         return decorate
@@ -175,7 +178,7 @@ class App:
     ) -> RunStatistics:
         """Run the functions' jobs in this process, as `corgi worker` does, until stopped or cancelled.
 
-        It first creates the topics, limits and schedules that are missing.
+        It first creates the missing topics, and declares the functions' limits and schedules.
 
         Args:
             mq: The client to use, also for the app's submits during this run. By default, the app's own.
@@ -228,7 +231,7 @@ class App:
     def _sending(self, topic: str) -> AbstractContextManager[object]:
         return self._around_submit(topic)
 
-    def _declaration_of(self, topic: str) -> Declaration | None:
+    def _declaration_of(self, topic: str) -> FunctionQueue | None:
         function = self._functions.get(topic.removeprefix(f"{self.name}."))
         return function._declaration if function is not None and function.topic == topic else None
 

@@ -1,7 +1,7 @@
 """What the functions of an app declare about the cluster, and how the cluster differs from that.
 
-Old and new workers run side by side, and an operator may have changed a limit. So a worker only adds what is missing,
-and reports any other difference. ``corgi app apply`` resolves those.
+A worker sends its declarations to the cluster, which decides which of them are in force (``broker/queues/takeovers``).
+The worker reports what an operator has overruled. ``corgi app apply`` overrules operators.
 """
 
 from __future__ import annotations
@@ -9,18 +9,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import shlex
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from functools import partial
+from hashlib import sha256
 from typing import Any, Literal, NamedTuple, TypeVar, cast
 
+import msgspec
+
+from corgi.base.declarations import FINGERPRINT_BYTES, Cron, Declaration, Origin
 from corgi.base.errors import CorgiError
 from corgi.base.job_results import GROUP_DEFAULT, source_of
 from corgi.base.part_names import batches_name, results_name
-from corgi.client.admin.queue_controls import QueueControls, QueueLimits
-from corgi.client.admin.schedules import Schedule
+from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueLimits, change_of
+from corgi.client.admin.schedules import Schedule, Schedules
 from corgi.client.corgi import Corgi
 from corgi.client.messages import TopicDescription
-from corgi.client.transport.requests import ask_for
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.wire.declaration_messages import Declare, DeclareReply
 from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
 
 logger = logging.getLogger("corgi.client")
@@ -30,19 +35,19 @@ REQUESTS_AT_ONCE = 16
 _NO_CONTROLS = QueueControls(False, (), 1, None, None, None)
 
 
-class Cron(NamedTuple):
-    expression: str
-    zone: str
-    value: bytes | None
-
-
-class Declaration(NamedTuple):
-    """The queue of one function. Its schedule has the topic's name."""
+class FunctionQueue(NamedTuple):
+    """The queue of one function. Its schedule has the topic's name. ``options`` are those that only workers use."""
 
     topic: str
     partitions: int
     limits: QueueLimits
     schedule: Cron | None
+    options: tuple[float, ...] = ()
+
+    def declaration(self) -> Declaration:
+        limits = change_of(cast("QueueLimits", {name: one for name, one in self.limits.items() if one is not None}))
+        encoded = msgspec.msgpack.encode((limits.limits, self.schedule, self.options))
+        return Declaration(sha256(encoded).digest()[:FINGERPRINT_BYTES], limits, self.schedule)
 
 
 class Difference(NamedTuple):
@@ -63,7 +68,7 @@ class Difference(NamedTuple):
     resolve: Callable[[], Awaitable[object]] | None = None
 
 
-def missing_topic(mq: Corgi, declared: Declaration) -> Difference:
+def missing_topic(mq: Corgi, declared: FunctionQueue) -> Difference:
     """Return the difference whose resolution creates a function's topics, or completes an interrupted creation."""
     topic, partitions = declared.topic, declared.partitions
     command = f"corgi topic create {topic} --kind tasks --partitions {partitions} --if-not-exists"
@@ -91,40 +96,88 @@ async def resolve_all(differences: Sequence[Difference]) -> None:
     await _each(resolve, [one for one in differences if one.subject != "topic"])
 
 
-async def prepare_worker(mq: Corgi, declarations: Sequence[Declaration]) -> None:
-    """Add what is missing before a worker attaches, and warn of what differs."""
-    differences = await differences_of(mq, declarations)
-    await resolve_all([one for one in differences if one.state == "missing"])
-    for one in [one for one in differences if one.state == "different"]:
-        remedy = f"to change it, run: {one.command}" if one.command else "it cannot be changed"
-        text = "the %s of %s stays at %s, although the function declares %s; %s"
-        logger.warning(text, one.subject, one.topic, one.stored, one.declared, remedy)
+async def override(mq: Corgi, declarations: Sequence[FunctionQueue]) -> None:
+    """Make all declared limits and schedules the app's again, also those to which an operator has given that value."""
+
+    async def store(declared: FunctionQueue) -> None:
+        if limits := {name: value for name, value in declared.limits.items() if value is not None}:
+            await _store_limits(mq, declared.topic, cast("QueueLimits", limits))
+        if declared.schedule is not None:
+            await _store_schedule(mq, declared.topic, declared.schedule)
+
+    await _each(store, declarations)
 
 
-async def differences_of(mq: Corgi, declarations: Sequence[Declaration], *, app: str = "") -> list[Difference]:
+async def prepare_worker(mq: Corgi, declarations: Sequence[FunctionQueue]) -> None:
+    """Create the topics and declare the functions before a worker attaches, and warn of what stays different."""
+    topics = {topic.name: topic for topic in await mq.topics.list()}
+    found = [one for declared in declarations for one in _topic_differences(mq, declared, topics)]
+    await resolve_all([one for one in found if one.state == "missing"])
+    try:
+        replies = await _each(partial(_declare, mq), declarations)
+    except CorgiError as error:
+        if error.code != "unsupported-version":
+            raise
+        # Until level 11: the cluster cannot tell who has set a value, so a worker only adds what is missing.
+        found = await differences_of(mq, declarations)
+        added = [one for one in found if one.state == "missing"]
+    else:
+        by_topic = {declared.topic: reply for declared, reply in zip(declarations, replies, strict=True)}
+        differing = [declared for declared in declarations if by_topic[declared.topic].differs]
+        found = [one for one in found if one.state != "missing"]
+        found += await _setting_differences(mq, differing, by_topic, reads_all=True)
+        missing = [one for one in found if (one.subject, one.state) == ("schedule", "missing")]
+        added = [one for one in missing if not by_topic[one.topic].may_schedule]  # this raises, with the remedy
+    await resolve_all(added)
+    for one in [one for one in found if one not in added]:
+        _warn_of(one)
+
+
+async def _declare(mq: Corgi, declared: FunctionQueue) -> DeclareReply:
+    route = await route_of(mq._shell, declared.topic)
+    request = Declare(route.topic, 0, GROUP, declared.declaration())
+    request.check()
+    return await ask_for(mq._shell, request, DeclareReply, group=int(route.groups[0]))
+
+
+def _warn_of(one: Difference) -> None:
+    command = "corgi app apply MODULE:APP" if one.resolve is not None else one.command
+    remedy = f"to follow the code, run: {command}" if command else "it cannot be changed"
+    text = "the %s of %s stays at %s, although the function declares %s; %s"
+    logger.warning(text, one.subject, one.topic, one.stored or "none", one.declared or "none", remedy)
+
+
+async def differences_of(mq: Corgi, declarations: Sequence[FunctionQueue], *, app: str = "") -> list[Difference]:
     """Compare the cluster with some functions. With the name of their ``app``, also find what is left of others."""
     topics = {topic.name: topic for topic in await mq.topics.list()}
+    found = [one for declared in declarations for one in _topic_differences(mq, declared, topics)]
+    found += await _setting_differences(mq, declarations, topics.keys(), reads_all=bool(app))
+    order = {declared.topic: number for number, declared in enumerate(declarations)}
+    found.sort(key=lambda one: order[one.topic])
+    left = [name for name, topic in topics.items() if app and name not in order and is_function_of(app, topic)]
+    return found + [one for some in await _each(partial(_left_behind, mq), left) for one in some]
+
+
+async def _setting_differences(
+    mq: Corgi, declarations: Sequence[FunctionQueue], existing: Container[str], *, reads_all: bool
+) -> list[Difference]:
+    """Compare the limits and the schedules. Without ``reads_all``, skip the functions that declare none."""
     is_raised = any(declared.limits.get("key_concurrency") for declared in declarations)
     used = await _used_topics(mq) if is_raised else set()
 
-    async def compare(declared: Declaration) -> list[Difference]:
+    async def compare(declared: FunctionQueue) -> list[Difference]:
         name = declared.topic
-        stored = topics.get(name)
-        found = list(_topic_differences(mq, declared, topics))
-        reads_controls = stored is not None and (app or declared.limits)
+        reads_controls = name in existing and (reads_all or declared.limits)
         controls = await mq.queues.controls(name, group=GROUP) if reads_controls else _NO_CONTROLS
-        found += _limit_differences(mq, declared, controls, is_used=stored is not None and stored.id in used)
-        reads_schedules = stored is not None and (app or declared.schedule)
+        is_used = name in existing and (await route_of(mq._shell, name)).topic in used
+        reads_schedules = name in existing and (reads_all or declared.schedule)
         schedules = await mq.schedules.list(name) if reads_schedules else []
-        found += _schedule_differences(mq, declared, next((one for one in schedules if one.name == name), None))
-        return found
+        return [
+            *_limit_differences(mq, declared, controls, is_used=is_used),
+            *_schedule_differences(mq, declared, next((one for one in schedules if one.name == name), None)),
+        ]
 
-    compared = await _each(compare, declarations)
-    if app:
-        names = {declared.topic for declared in declarations}
-        left = [name for name, topic in topics.items() if name not in names and is_function_of(app, topic)]
-        compared += await _each(partial(_left_behind, mq), left)
-    return [difference for found in compared for difference in found]
+    return [one for found in await _each(compare, declarations) for one in found]
 
 
 def is_function_of(app: str, topic: TopicDescription) -> bool:
@@ -135,7 +188,7 @@ def is_function_of(app: str, topic: TopicDescription) -> bool:
     return owner == app and bool(function) and "." not in function and topic.config.get("results_group") == GROUP
 
 
-def _topic_differences(mq: Corgi, declared: Declaration, topics: dict[str, TopicDescription]) -> Iterator[Difference]:
+def _topic_differences(mq: Corgi, declared: FunctionQueue, topics: dict[str, TopicDescription]) -> Iterator[Difference]:
     name = declared.topic
     if not {name, results_name(name), batches_name(name)} <= topics.keys():
         yield missing_topic(mq, declared)
@@ -144,7 +197,7 @@ def _topic_differences(mq: Corgi, declared: Declaration, topics: dict[str, Topic
 
 
 def _limit_differences(
-    mq: Corgi, declared: Declaration, controls: QueueControls, *, is_used: bool
+    mq: Corgi, declared: FunctionQueue, controls: QueueControls, *, is_used: bool
 ) -> Iterator[Difference]:
     """A new limit only restricts, but ``key_concurrency`` lifts one: 1 may be an operator's choice."""
     topic = declared.topic
@@ -155,12 +208,12 @@ def _limit_differences(
             yield Difference(topic, name, "left", str(stored), "", command)
         elif wanted is not None and stored != wanted:
             is_missing = stored == default and not (name == "key_concurrency" and is_used)
-            configure = partial(mq.queues.configure, topic, group=GROUP, **cast("Any", {name: wanted}))
+            configure = partial(_store_limits, mq, topic, cast("QueueLimits", {name: wanted}))
             state: Literal["missing", "different"] = "missing" if is_missing else "different"
             yield Difference(topic, name, state, str(stored or ""), str(wanted), command, configure)
 
 
-def _schedule_differences(mq: Corgi, declared: Declaration, stored: Schedule | None) -> Iterator[Difference]:
+def _schedule_differences(mq: Corgi, declared: FunctionQueue, stored: Schedule | None) -> Iterator[Difference]:
     topic, cron = declared.topic, declared.schedule
     if cron is None:
         yield from [] if stored is None else [_left_schedule(stored)]
@@ -168,12 +221,20 @@ def _schedule_differences(mq: Corgi, declared: Declaration, stored: Schedule | N
     options = ["--cron", cron.expression, "--zone", cron.zone]
     value = [] if cron.value is None else [cron.value.decode(errors="replace")]
     command = shlex.join(["corgi", "schedule", "put", topic, topic, *value, *options])
-    put = partial(mq.schedules.put, topic, topic, cron.value, cron=cron.expression, zone=cron.zone)
+    put = partial(_store_schedule, mq, topic, cron)
     wanted = f"{cron.expression} ({cron.zone})"
     if stored is None:
         yield Difference(topic, "schedule", "missing", "", wanted, command, put)
     elif stored.suspended or not _is_same(stored, cron):
         yield Difference(topic, "schedule", "different", _described(stored), wanted, command, put)
+
+
+async def _store_limits(mq: Corgi, topic: str, limits: QueueLimits) -> None:
+    await GroupQueues(mq._shell, GROUP, await route_of(mq._shell, topic), Origin.APP).change(change_of(limits))
+
+
+async def _store_schedule(mq: Corgi, topic: str, cron: Cron) -> None:
+    await Schedules(mq._shell, Origin.APP).put(topic, topic, cron.value, cron=cron.expression, zone=cron.zone)
 
 
 def _is_same(stored: Schedule, cron: Cron) -> bool:

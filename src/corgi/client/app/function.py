@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from corgi.base.errors import CorgiError
 from corgi.client.app.children import Call
 from corgi.client.app.context import Callee, Context
-from corgi.client.app.declarations import Declaration, missing_topic, resolve
+from corgi.client.app.declarations import FunctionQueue, missing_topic, resolve
 from corgi.client.app.following import following, running_job
 from corgi.client.app.link import Link
 from corgi.client.app.outbox import Outbox, checked_outbox
@@ -48,7 +48,7 @@ class Owner(Protocol):
 
     def _sending(self, topic: str) -> AbstractContextManager[object]: ...
 
-    def _declaration_of(self, topic: str) -> Declaration | None: ...
+    def _declaration_of(self, topic: str) -> FunctionQueue | None: ...
 
 
 class Execution(NamedTuple):
@@ -70,7 +70,7 @@ class Function(Callee[*A, R]):
         sync: The same calls for blocking code.
     """
 
-    def __init__(self, app: Owner, signature: Signature, declaration: Declaration, execution: Execution) -> None:
+    def __init__(self, app: Owner, signature: Signature, declaration: FunctionQueue, execution: Execution) -> None:
         update_wrapper(cast("Any", self), execution.call, updated=())
         self.topic = declaration.topic
         self.sync: BlockingFunction[*A, R] = BlockingFunction(self)
@@ -202,7 +202,7 @@ class Function(Callee[*A, R]):
         self,
         send: Callable[[Corgi, Duration | None], Awaitable[T]],
         timeout: Duration | None,
-        callback: Declaration | None = None,
+        callback: FunctionQueue | None = None,
     ) -> T:
         """Call ``send`` with the client and what is left of the timeout. Create the topics if they are missing."""
         deadline = _Deadline(timeout)

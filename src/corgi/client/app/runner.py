@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar, cast
 
+from corgi.base.declarations import Declaration
 from corgi.base.errors import CorgiError
 from corgi.client.app.context import Context
 from corgi.client.app.declarations import GROUP, prepare_worker
@@ -127,6 +128,9 @@ class AppRun(HandlerRun):
         runner.functions, runner.hooks = self._functions, self._hooks
         runner.updates, runner.skips, runner.step_threads = self._updates, self._skips, self._step_threads
         return runner
+
+    def _declarations(self) -> Mapping[str, Declaration]:
+        return {topic: one._declaration.declaration() for topic, one in self._functions.items()}
 
     def _survivors(self) -> Mapping[str, Survivors]:
         return {topic: "all" if one._execution.in_thread else "unordered" for topic, one in self._functions.items()}

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequenc
 from contextlib import asynccontextmanager
 from typing import Any
 
+from corgi.base.declarations import Declaration
 from corgi.base.errors import CorgiError
 from corgi.base.part_names import batches_name
 from corgi.client.admin.topics import Topics
@@ -133,8 +134,11 @@ class HandlerRun:
         return runner, QueueSource(
             self._shell, routes, group, options.member.session_ms, failures, runner,
             concurrency=self._run_options.concurrency, batch=batch, prefetch_bytes=options.prefetch_bytes,
-            starts=starts, survivors=self._survivors(),
+            starts=starts, survivors=self._survivors(), declarations=self._declarations(),
         )  # fmt: skip
+
+    def _declarations(self) -> Mapping[str, Declaration]:
+        return {}
 
     def _survivors(self) -> Survivors | Mapping[str, Survivors]:
         """A thread cannot be cancelled. At most once, a message that may have been redelivered must not start."""

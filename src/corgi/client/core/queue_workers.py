@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol, TypeAlias
 
+from corgi.base.declarations import Declaration
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.limits import HEADER_BYTES_MAX
@@ -76,6 +77,7 @@ class WorkerSpec(NamedTuple):
     delegated: bool = False  # other connections settle its messages
     sleeps: bool = False  # it may sleep while ``Listener.held`` is empty
     attempts_max: int = 0  # see ``Work``
+    declaration: Declaration | None = None  # likewise
 
     @property
     def where(self) -> Where:
@@ -491,7 +493,7 @@ class QueueWorkers:
             withdrawn=work.revoked, continuing=work.continuations.report(self._clock.now()),
             held_unordered=tuple(work.listener.held_unordered()), attempts_max=spec.attempts_max,
             spent=None if spec.delegated or len(spent) > ROOM_MAX else tuple(spent),  # a lender may start unlisted ones
-            host=self.host, release=self.release,
+            host=self.host, release=self.release, declaration=spec.declaration,
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:

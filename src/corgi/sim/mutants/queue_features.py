@@ -44,8 +44,8 @@ def fail_when_retention_overtakes() -> Patch:
 def ignore_resets() -> Patch:
     prepare = SettledSets._prepare
 
-    def unchanged(self: SettledSets, key: Any, present: Settled, settlement: Any, log: Any) -> Settled:
-        return present if settlement.reset >= 0 else prepare(self, key, present, settlement, log)
+    def unchanged(self: SettledSets, key: Any, present: Settled, settlement: Any, *more: Any) -> Settled:
+        return present if settlement.reset >= 0 else prepare(self, key, present, settlement, *more)
 
     return SettledSets, "_prepare", unchanged
 

@@ -17,6 +17,7 @@ from operator import attrgetter
 from typing import Any, Literal, TypeVar, cast
 
 from corgi.base import levels
+from corgi.base.declarations import Declaration
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.settlements import NO_ATTEMPTS_LEFT
@@ -74,6 +75,7 @@ class QueueSource:
         exact: bool = False,
         deliver_exhausted: bool = False,
         survivors: Survivors | Mapping[str, Survivors] = "all",
+        declarations: Mapping[str, Declaration] | None = None,
     ) -> None:
         """Attach to all partitions of ``routes``, or only to the one that stores ``queue``.
 
@@ -81,7 +83,7 @@ class QueueSource:
         With ``exact``, nothing is attached until ``select`` is called. With ``deliver_exhausted``, a message that has
         no attempts left is delivered instead of being dead-lettered. ``survivors`` selects the started messages that
         continue when their lease lapses: those of handlers that cannot be stopped, or that have no order to break.
-        It can differ by topic.
+        It can differ by topic. ``declarations`` has those of an app's functions, by topic.
         """
         self.error = shell.core.refusal
         self.waits_for_space = True  # otherwise a commit raises "overloaded", as a full topic does
@@ -95,6 +97,7 @@ class QueueSource:
         failures.reject_at_leader = self._reject
         failures.postpone_at_leader = lambda message, postponed: message.held.postpone(message, postponed)
         self._survivors = survivors
+        self._declarations = declarations or {}
         self._rotation: deque[QueuePartition] = deque()  # partitions that may have ready messages
         self._in_rotation: set[QueuePartition] = set()
         self._acked_first: set[int] = set()  # by id(): at-most-once messages that are running
@@ -386,6 +389,7 @@ class QueueSource:
         spec = WorkerSpec(
             route.topic, number, int(route.groups[number]), self._group, self._worker, credit, queue, self._session_ms,
             Offset(start), sleeps=True, attempts_max=attempts_max,
+            declaration=None if number else self._declarations.get(route.name),
         )  # fmt: skip
         self.partitions.append(QueuePartition(self._shell, route.name, spec, self, self._settler))
         return self.partitions[-1]

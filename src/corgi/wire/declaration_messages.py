@@ -1,0 +1,52 @@
+"""The request with which a worker declares a function's limits and schedule, before it attaches."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from corgi.base.declarations import FINGERPRINT_BYTES, Declaration
+from corgi.base.ids import TopicId
+from corgi.base.queue_controls import check_change
+from corgi.wire.group_bounds import NAME_CHARS_MAX
+from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.ranges import check_partition, check_range
+from corgi.wire.schedule_messages import MESSAGE_BYTES_MAX
+
+CRON_CHARS_MAX = 4_096  # of an expression and its zone together
+
+
+class Declare(WireRequest, frozen=True, array_like=True, gc=False):
+    """Asks the leader of partition 0 to put a declaration in force, if it is new or the one in force has no worker."""
+
+    TYPE: ClassVar[int] = 294
+    topic: TopicId
+    partition: int
+    group: str
+    declaration: Declaration
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("partition", self.partition, 0, 0)
+        check_range("the length of a group's name", len(self.group), 1, NAME_CHARS_MAX)
+        check_declaration(self.declaration)
+
+
+class DeclareReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``differs``: the declaration is in force, but a stored limit or the schedule is not as it says.
+
+    ``may_schedule``: the caller has the right that a takeover needs to change the schedule.
+    """
+
+    TYPE: ClassVar[int] = 422
+    error: int
+    message: str = ""
+    differs: bool = False
+    may_schedule: bool = True
+
+
+def check_declaration(declaration: Declaration) -> None:
+    check_range("the length of a fingerprint", len(declaration.fingerprint), FINGERPRINT_BYTES, FINGERPRINT_BYTES)
+    check_change(declaration.limits)
+    if (cron := declaration.schedule) is not None:
+        check_range("the length of a cron expression", len(cron.expression) + len(cron.zone), 1, CRON_CHARS_MAX)
+        check_range("the size of a scheduled argument", len(cron.value or b""), 0, MESSAGE_BYTES_MAX)
